@@ -29,7 +29,7 @@ OUT = Path("out/demo")
 SINCE, BEFORE = "2013-03-01", "2013-04-01"
 KILL_AT = 0.3
 """part of the full collection that is written when a node is killed"""
-LIMIT = 110.0
+TIMEOUT = 110.0
 """seconds, after which the demo has failed"""
 
 SPECS: dict[str, dict[str, Any]] = {
@@ -57,32 +57,32 @@ class Demo:
         self.console = console
         self.mesh = mesh
         self.work = work
-        self.wanted = expected(self.work / "data" / "weather.csv")
+        self.wanted = read_expected_rows(self.work / "data" / "weather.csv")
 
     async def run(self) -> None:
-        self.step("Starting three nodes")
+        self.print_heading("Starting three nodes")
         await self.mesh.start()
         for node in self.mesh.nodes:
             self.console.print(f"  node {node.name}  {node.url}  pid {node.pid}")
         async with Client([node.url for node in self.mesh.nodes]) as client:
             await self.mesh.ready(client)
-            self.step("Submitting two collections of a year of weather, throttled")
+            self.print_heading("Submitting two collections of a year of weather, throttled")
             tasks = {name: await client.submit_task(spec) for name, spec in SPECS.items()}
             for name, task in tasks.items():
                 rows = sum(self.wanted[name].values())
                 self.console.print(f"  {name:14} {task.mode:6} {rows:6,} rows  task {task.id}")
             began = time.monotonic()
-            await self.follow(client, tasks)
+            await self.follow_tasks(client, tasks)
             self.console.print(f"  both succeeded after {time.monotonic() - began:.0f} s")
-        self.compare()
-        self.keep()
+        self.compare_rows()
+        self.save_output()
 
-    def step(self, text: str) -> None:
+    def print_heading(self, text: str) -> None:
         self.console.print(f"\n[bold]{text}[/bold]")
 
-    async def follow(self, client: Client, tasks: dict[str, Task]) -> None:
-        """Progress until both have ended; on the way one node is killed."""
-        self.step("Collecting")
+    async def follow_tasks(self, client: Client, tasks: dict[str, Task]) -> None:
+        """Show the progress until both tasks have ended. Kill one node on the way."""
+        self.print_heading("Collecting")
         killed = False
         with Bars(self.console, {name: rows.total() for name, rows in self.wanted.items()}) as bars:
             while True:
@@ -90,22 +90,22 @@ class Demo:
                 written = {name: task.run.records.written if task.run else 0 for name, task in now.items()}
                 ended = all(task.state == "succeeded" for task in now.values())
                 bars.show(written, last=ended)
-                if lost := [f"{task.name} {task.state}: {task.reason}" for task in now.values() if is_lost(task)]:
+                if lost := [f"{task.name} {task.state}: {task.reason}" for task in now.values() if has_failed(task)]:
                     raise DemoError("; ".join(lost))
                 if ended:
                     break
                 if not killed and written["weather-full"] >= KILL_AT * self.wanted["weather-full"].total():
-                    await self.kill(client, tasks)
+                    await self.kill_busy_node(client, tasks)
                     killed = True
                 await asyncio.sleep(0.3)
         if not killed:
             raise DemoError("both collections ended before a node was killed")
 
-    async def kill(self, client: Client, tasks: dict[str, Task]) -> None:
+    async def kill_busy_node(self, client: Client, tasks: dict[str, Task]) -> None:
         """Kill a node that runs a shard, then show which nodes continue its shards."""
-        held = await running(client, tasks)
-        victim = max(self.mesh.nodes, key=lambda node: sum(s.node in (node.id, node.name) for _, s in held))
-        orphans = [(name, shard) for name, shard in held if shard.node in (victim.id, victim.name)]
+        shards = await list_running_shards(client, tasks)
+        victim = max(self.mesh.nodes, key=lambda node: sum(s.node in (node.id, node.name) for _, s in shards))
+        orphans = [(name, shard) for name, shard in shards if shard.node in (victim.id, victim.name)]
         if not orphans:
             raise DemoError("no node holds a running shard, so there is nobody to kill")
         victim.send(signal.SIGKILL)
@@ -115,14 +115,14 @@ class Demo:
         )
         began = time.monotonic()
         for name, orphan in orphans:
-            heir = await self.heir(client, tasks[name], orphan, victim)
+            successor = await self.wait_for_takeover(client, tasks[name], orphan, victim)
             self.console.print(
-                f"  [green]taken over[/green]: {name} shard {orphan.id}  {victim.name} -> {heir}  "
-                f"{resumed(orphan)}, seen after {time.monotonic() - began:.1f} s"
+                f"  [green]taken over[/green]: {name} shard {orphan.id}  {victim.name} -> {successor}  "
+                f"{describe_resume_point(orphan)}, seen after {time.monotonic() - began:.1f} s"
             )
 
-    async def heir(self, client: Client, task: Task, orphan: Shard, victim: Node) -> str:
-        """The name of the node that has the shard now."""
+    async def wait_for_takeover(self, client: Client, task: Task, orphan: Shard, victim: Node) -> str:
+        """Wait until another node has the shard, and return that node's name."""
         end = time.monotonic() + 40
         while time.monotonic() < end:
             for shard in await client.list_shards(task.id):
@@ -131,17 +131,17 @@ class Demo:
             await asyncio.sleep(0.1)
         raise DemoError(f"nobody took shard {orphan.id} of task {task.id} over within 40 s")
 
-    def compare(self) -> None:
-        """Every published row against the source, as multisets."""
-        self.step("Comparing the published rows with the source")
+    def compare_rows(self) -> None:
+        """Compare the published rows with the source, counting duplicates."""
+        self.print_heading("Comparing the published rows with the source")
         for name, wanted in self.wanted.items():
-            got = published(self.work / "published" / name)
+            got = read_published_rows(self.work / "published" / name)
             missing, extra = (wanted - got).total(), (got - wanted).total()
             if missing or extra:
                 raise DemoError(f"{name}: {missing:,} rows are missing, {extra:,} are too many")
             self.console.print(f"  [green]equal[/green]: {name:14} {got.total():6,} rows, none lost, none twice")
 
-    def keep(self) -> None:
+    def save_output(self) -> None:
         shutil.rmtree(OUT, ignore_errors=True)
         OUT.parent.mkdir(exist_ok=True)
         shutil.copytree(self.work / "published", OUT)
@@ -150,48 +150,48 @@ class Demo:
             self.console.print(f"  {OUT / name}/")
 
 
-def resumed(orphan: Shard) -> str:
+def describe_resume_point(orphan: Shard) -> str:
     return "from its start or later" if orphan.position is None else f"from byte {orphan.position:,} or later"
 
 
-def is_lost(task: Task) -> bool:
+def has_failed(task: Task) -> bool:
     return task.state in TERMINAL and task.state != "succeeded"
 
 
-async def running(client: Client, tasks: dict[str, Task]) -> list[tuple[str, Shard]]:
-    found = [(name, shard) for name, task in tasks.items() for shard in await client.list_shards(task.id)]
-    return [(name, shard) for name, shard in found if shard.state == "running" and shard.node]
+async def list_running_shards(client: Client, tasks: dict[str, Task]) -> list[tuple[str, Shard]]:
+    shards = [(name, shard) for name, task in tasks.items() for shard in await client.list_shards(task.id)]
+    return [(name, shard) for name, shard in shards if shard.state == "running" and shard.node]
 
 
-def expected(source: Path) -> dict[str, Counter[str]]:
-    """The rows that each collection has to publish."""
+def read_expected_rows(source: Path) -> dict[str, Counter[str]]:
+    """Return the rows that each collection has to publish."""
     with source.open(newline="", encoding="utf-8") as file:
         rows = list(csv.DictReader(file))
     return {
-        "weather-full": Counter(map(canonical, rows)),
-        "weather-march": Counter(canonical(row) for row in rows if SINCE <= row["time_hour"] < BEFORE),
+        "weather-full": Counter(map(serialize_row, rows)),
+        "weather-march": Counter(serialize_row(row) for row in rows if SINCE <= row["time_hour"] < BEFORE),
     }
 
 
-def published(folder: Path) -> Counter[str]:
-    """The rows in the visible parts of a file sink."""
+def read_published_rows(folder: Path) -> Counter[str]:
+    """Return the rows in the visible parts of a file sink."""
     parts = sorted(path for path in folder.glob("*.jsonl") if not path.name.startswith("."))
     return Counter(
-        canonical(json.loads(line)) for path in parts for line in path.read_text(encoding="utf-8").splitlines()
+        serialize_row(json.loads(line)) for path in parts for line in path.read_text(encoding="utf-8").splitlines()
     )
 
 
-def canonical(row: dict[str, Any]) -> str:
+def serialize_row(row: dict[str, Any]) -> str:
     return json.dumps(row, sort_keys=True)
 
 
-async def play(console: Console) -> None:
+async def run_demo(console: Console) -> None:
     with tempfile.TemporaryDirectory(prefix="collect-demo-") as name:
         folder = Path(name)
         work = folder / "work"
         work.mkdir()
         shutil.copytree(HERE / "data", work / "data")
-        async with asyncio.timeout(LIMIT):
+        async with asyncio.timeout(TIMEOUT):
             with Mesh(folder, work) as mesh:
                 await Demo(console, mesh, work).run()
 
@@ -201,9 +201,9 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # the nodes end with us
     began = time.monotonic()
     try:
-        asyncio.run(play(console))
+        asyncio.run(run_demo(console))
     except TimeoutError:
-        console.print(f"[bold red]demo failed[/bold red]: not done after {LIMIT:.0f} s")
+        console.print(f"[bold red]demo failed[/bold red]: not done after {TIMEOUT:.0f} s")
         return 1
     except KeyboardInterrupt:
         console.print("demo stopped; its nodes and temporary files are gone")

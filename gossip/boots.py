@@ -14,59 +14,59 @@ So a member that could invent a later boot of another could silence it. Therefor
 """
 
 from gossip.codec import Packet, encode
-from gossip.core import Core
+from gossip.core import SwimContext
 from gossip.identity import Boot, NodeId
-from gossip.member import LIVE, Member, State
+from gossip.member import LIVE, Member, MemberState
 from gossip.messages import Alive, Ping
 
 BOOT_QUERY = 0
 """The sequence of a ping that only asks for the member's boot. Probes count from 1, so the Ack matches no probe."""
 
 
-class Boots:
+class BootVerifier:
     """The boots that members report about each other."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: SwimContext) -> None:
         self._core = core
         self._rumours: dict[NodeId, Alive] = {}
-        self._asked: dict[NodeId, float] = {}
+        self._last_query_at: dict[NodeId, float] = {}
         self._hearsay: set[NodeId] = set()
         self._later_boots: dict[NodeId, Boot] = {}
 
-    def accept(self, claim: Alive, sender: NodeId, now: float) -> bool:
-        """Returns True if a claim with a newer incarnation is to be applied. Otherwise asks the member itself."""
+    def accept_claim(self, claim: Alive, sender: NodeId, now: float) -> bool:
+        """Return True if a claim with a newer incarnation may be applied. Otherwise ping the member to verify it."""
         known = self._core.table.members.get(claim.id)
         if known is None or known.state not in LIVE or claim.boot <= known.boot or sender == claim.id:
-            self.note_boot(claim.id, claim.boot, sender)
+            self.record_boot(claim.id, claim.boot, sender)
             return True
         self._rumours[claim.id] = claim
-        if now - self._asked.get(claim.id, float("-inf")) >= self._core.config.probe_interval:
-            self._asked[claim.id] = now
+        if now - self._last_query_at.get(claim.id, float("-inf")) >= self._core.config.probe_interval:
+            self._last_query_at[claim.id] = now
             self._core.send(claim.id, claim.address, encode(Ping(BOOT_QUERY, claim.id)))
         return False
 
-    def note_boot(self, about: NodeId, boot: Boot, sender: NodeId) -> None:
-        """Notes that the boot of this member is about to be accepted, and whether it is hearsay."""
-        known = self._core.table.members.get(about)
-        if sender != about and (known is None or boot > known.boot):
-            self._hearsay.add(about)
+    def record_boot(self, node: NodeId, boot: Boot, sender: NodeId) -> None:
+        """Record whether the boot that is about to be accepted for this member is hearsay."""
+        known = self._core.table.members.get(node)
+        if sender != node and (known is None or boot > known.boot):
+            self._hearsay.add(node)
 
-    def corrected(self, sender: NodeId, packet: Packet, now: float) -> Member | None:
-        """Returns a corrected entry for the sender if the packet proves that the boot known here is too high. Call it
+    def find_correction(self, sender: NodeId, packet: Packet, now: float) -> Member | None:
+        """Return a corrected entry for the sender if the packet proves that the boot known here is too high. Call it
         before reading the packet's messages.
         """
         known = self._core.table.members.get(sender)
-        sound = packet.incarnation >> 32 == packet.boot
-        if known is None or packet.boot >= known.boot or not sound:
+        consistent = packet.incarnation >> 32 == packet.boot
+        if known is None or packet.boot >= known.boot or not consistent:
             return None
-        gone = known.state not in LIVE and now - known.since > self._core.config.gossip_to_dead
-        if sender not in self._hearsay and not gone:
+        long_dead = known.state not in LIVE and now - known.since > self._core.config.gossip_to_dead
+        if sender not in self._hearsay and not long_dead:
             return None
-        return Member(sender, packet.boot, packet.incarnation, State.ALIVE, packet.address, known.meta, now)
+        return Member(sender, packet.boot, packet.incarnation, MemberState.ALIVE, packet.address, known.meta, now)
 
-    def confirmed(self, sender: NodeId, packet: Packet) -> Alive | None:
-        """The rumour that this packet proves true, if it is newer than what is known. Call it before reading
-        the packet's messages.
+    def pop_confirmed_rumour(self, sender: NodeId, packet: Packet) -> Alive | None:
+        """Return the rumour that this packet proves true, if it is newer than the known state. Call it before
+        reading the packet's messages.
         """
         self._hearsay.discard(sender)
         rumour = self._rumours.get(sender)
@@ -76,7 +76,7 @@ class Boots:
         new = rumour.boot == packet.boot > self._core.table.members[sender].boot
         return rumour if new else None
 
-    def own_boot_reported(self, boot: Boot, sender: NodeId, now: float) -> None:
+    def on_own_boot_reported(self, boot: Boot, sender: NodeId, now: float) -> None:
         """Notes the latest boot of this node that another member knows. A timer gives the others time to report
         theirs.
         """
@@ -89,7 +89,7 @@ class Boots:
             core.timers.set(("own boot", ""), now + core.config.probe_interval)
 
     def check_own_boot(self, now: float) -> None:
-        """Reports a conflict if more than half of the other live members know a later boot of this node. The conflict
+        """Report a conflict if more than half of the other live members know a later boot of this node. The conflict
         names the largest boot that such a majority has reported or exceeded.
         """
         core = self._core
@@ -97,10 +97,10 @@ class Boots:
         boots = sorted((self._later_boots[node] for node in others if node in self._later_boots), reverse=True)
         majority = len(others) // 2 + 1
         if len(boots) >= majority:
-            core.conflict(core.me, (core.own.address,), boots[majority - 1], now)
+            core.report_conflict(core.me, (core.own.address,), boots[majority - 1], now)
 
-    def drop(self, about: NodeId) -> None:
-        """Forgets a member whose retention has ended."""
-        for records in (self._rumours, self._asked, self._later_boots):
-            records.pop(about, None)
-        self._hearsay.discard(about)
+    def forget_member(self, node: NodeId) -> None:
+        """Forget a member whose retention has ended."""
+        for records in (self._rumours, self._last_query_at, self._later_boots):
+            records.pop(node, None)
+        self._hearsay.discard(node)

@@ -9,15 +9,15 @@ from operator import attrgetter
 
 from gossip.identity import NodeId
 
-LEAST_NEWS = 20
+MIN_MESSAGE_BYTES = 20
 """Bytes of the shortest possible message. With less room there is no need to search."""
 
 
 @dataclass(slots=True)
-class News:
+class Broadcast:
     """rank: times sent, then length and age as negative numbers. The smallest rank goes first."""
 
-    about: NodeId
+    subject: NodeId
     encoded: bytes
     accuses: bool
     rank: tuple[int, ...]
@@ -26,7 +26,7 @@ class News:
 _rank = attrgetter("rank")
 
 
-class Broadcasts:
+class BroadcastQueue:
     """The queue of gossip. It holds one message per member: a newer message replaces the older one.
 
     The queue stays sorted by rank, and no two ranks are equal. Do not sort it for each packet: that was most of
@@ -34,58 +34,57 @@ class Broadcasts:
     """
 
     def __init__(self) -> None:
-        self._news: dict[NodeId, News] = {}
-        self._queue: list[News] = []
+        self._by_subject: dict[NodeId, Broadcast] = {}
+        self._queue: list[Broadcast] = []
         self._order = 0
 
     def __len__(self) -> int:
-        return len(self._news)
+        return len(self._by_subject)
 
-    def __contains__(self, about: NodeId) -> bool:
-        return about in self._news
+    def __contains__(self, subject: NodeId) -> bool:
+        return subject in self._by_subject
 
-    def put(self, about: NodeId, encoded: bytes, *, accuses: bool = False) -> None:
-        """accuses: the message says that the member is suspect or dead."""
-        self.drop(about)
+    def put(self, subject: NodeId, encoded: bytes, *, accuses: bool = False) -> None:
+        """Queue a message. `accuses`: the message says that the member is suspect or dead."""
+        self.discard(subject)
         self._order += 1
-        self._enter(News(about, encoded, accuses, (0, -len(encoded), -self._order)))
+        self._enqueue(Broadcast(subject, encoded, accuses, (0, -len(encoded), -self._order)))
 
-    def drop(self, about: NodeId) -> None:
-        news = self._news.pop(about, None)
-        if news is not None:
-            del self._queue[bisect_left(self._queue, news.rank, key=_rank)]
+    def discard(self, subject: NodeId) -> None:
+        broadcast = self._by_subject.pop(subject, None)
+        if broadcast is not None:
+            del self._queue[bisect_left(self._queue, broadcast.rank, key=_rank)]
 
     def clear(self) -> None:
-        self._news.clear()
+        self._by_subject.clear()
         self._queue.clear()
 
-    def take(self, room: int, limit: int, dead: NodeId | None = None) -> list[bytes]:
-        """Takes messages of at most `room` bytes in total. A message that was sent `limit` times leaves the
-        queue.
+    def take_messages(self, free_bytes: int, max_sends: int, dead: NodeId | None = None) -> list[bytes]:
+        """Take messages of at most `free_bytes` in total. A message that was sent `max_sends` times leaves the queue.
 
-        dead: set if the receiver is dead here. It then gets no accusations against other members.
+        dead: the receiver, if this node considers it dead. It then gets no accusations against other members.
         """
-        queue, place, taken = self._queue, 0, list[News]()
-        while room >= LEAST_NEWS and place < len(queue):
-            news = queue[place]
-            if len(news.encoded) > room:
-                place = bisect_left(queue, (news.rank[0], -room), key=_rank)
+        queue, position, taken = self._queue, 0, list[Broadcast]()
+        while free_bytes >= MIN_MESSAGE_BYTES and position < len(queue):
+            broadcast = queue[position]
+            if len(broadcast.encoded) > free_bytes:
+                position = bisect_left(queue, (broadcast.rank[0], -free_bytes), key=_rank)
                 continue
-            if dead is None or not news.accuses or news.about == dead:
-                room -= len(news.encoded)
-                taken.append(news)
-            place += 1
-        for news in taken:
-            self._sent(news, limit)
-        return [news.encoded for news in taken]
+            if dead is None or not broadcast.accuses or broadcast.subject == dead:
+                free_bytes -= len(broadcast.encoded)
+                taken.append(broadcast)
+            position += 1
+        for broadcast in taken:
+            self._mark_sent(broadcast, max_sends)
+        return [broadcast.encoded for broadcast in taken]
 
-    def _sent(self, news: News, limit: int) -> None:
-        times, length, age = news.rank
-        self.drop(news.about)
-        if times + 1 < limit:
-            news.rank = times + 1, length, age
-            self._enter(news)
+    def _mark_sent(self, broadcast: Broadcast, max_sends: int) -> None:
+        times, length, age = broadcast.rank
+        self.discard(broadcast.subject)
+        if times + 1 < max_sends:
+            broadcast.rank = times + 1, length, age
+            self._enqueue(broadcast)
 
-    def _enter(self, news: News) -> None:
-        self._news[news.about] = news
-        insort(self._queue, news, key=_rank)
+    def _enqueue(self, broadcast: Broadcast) -> None:
+        self._by_subject[broadcast.subject] = broadcast
+        insort(self._queue, broadcast, key=_rank)

@@ -6,29 +6,29 @@ One malicious member cannot remove another that answers:
   subject has time to refute.
 - A member has left if it says so itself, or if two others do.
 - A member has restarted if it says so itself (`gossip.boots`).
-- Nobody can start suspicions without limit (`Allowances`).
+- Nobody can start suspicions without limit (`SuspicionLimiter`).
 """
 
 import msgspec
 
-from gossip.boots import Boots
+from gossip.boots import BootVerifier
 from gossip.codec import encode
 from gossip.contacts import Contacts
-from gossip.core import Core
+from gossip.core import SwimContext
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
-from gossip.member import LIVE, MAX_JUMP, Member, State, decode_meta, precedes
-from gossip.messages import Alive, Dead, Departed, Record, Suspect
+from gossip.member import LIVE, MAX_INCARNATION_JUMP, Member, MemberState, decode_meta, is_newer_claim
+from gossip.messages import Alive, Dead, Departed, MemberRecord, Suspect
 from gossip.suspicion import Suspicion
 
-AT_ONCE = 8
-PER_INTERVAL = 4.0
+MIN_BURST = 8
+REFILL_PER_INTERVAL = 4.0
 """New suspicions per probe interval. A correct member starts one of its own; the rest is room for the suspicions that
 it relays.
 """
 
 
-class Allowances:
+class SuspicionLimiter:
     """Limits how often a member may accuse others, so that a faulty one cannot disturb the mesh forever.
 
     Each sender has a token bucket. It holds one suspicion for each live member, because a rack or half the
@@ -36,202 +36,202 @@ class Allowances:
     """
 
     def __init__(self, probe_interval: float) -> None:
-        self._rate = PER_INTERVAL / probe_interval
+        self._rate = REFILL_PER_INTERVAL / probe_interval
         self._spent: dict[NodeId, tuple[float, float]] = {}  # suspicions used up, and at what time
 
-    def take(self, sender: NodeId, live: int, now: float) -> bool:
-        """Returns True if this sender may start one more suspicion now."""
+    def try_acquire(self, sender: NodeId, live: int, now: float) -> bool:
+        """Take a token, and return True if this sender may start one more suspicion now."""
         spent, at = self._spent.get(sender, (0.0, now))
         spent = max(0.0, spent - (now - at) * self._rate) + 1
-        if spent > max(AT_ONCE, live):
+        if spent > max(MIN_BURST, live):
             return False
         self._spent[sender] = spent, now
         return True
 
-    def drop(self, sender: NodeId) -> None:
+    def forget_sender(self, sender: NodeId) -> None:
         self._spent.pop(sender, None)
 
 
-class Claims:
+class ClaimHandler:
     """Claims about members other than this node. sender: the member that passed the claim on. Methods that take
     a claim raise Malformed if no correct node could have made it.
     """
 
-    def __init__(self, core: Core, contacts: Contacts, boots: Boots) -> None:
+    def __init__(self, core: SwimContext, contacts: Contacts, boots: BootVerifier) -> None:
         self._core = core
         self._contacts = contacts
         self._boots = boots
         self._suspicions: dict[NodeId, Suspicion] = {}
-        self._allowances = Allowances(core.config.probe_interval)
+        self._limiter = SuspicionLimiter(core.config.probe_interval)
         self._departing: dict[NodeId, tuple[int, NodeId]] = {}  # incarnation, first reporter
 
-    def alive(self, claim: Alive, sender: NodeId, now: float) -> None:
-        """Applies an Alive claim if its incarnation is larger than the known one. A later boot has larger
-        incarnations, but is only accepted if `Boots.accept` agrees.
+    def apply_alive(self, claim: Alive, sender: NodeId, now: float) -> None:
+        """Apply an Alive claim if its incarnation is larger than the known one. A later boot has larger
+        incarnations, but is only accepted if `BootVerifier.accept_claim` agrees.
         """
         known = self._core.table.members.get(claim.id)
         if known is not None:
             if claim.incarnation <= known.incarnation:
                 if claim.incarnation == known.incarnation:
-                    self.located(known, claim.address, now)
+                    self.check_address(known, claim.address, now)
                 return
-            _plausible_rise(claim.boot, claim.incarnation, known)
-        _plausible_life(claim)
+            _validate_jump(claim.boot, claim.incarnation, known)
+        _validate_boot(claim)
         meta = decode_meta(claim.meta)
-        if not self._boots.accept(claim, sender, now):
+        if not self._boots.accept_claim(claim, sender, now):
             return
-        since = known.since if known is not None and known.state is State.ALIVE else now
-        member = Member(claim.id, claim.boot, claim.incarnation, State.ALIVE, claim.address, meta, since)
-        self._settle(member, claim.meta)
-        self._core.tell(claim.id, claim, now)
-        if known is not None and known.state is State.DEAD:
-            self._contacts.member_returned(now)
-        if known is None or not _looks_same(known, member):
-            self._core.changed(member, None if known is None else known.state)
+        since = known.since if known is not None and known.state is MemberState.ALIVE else now
+        member = Member(claim.id, claim.boot, claim.incarnation, MemberState.ALIVE, claim.address, meta, since)
+        self._store_member(member, claim.meta)
+        self._core.broadcast(claim.id, claim, now)
+        if known is not None and known.state is MemberState.DEAD:
+            self._contacts.on_member_returned(now)
+        if known is None or not _is_unchanged(known, member):
+            self._core.emit_change(member, None if known is None else known.state)
 
-    def suspect(self, claim: Suspect, sender: NodeId, now: float) -> None:
-        """Applies a suspicion: it beats an Alive of the same incarnation, and anything of a smaller one.
+    def apply_suspect(self, claim: Suspect, sender: NodeId, now: float) -> None:
+        """Apply a suspicion: it beats an Alive of the same incarnation, and anything of a smaller one.
 
         A repeated suspicion is passed on while its accuser still counts. Raises Malformed also if the sender
         has used up its allowance.
         """
-        known = self._this_life(claim.id, claim.boot, claim.incarnation)
+        known = self._find_same_boot(claim.id, claim.boot, claim.incarnation)
         if known is None:
             return
-        if known.state is State.SUSPECT and known.incarnation == claim.incarnation:
-            self._confirm(claim, now)
-        elif precedes(claim.incarnation, State.SUSPECT, known):
+        if known.state is MemberState.SUSPECT and known.incarnation == claim.incarnation:
+            self._confirm_suspicion(claim, now)
+        elif is_newer_claim(claim.incarnation, MemberState.SUSPECT, known):
             core = self._core
-            if sender != core.me and not self._allowances.take(sender, core.table.live, now):
+            if sender != core.me and not self._limiter.try_acquire(sender, core.table.live_count, now):
                 raise Malformed(f"{sender} accuses too often")
-            self._become(known, claim.incarnation, State.SUSPECT, now)
-            suspicion = Suspicion.start(core.config, n=core.table.live, accuser=claim.accuser, now=now)
+            self._change_state(known, claim.incarnation, MemberState.SUSPECT, now)
+            suspicion = Suspicion.start(core.config, n=core.table.live_count, accuser=claim.accuser, now=now)
             self._suspicions[claim.id] = suspicion
             core.timers.set(("suspicion", claim.id), suspicion.due, span=suspicion.duration)
-            core.tell(claim.id, claim, now)
+            core.broadcast(claim.id, claim, now)
 
-    def dead(self, claim: Dead, sender: NodeId, now: float) -> None:
-        """Another member has declared the subject dead. This counts as a suspicion, or as one more accuser."""
-        known = self._this_life(claim.id, claim.boot, claim.incarnation)
-        if known is None or not precedes(claim.incarnation, State.DEAD, known):
+    def apply_dead(self, claim: Dead, sender: NodeId, now: float) -> None:
+        """Apply another member's report of a death. It counts as a suspicion, or as one more accuser."""
+        known = self._find_same_boot(claim.id, claim.boot, claim.incarnation)
+        if known is None or not is_newer_claim(claim.incarnation, MemberState.DEAD, known):
             return
-        self.suspect(Suspect(claim.id, claim.boot, claim.incarnation, sender), sender, now)
+        self.apply_suspect(Suspect(claim.id, claim.boot, claim.incarnation, sender), sender, now)
         self._suspicions[claim.id].reported_dead = True
 
-    def departed(self, claim: Departed, sender: NodeId, now: float) -> None:
-        """Applies a leave. It beats everything else of its incarnation.
+    def apply_departed(self, claim: Departed, sender: NodeId, now: float) -> None:
+        """Apply a leave. It beats everything else of its incarnation.
 
         One of these must hold: the member itself says so, two others say so, or the member is dead here
         already.
         """
-        known = self._this_life(claim.id, claim.boot, claim.incarnation)
-        if known is None or not precedes(claim.incarnation, State.LEFT, known):
+        known = self._find_same_boot(claim.id, claim.boot, claim.incarnation)
+        if known is None or not is_newer_claim(claim.incarnation, MemberState.LEFT, known):
             return
         first = self._departing.setdefault(claim.id, (claim.incarnation, sender))
         if first[0] != claim.incarnation:
             first = self._departing[claim.id] = (claim.incarnation, sender)
-        if sender == first[1] and sender != claim.id and known.state is not State.DEAD:
+        if sender == first[1] and sender != claim.id and known.state is not MemberState.DEAD:
             return
-        self._become(known, claim.incarnation, State.LEFT, now)
-        self._core.tell(claim.id, claim, now)
+        self._change_state(known, claim.incarnation, MemberState.LEFT, now)
+        self._core.broadcast(claim.id, claim, now)
 
-    def expired(self, about: NodeId, now: float) -> None:
-        """The suspicion was not refuted in time, so the member is dead. The suspicion continues if this node's
+    def on_suspicion_expired(self, subject: NodeId, now: float) -> None:
+        """Declare the member dead, since it did not refute in time. The suspicion continues instead if this node's
         own timers are late and no other member has declared the subject dead.
         """
-        core, known = self._core, self._core.table.members[about]
-        if core.health.accusing(now) or self._suspicions[about].reported_dead:
-            self._become(known, known.incarnation, State.DEAD, now)
-            self._contacts.member_died(now)
-            core.tell(about, Dead(about, known.boot, known.incarnation), now)
+        core, known = self._core, self._core.table.members[subject]
+        if core.health.can_accuse(now) or self._suspicions[subject].reported_dead:
+            self._change_state(known, known.incarnation, MemberState.DEAD, now)
+            self._contacts.on_member_died(now)
+            core.broadcast(subject, Dead(subject, known.boot, known.incarnation), now)
         else:
-            core.timers.set(("suspicion", about), now + core.config.probe_interval, span=core.config.probe_interval)
+            core.timers.set(("suspicion", subject), now + core.config.probe_interval, span=core.config.probe_interval)
 
-    def record(self, record: Record, sender: NodeId, now: float) -> None:
-        """Applies one record of a push-pull.
+    def apply_record(self, record: MemberRecord, sender: NodeId, now: float) -> None:
+        """Apply one record of a push-pull.
 
         The death of a live member counts as a suspicion, so that one sick node cannot remove others. A member
         that is unknown or no longer live here is stored as reported.
         """
         known = self._core.table.members.get(record.id)
-        if known is not None and not precedes(record.incarnation, record.state, known):
+        if known is not None and not is_newer_claim(record.incarnation, record.state, known):
             if record.incarnation == known.incarnation:
-                self.located(known, record.address, now)
+                self.check_address(known, record.address, now)
             return
-        gone = record.state in (State.DEAD, State.LEFT)
-        if gone and (known is None or known.state not in LIVE):
-            self._remember(record, known, sender, now)
+        dead_or_left = record.state in (MemberState.DEAD, MemberState.LEFT)
+        if dead_or_left and (known is None or known.state not in LIVE):
+            self._store_inactive(record, known, sender, now)
             return
         claim = Alive(record.id, record.boot, record.incarnation, record.address, record.meta)
-        self.alive(claim, sender, now)
-        if record.state is State.LEFT:
-            self.departed(Departed(record.id, record.boot, record.incarnation), sender, now)
-        elif record.state is State.DEAD:
-            self.dead(Dead(record.id, record.boot, record.incarnation), sender, now)
-        elif record.state is State.SUSPECT:
-            self.suspect(Suspect(record.id, record.boot, record.incarnation, sender), sender, now)
+        self.apply_alive(claim, sender, now)
+        if record.state is MemberState.LEFT:
+            self.apply_departed(Departed(record.id, record.boot, record.incarnation), sender, now)
+        elif record.state is MemberState.DEAD:
+            self.apply_dead(Dead(record.id, record.boot, record.incarnation), sender, now)
+        elif record.state is MemberState.SUSPECT:
+            self.apply_suspect(Suspect(record.id, record.boot, record.incarnation, sender), sender, now)
 
-    def located(self, known: Member, address: str, now: float) -> None:
-        """Compares the reported address with the known one of the same incarnation.
+    def check_address(self, known: Member, address: str, now: float) -> None:
+        """Compare the reported address with the known one of the same incarnation.
 
         If they differ, two nodes run with one key. The known node is told about the duplicate, because the two would
         otherwise never meet.
         """
         core = self._core
-        if address != known.address and core.conflict(known.id, (known.address, address), known.boot, now):
-            double = Alive(known.id, known.boot, known.incarnation, address, core.table.metas[known.id])
-            core.send(known.id, known.address, encode(double))
+        if address != known.address and core.report_conflict(known.id, (known.address, address), known.boot, now):
+            duplicate = Alive(known.id, known.boot, known.incarnation, address, core.table.metas[known.id])
+            core.send(known.id, known.address, encode(duplicate))
 
-    def forget(self, about: NodeId, now: float) -> None:
-        """Marks the member as left on this node only. Each node forgets on its own, so nothing is gossiped."""
-        known = self._core.table.members.get(about)
-        if known is not None and known.state is not State.LEFT:
-            self._become(known, known.incarnation, State.LEFT, now)
-        self._core.broadcasts.drop(about)
+    def forget_member(self, subject: NodeId, now: float) -> None:
+        """Mark the member as left on this node only. Each node forgets on its own, so nothing is gossiped."""
+        known = self._core.table.members.get(subject)
+        if known is not None and known.state is not MemberState.LEFT:
+            self._change_state(known, known.incarnation, MemberState.LEFT, now)
+        self._core.broadcasts.discard(subject)
 
-    def reap(self, about: NodeId) -> None:
-        """Removes a member whose retention has ended."""
-        self._allowances.drop(about)
-        self._boots.drop(about)
-        self._core.table.remove(about)
+    def reap_member(self, subject: NodeId) -> None:
+        """Remove a member whose retention has ended."""
+        self._limiter.forget_sender(subject)
+        self._boots.forget_member(subject)
+        self._core.table.remove(subject)
 
-    def _this_life(self, about: NodeId, boot: Boot, incarnation: int) -> Member | None:
-        known = self._core.table.members.get(about)
+    def _find_same_boot(self, subject: NodeId, boot: Boot, incarnation: int) -> Member | None:
+        known = self._core.table.members.get(subject)
         if known is None or known.boot != boot:
             return None
-        _plausible_rise(boot, incarnation, known)
+        _validate_jump(boot, incarnation, known)
         return known
 
-    def _confirm(self, claim: Suspect, now: float) -> None:
+    def _confirm_suspicion(self, claim: Suspect, now: float) -> None:
         suspicion = self._suspicions[claim.id]
-        if suspicion.confirm(claim.accuser):
+        if suspicion.add_accuser(claim.accuser):
             due = max(now, suspicion.due)
             self._core.timers.set(("suspicion", claim.id), due, span=suspicion.duration)
-            self._core.tell(claim.id, claim, now)
+            self._core.broadcast(claim.id, claim, now)
 
-    def correct(self, member: Member) -> None:
-        """Replaces the entry of a member that was known by the wrong boot."""
+    def correct_boot(self, member: Member) -> None:
+        """Replace the entry of a member that was known by the wrong boot."""
         before = self._core.table.members[member.id].state
-        self._settle(member, None)
-        self._core.changed(member, before)
+        self._store_member(member, None)
+        self._core.emit_change(member, before)
 
-    def _remember(self, record: Record, known: Member | None, sender: NodeId, now: float) -> None:
-        _plausible_life(record)
+    def _store_inactive(self, record: MemberRecord, known: Member | None, sender: NodeId, now: float) -> None:
+        _validate_boot(record)
         age = min(record.age, self._core.config.retention)
         meta = decode_meta(record.meta)
         member = Member(record.id, record.boot, record.incarnation, record.state, record.address, meta, now - age)
-        self._boots.note_boot(record.id, record.boot, sender)
-        self._settle(member, record.meta)
-        if known is None or not _looks_same(known, member):
-            self._core.changed(member, None if known is None else known.state)
+        self._boots.record_boot(record.id, record.boot, sender)
+        self._store_member(member, record.meta)
+        if known is None or not _is_unchanged(known, member):
+            self._core.emit_change(member, None if known is None else known.state)
 
-    def _become(self, known: Member, incarnation: int, state: State, now: float) -> None:
+    def _change_state(self, known: Member, incarnation: int, state: MemberState, now: float) -> None:
         member = msgspec.structs.replace(known, incarnation=incarnation, state=state, since=now)
-        self._settle(member, None)
+        self._store_member(member, None)
         if state is not known.state:
-            self._core.changed(member, known.state)
+            self._core.emit_change(member, known.state)
 
-    def _settle(self, member: Member, encoded_meta: bytes | None) -> None:
+    def _store_member(self, member: Member, encoded_meta: bytes | None) -> None:
         """Stores the member and sets the timers that belong to its state."""
         core = self._core
         core.table.put(member, encoded_meta)
@@ -244,17 +244,17 @@ class Claims:
             core.timers.set(("reap", member.id), member.since + core.config.retention)
 
 
-def _plausible_life(claim: Alive | Record) -> None:
+def _validate_boot(claim: Alive | MemberRecord) -> None:
     if claim.incarnation >> 32 != claim.boot:
         raise Malformed(f"incarnation {claim.incarnation} of {claim.id} is not one of boot {claim.boot}")
 
 
-def _plausible_rise(boot: Boot, incarnation: int, known: Member) -> None:
-    if boot == known.boot and incarnation - known.incarnation > MAX_JUMP:
+def _validate_jump(boot: Boot, incarnation: int, known: Member) -> None:
+    if boot == known.boot and incarnation - known.incarnation > MAX_INCARNATION_JUMP:
         raise Malformed(f"incarnation {incarnation} of {known.id}, known with {known.incarnation}")
 
 
-def _looks_same(known: Member, member: Member) -> bool:
+def _is_unchanged(known: Member, member: Member) -> bool:
     return (
         known.state is member.state
         and known.boot == member.boot

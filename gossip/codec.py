@@ -23,7 +23,7 @@ class Packet(msgspec.Struct, frozen=True, array_like=True):
     messages: list[Message]
 
 
-class _Raw(msgspec.Struct, frozen=True, array_like=True):
+class _RawPacket(msgspec.Struct, frozen=True, array_like=True):
     """A packet whose messages are still encoded."""
 
     boot: BootNumber
@@ -34,27 +34,27 @@ class _Raw(msgspec.Struct, frozen=True, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Packet)
-_raw_decoder = msgspec.msgpack.Decoder(_Raw)
-_one: "msgspec.msgpack.Decoder[Message]" = msgspec.msgpack.Decoder(Message)
-_parts = msgspec.msgpack.Decoder(list[msgspec.Raw])
-_tag = msgspec.msgpack.Decoder(int)
+_raw_decoder = msgspec.msgpack.Decoder(_RawPacket)
+_message_decoder: "msgspec.msgpack.Decoder[Message]" = msgspec.msgpack.Decoder(Message)
+_array_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_tag_decoder = msgspec.msgpack.Decoder(int)
 encode = _encoder.encode
 
 
-def head(boot: Boot, incarnation: int, address: str) -> bytes:
-    """The bytes that begin every packet of this sender until its boot, incarnation or address changes."""
+def encode_header(boot: Boot, incarnation: int, address: str) -> bytes:
+    """Return the bytes that begin every packet of this sender until its boot, incarnation or address changes."""
     return bytes([VERSION, 0x94]) + encode(boot) + encode(incarnation) + encode(address)
 
 
-def pack(header: bytes, parts: list[bytes]) -> bytes:
-    """Joins messages that are already encoded. Gossip is encoded once and sent many times."""
+def encode_packet(header: bytes, parts: list[bytes]) -> bytes:
+    """Join messages that are already encoded. Gossip is encoded once and sent many times."""
     count = len(parts)
     array = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     return b"".join((header, array, *parts))
 
 
-def unpack(payload: bytes) -> Packet:
-    """Raises Malformed, and nothing else, for anything that `pack` does not produce."""
+def decode_packet(payload: bytes) -> Packet:
+    """Decode a packet. Raises Malformed, and nothing else, for bytes that `encode_packet` does not produce."""
     if len(payload) > MAX_PACKET:
         raise Malformed(f"packet of {len(payload)} bytes; {MAX_PACKET} are allowed")
     if not payload or payload[0] != VERSION:
@@ -62,29 +62,29 @@ def unpack(payload: bytes) -> Packet:
     try:
         return _decoder.decode(memoryview(payload)[1:])
     except msgspec.ValidationError as error:
-        return _known(payload, error)
+        return _decode_known_messages(payload, error)
     except (ValueError, RecursionError) as error:
         raise Malformed(str(error)) from None
 
 
-def _known(payload: bytes, reason: msgspec.ValidationError) -> Packet:
-    """Decodes the packet without its messages of unknown kinds. Raises Malformed with `reason` if there are none."""
+def _decode_known_messages(payload: bytes, reason: msgspec.ValidationError) -> Packet:
+    """Decode the packet without its messages of unknown kinds. Raises Malformed with `reason` if there are none."""
     try:
         raw = _raw_decoder.decode(memoryview(payload)[1:])
-        known = [part for part in raw.messages if _kind(part) <= NEWEST_KIND]
+        known = [part for part in raw.messages if _read_tag(part) <= NEWEST_KIND]
         if len(known) == len(raw.messages):
             raise Malformed(str(reason)) from None
-        return Packet(raw.boot, raw.incarnation, raw.address, [_one.decode(part) for part in known])
+        return Packet(raw.boot, raw.incarnation, raw.address, [_message_decoder.decode(part) for part in known])
     except (ValueError, RecursionError) as error:
         raise Malformed(str(error)) from None
 
 
-def _kind(message: msgspec.Raw) -> int:
-    """The tag of a message. Raises ValueError."""
-    parts = _parts.decode(message)
+def _read_tag(message: msgspec.Raw) -> int:
+    """Return the tag of a message. Raises ValueError."""
+    parts = _array_decoder.decode(message)
     if not parts:
         raise ValueError("a message without a kind")
-    kind = _tag.decode(parts[0])
+    kind = _tag_decoder.decode(parts[0])
     if kind < 1:
         raise ValueError(f"a message of kind {kind}")
     return kind

@@ -61,12 +61,12 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def lan(cls) -> Self:
-        """For nodes 0.1 to 10 ms apart."""
+        """Return the profile for nodes 0.1 to 10 ms apart."""
         return cls()
 
     @classmethod
     def wan(cls) -> Self:
-        """For nodes 20 to 200 ms apart (DefaultWANConfig)."""
+        """Return the profile for nodes 20 to 200 ms apart (DefaultWANConfig)."""
         return cls(
             probe_interval=5.0,
             probe_timeout=3.0,
@@ -81,7 +81,7 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def local(cls) -> Self:
-        """For tests and meshes on one host. A death is known after about a second."""
+        """Return the profile for tests and meshes on one host. A death is known after about a second."""
         return cls(
             probe_interval=0.2,
             probe_timeout=0.1,
@@ -94,21 +94,21 @@ class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def suspicion_bounds(self, n: int) -> tuple[float, float]:
-        """The shortest and the longest duration of a suspicion among n live members, in seconds."""
+        """Return the shortest and the longest duration of a suspicion among n live members, in seconds."""
         shortest = self.suspicion_mult * max(1.0, math.log10(max(1, n))) * self.probe_interval
         return shortest, shortest * self.suspicion_max_mult
 
-    def confirmations(self, n: int) -> int:
-        """The number of further accusers that bring a suspicion down to its shortest duration. 0 if the mesh has too
-        few members for that.
+    def count_confirmations(self, n: int) -> int:
+        """Return the number of further accusers that bring a suspicion down to its shortest duration. 0 if the mesh has
+        too few members for that.
         """
         needed = max(0, self.suspicion_mult - 2)
         return 0 if n - 2 < needed else needed
 
-    def retransmits(self, n: int) -> int:
-        """How often one piece of gossip is sent among n live members."""
+    def count_retransmits(self, n: int) -> int:
+        """Return how often one piece of gossip is sent among n live members."""
         return self.retransmit_mult * math.ceil(math.log10(n + 1))
 
-    def sync_pause(self, n: int) -> float:
-        """Seconds between two push-pulls among n live members (memberlist, pushPullScale)."""
+    def scale_sync_interval(self, n: int) -> float:
+        """Return the seconds between two push-pulls among n live members (memberlist, pushPullScale)."""
         return self.sync_interval * (math.ceil(math.log2(n) - 5) + 1 if n > 32 else 1)

@@ -3,14 +3,14 @@
 import math
 import random
 
-from gossip.broadcast import Broadcasts
-from gossip.codec import encode, head, pack
+from gossip.broadcast import BroadcastQueue
+from gossip.codec import encode, encode_header, encode_packet
 from gossip.config import SwimConfig
 from gossip.effects import Changed, Conflict, Effect, Send
 from gossip.identity import Boot, NodeId
-from gossip.member import LIVE, Member, State
+from gossip.member import LIVE, Member, MemberState
 from gossip.messages import Dead, Message, Suspect
-from gossip.table import Table
+from gossip.table import MemberTable
 from gossip.timers import Timers
 
 PACKET_BYTES = 1400
@@ -22,7 +22,7 @@ starts again after LAG_PERIOD seconds without such a delay.
 """
 
 
-class Health:
+class LocalHealth:
     """How far this node can trust its own failure detector: Lifeguard's local health, and how late its timers fire.
 
     score: from 0 (healthy) to limit - 1. Probes get `score + 1` times the normal time.
@@ -37,12 +37,12 @@ class Health:
         self._lag_began = 0.0
         self._lag_ended = float("-inf")
 
-    def apply(self, delta: int) -> None:
+    def adjust_score(self, delta: int) -> None:
         self.score = min(self._limit - 1, max(0, self.score + delta))
 
-    def lagged(self, seconds: float, now: float) -> None:
+    def record_lag(self, seconds: float, now: float) -> None:
         if now - self._last_lag > self._spacing:
-            self.apply(1)
+            self.adjust_score(1)
             self._last_lag = now
         if seconds <= LAG_LIMIT:
             return
@@ -51,24 +51,24 @@ class Health:
             self._lag_began = began
         self._lag_ended = now
 
-    def accusing(self, now: float) -> bool:
-        """Returns True if this node may accuse members that do not answer."""
+    def can_accuse(self, now: float) -> bool:
+        """Return True if this node may accuse members that do not answer."""
         lagging = self._lag_ended - self._lag_began >= LAG_PERIOD
         return not (lagging and now - self._lag_ended < LAG_PERIOD)
 
 
-class Core:
+class SwimContext:
     def __init__(self, me: Member, encoded_meta: bytes, config: SwimConfig, rng: random.Random) -> None:
         self.me = me.id
         self.config = config
         self.rng = rng
-        self.table = Table(me, encoded_meta, rng)
+        self.table = MemberTable(me, encoded_meta, rng)
         self.timers = Timers()
-        self.broadcasts = Broadcasts()
-        self.health = Health(limit=config.awareness_max, spacing=config.probe_timeout)
+        self.broadcasts = BroadcastQueue()
+        self.health = LocalHealth(limit=config.awareness_max, spacing=config.probe_timeout)
         self.forgotten: set[NodeId] = set()
         self.effects: list[Effect] = []
-        self.header = head(me.boot, me.incarnation, me.address)
+        self.header = encode_header(me.boot, me.incarnation, me.address)
         self._phase = rng.random() * config.gossip_interval
         self._conflicts: dict[NodeId, float] = {}
 
@@ -84,25 +84,27 @@ class Core:
         """
         content = list(parts)
         if self.broadcasts:
-            room = PACKET_BYTES - len(self.header) - 3 - sum(map(len, parts))
+            free_bytes = PACKET_BYTES - len(self.header) - 3 - sum(map(len, parts))
             member = self.table.members.get(to)
             dead = to if member is not None and member.state not in LIVE else None
-            content += self.broadcasts.take(room, self.config.retransmits(self.table.live), dead)
-        self.effects.append(Send(to, address, pack(self.header, content)))
+            content += self.broadcasts.take_messages(
+                free_bytes, self.config.count_retransmits(self.table.live_count), dead
+            )
+        self.effects.append(Send(to, address, encode_packet(self.header, content)))
 
-    def tell(self, about: NodeId, message: Message, now: float) -> None:
-        """Queues a message for all members. The next gossip round starts to spread it."""
-        self.broadcasts.put(about, encode(message), accuses=isinstance(message, Suspect | Dead))
+    def broadcast(self, subject: NodeId, message: Message, now: float) -> None:
+        """Queue a message for all members. The next gossip round starts to spread it."""
+        self.broadcasts.put(subject, encode(message), accuses=isinstance(message, Suspect | Dead))
         if ("gossip", "") not in self.timers:
             interval = self.config.gossip_interval
             rounds = math.floor((now - self._phase) / interval) + 1
             self.timers.set(("gossip", ""), self._phase + rounds * interval)
 
-    def changed(self, member: Member, before: State | None) -> None:
+    def emit_change(self, member: Member, before: MemberState | None) -> None:
         self.effects.append(Changed(member, before))
 
-    def conflict(self, member: NodeId, addresses: tuple[str, ...], boot: Boot, now: float) -> bool:
-        """Reports that two nodes run with one key. Returns False if the last report about this member is too
+    def report_conflict(self, member: NodeId, addresses: tuple[str, ...], boot: Boot, now: float) -> bool:
+        """Report that two nodes run with one key. Returns False if the last report about this member is too
         recent; without that limit, every packet would cause one.
         """
         if now - self._conflicts.get(member, float("-inf")) < self.config.gossip_to_dead:

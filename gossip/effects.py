@@ -3,7 +3,7 @@
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from gossip.member import Member, Meta, State
+from gossip.member import Member, MemberState, Meta
 
 
 class Tick(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ class Changed(msgspec.Struct, frozen=True):
     """A member's state, boot, address or metadata changed. before: its former state; None for a new member."""
 
     member: Member
-    before: State | None
+    before: MemberState | None
 
 
 class Conflict(msgspec.Struct, frozen=True):

@@ -2,100 +2,100 @@
 
 import msgspec
 
-from gossip.boots import Boots
-from gossip.codec import encode, head
-from gossip.core import Core
+from gossip.boots import BootVerifier
+from gossip.codec import encode, encode_header
+from gossip.core import SwimContext
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
-from gossip.member import MAX_JUMP, Member, Meta, State, encode_meta
+from gossip.member import MAX_INCARNATION_JUMP, Member, MemberState, Meta, encode_meta
 from gossip.messages import Alive, Departed
 
 
 class LocalMember:
     """This node's own entry. Only this class raises its incarnation."""
 
-    def __init__(self, core: Core, boots: Boots) -> None:
+    def __init__(self, core: SwimContext, boots: BootVerifier) -> None:
         self._core = core
         self._boots = boots
         self._addresses = [core.own.address]
 
     @property
     def leaving(self) -> bool:
-        return self._core.own.state is State.LEFT
+        return self._core.own.state is MemberState.LEFT
 
-    def alive(self) -> Alive:
+    def build_alive(self) -> Alive:
         own = self._core.own
         return Alive(own.id, own.boot, own.incarnation, own.address, self._core.table.metas[own.id])
 
-    def encoded(self) -> bytes:
-        return encode(self.alive())
+    def encode_alive(self) -> bytes:
+        return encode(self.build_alive())
 
     def set_meta(self, meta: Meta, now: float) -> None:
-        """Raises MetaTooLarge."""
+        """Raise MetaTooLarge."""
         encoded, own = encode_meta(meta), self._core.own
         if meta != own.meta:
-            self._show(msgspec.structs.replace(own, meta=meta), encoded, now)
+            self._announce_change(msgspec.structs.replace(own, meta=meta), encoded, now)
 
     def set_address(self, address: str, now: float) -> None:
         own = self._core.own
         if address != own.address:
             self._addresses.append(address)
-            self._show(msgspec.structs.replace(own, address=address), None, now)
+            self._announce_change(msgspec.structs.replace(own, address=address), None, now)
 
     def leave(self, now: float) -> None:
         core, own = self._core, self._core.own
-        core.table.put(msgspec.structs.replace(own, state=State.LEFT, since=now))
-        core.tell(own.id, Departed(own.id, own.boot, own.incarnation), now)
-        core.changed(core.own, own.state)
+        core.table.put(msgspec.structs.replace(own, state=MemberState.LEFT, since=now))
+        core.broadcast(own.id, Departed(own.id, own.boot, own.incarnation), now)
+        core.emit_change(core.own, own.state)
 
-    def accused(self, boot: Boot, incarnation: int, accuser: NodeId, now: float) -> bool:
-        """Another member considers this node suspect, dead or departed. Returns True if that member should get the
+    def handle_accusation(self, boot: Boot, incarnation: int, accuser: NodeId, now: float) -> bool:
+        """Handle a claim that this node is suspect, dead or departed. Returns True if the accuser should get the
         current Alive.
         """
         own = self._core.own
         if boot != own.boot or self.leaving:
-            self._boots.own_boot_reported(boot, accuser, now)
+            self._boots.on_own_boot_reported(boot, accuser, now)
             return False
-        self._plausible(incarnation)
+        self._validate_jump(incarnation)
         if incarnation >= own.incarnation:
-            self._refute(incarnation, now)
+            self._refute_claim(incarnation, now)
         return True
 
-    def described(self, claim: Alive, sender: NodeId, now: float) -> None:
-        """Another member claims that this node is alive. Refutes the claim if its content is wrong, or if its
+    def handle_alive_claim(self, claim: Alive, sender: NodeId, now: float) -> None:
+        """Handle a claim that this node is alive. Refutes the claim if its content is wrong, or if its
         incarnation is newer than any that this node has announced.
         """
         core, own = self._core, self._core.own
-        self._boots.own_boot_reported(claim.boot, sender, now)
+        self._boots.on_own_boot_reported(claim.boot, sender, now)
         if claim.boot != own.boot or claim.incarnation < own.incarnation or self.leaving:
             return
         if claim.address not in self._addresses:
-            reported = core.conflict(own.id, (own.address, claim.address), claim.boot, now)
+            reported = core.report_conflict(own.id, (own.address, claim.address), claim.boot, now)
             if reported and claim.incarnation > own.incarnation:
                 # Refute only when the conflict is reported: two duplicates would outbid each other forever.
-                self._plausible(claim.incarnation)
-                self._refute(claim.incarnation, now)
+                self._validate_jump(claim.incarnation)
+                self._refute_claim(claim.incarnation, now)
             return
-        self._plausible(claim.incarnation)
-        if claim != self.alive():
-            self._refute(claim.incarnation, now)
+        self._validate_jump(claim.incarnation)
+        if claim != self.build_alive():
+            self._refute_claim(claim.incarnation, now)
 
-    def _plausible(self, incarnation: int) -> None:
-        if incarnation - self._core.own.incarnation > MAX_JUMP:
+    def _validate_jump(self, incarnation: int) -> None:
+        if incarnation - self._core.own.incarnation > MAX_INCARNATION_JUMP:
             raise Malformed(f"incarnation {incarnation} of this node, whose own is {self._core.own.incarnation}")
 
-    def _refute(self, accused: int, now: float) -> None:
-        self._raise(self._core.own, accused, None, now)
-        self._core.health.apply(1)
+    def _refute_claim(self, incarnation: int, now: float) -> None:
+        self._bump_incarnation(self._core.own, incarnation, None, now)
+        self._core.health.adjust_score(1)
 
-    def _show(self, own: Member, encoded_meta: bytes | None, now: float) -> None:
+    def _announce_change(self, own: Member, encoded_meta: bytes | None, now: float) -> None:
         if self.leaving:
             return
-        self._raise(own, own.incarnation, encoded_meta, now)
-        self._core.changed(self._core.own, own.state)
+        self._bump_incarnation(own, own.incarnation, encoded_meta, now)
+        self._core.emit_change(self._core.own, own.state)
 
-    def _raise(self, own: Member, above: int, encoded_meta: bytes | None, now: float) -> None:
+    def _bump_incarnation(self, own: Member, above: int, encoded_meta: bytes | None, now: float) -> None:
         core = self._core
         core.table.put(msgspec.structs.replace(own, incarnation=above + 1), encoded_meta)
-        core.header = head(own.boot, above + 1, own.address)
-        core.tell(own.id, self.alive(), now)
+        core.header = encode_header(own.boot, above + 1, own.address)
+        core.broadcast(own.id, self.build_alive(), now)

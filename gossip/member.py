@@ -8,13 +8,13 @@ import msgspec
 
 from gossip.errors import Malformed, MetaTooLarge
 from gossip.identity import Boot, NodeId
-from gossip.versions import OLDEST
+from gossip.versions import OLDEST_PROTOCOL
 
 META_BYTES = 512
 """memberlist's limit for metadata: two Alive messages fit one packet of 1400 bytes."""
 
 MAX_BOOT = 2**31 - 1
-MAX_JUMP = 2**20
+MAX_INCARNATION_JUMP = 2**20
 """The largest rise of an incarnation that one message may cause. Without a limit, one false claim could use up
 the numbers that the subject needs to refute.
 """
@@ -24,15 +24,15 @@ _REGION = re.compile(r"^[a-z0-9]{1,9}\Z")
 """Slot numbers are derived from the region's name (`sharding.slots`)."""
 
 
-class State(enum.StrEnum):
+class MemberState(enum.StrEnum):
     ALIVE = "alive"
     SUSPECT = "suspect"
     DEAD = "dead"
     LEFT = "left"
 
 
-RANK = {State.ALIVE: 0, State.SUSPECT: 1, State.DEAD: 2, State.LEFT: 3}
-LIVE = frozenset({State.ALIVE, State.SUSPECT})
+RANK = {MemberState.ALIVE: 0, MemberState.SUSPECT: 1, MemberState.DEAD: 2, MemberState.LEFT: 3}
+LIVE = frozenset({MemberState.ALIVE, MemberState.SUSPECT})
 
 
 class Meta(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ class Meta(msgspec.Struct, frozen=True):
     roles: tuple[str, ...] = ()
     machine: str = ""
     version: str = ""
-    protocol: int = OLDEST
+    protocol: int = OLDEST_PROTOCOL
     plugins: str = ""
     ready: bool = False
     http: str = ""
@@ -69,7 +69,7 @@ class Member(msgspec.Struct, frozen=True):
     id: NodeId
     boot: Boot
     incarnation: int
-    state: State
+    state: MemberState
     address: str
     meta: Meta
     since: float
@@ -80,7 +80,7 @@ _decoder = msgspec.msgpack.Decoder(Meta)
 
 
 def encode_meta(meta: Meta) -> bytes:
-    """Raises MetaTooLarge, which names the longest field, if the result exceeds META_BYTES."""
+    """Raise MetaTooLarge, which names the longest field, if the result exceeds META_BYTES."""
     encoded = _encoder.encode(meta)
     if len(encoded) <= META_BYTES:
         return encoded
@@ -93,7 +93,7 @@ def encode_meta(meta: Meta) -> bytes:
 
 
 def decode_meta(encoded: bytes) -> Meta:
-    """Raises Malformed."""
+    """Raise Malformed."""
     try:
         meta = _decoder.decode(encoded)
     except (ValueError, RecursionError) as error:
@@ -106,12 +106,12 @@ def decode_meta(encoded: bytes) -> Meta:
 
 
 def first_incarnation(boot: Boot) -> int:
-    """The first incarnation of a boot. Every incarnation of a later boot is larger."""
+    """Return the first incarnation of a boot. Every incarnation of a later boot is larger."""
     return boot << 32
 
 
-def precedes(incarnation: int, state: State, known: Member) -> bool:
-    """Returns True if the claim is newer than what is known: incarnation first, then alive < suspect < dead <
+def is_newer_claim(incarnation: int, state: MemberState, known: Member) -> bool:
+    """Return True if the claim is newer than what is known: incarnation first, then alive < suspect < dead <
     left.
     """
     if incarnation != known.incarnation:

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from gossip.member import MAX_BOOT, META_BYTES, State
+from gossip.member import MAX_BOOT, META_BYTES, MemberState
 
 Id = Annotated[NodeId, msgspec.Meta(min_length=1, max_length=64)]
 _ADDRESS = r"^(\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]|[^][\s:/;@*]+):[0-9]{1,5}\Z"
@@ -91,7 +91,7 @@ class Departed(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     incarnation: Incarnation
 
 
-class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class MemberRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One member in a Sync. age: seconds since its state changed, so that passing a death on does not extend
     its retention.
     """
@@ -99,7 +99,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: Id
     boot: BootNumber
     incarnation: Incarnation
-    state: State
+    state: MemberState
     address: Address
     meta: EncodedMeta
     age: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -111,7 +111,7 @@ class Sync(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
     """
 
     answer: bool
-    records: list[Record]
+    records: list[MemberRecord]
 
 
 Message = Ping | Ack | Nack | PingRequest | Alive | Suspect | Dead | Departed | Sync

@@ -2,14 +2,14 @@
 
 from dataclasses import dataclass, field
 
-from gossip.claims import Claims
+from gossip.claims import ClaimHandler
 from gossip.codec import encode
-from gossip.core import Core
+from gossip.core import SwimContext
 from gossip.identity import NodeId
-from gossip.member import Member, State
+from gossip.member import Member, MemberState
 from gossip.messages import Ack, Dead, Nack, Ping, PingRequest, Suspect
 
-REPEATS = 4
+MAX_PING_RETRIES = 4
 """Pings after the probe timeout. A single ping may be lost, and every false suspicion is gossip for the whole
 mesh. With one ping, a thousand members that lose a quarter of their messages raise more suspicions than gossip can
 carry (docs/membership.md).
@@ -43,11 +43,11 @@ class Relay:
 
 
 class Prober:
-    """Its timers: `probe` starts a probe, `indirect` asks the helpers, `repeat` pings again, `verdict` judges.
+    """Its timers: `probe` starts a probe, `indirect` asks the helpers, `retry_ping` pings again, `verdict` judges.
     `relay` belongs to a probe on behalf of another member.
     """
 
-    def __init__(self, core: Core, claims: Claims) -> None:
+    def __init__(self, core: SwimContext, claims: ClaimHandler) -> None:
         self._core = core
         self._claims = claims
         self._sequence = 0
@@ -55,80 +55,80 @@ class Prober:
         self._relays: dict[int, Relay] = {}
 
     def start(self, now: float) -> None:
-        core, target = self._core, self._core.table.next_probe()
+        core, target = self._core, self._core.table.next_probe_target()
         if target is None:
             core.timers.set(("probe", ""), now + core.config.probe_interval)
             return
-        timeout, given = core.config.probe_timeout, core.config.probe_interval * (core.health.score + 1)
-        self._probe = Probe(self._advance(), target.id, now, (given - timeout) / REPEATS)
+        timeout, allowed_time = core.config.probe_timeout, core.config.probe_interval * (core.health.score + 1)
+        self._probe = Probe(self._next_sequence(), target.id, now, (allowed_time - timeout) / MAX_PING_RETRIES)
         core.timers.set(("indirect", ""), now + timeout, span=timeout)
-        core.timers.set(("verdict", ""), now + given, span=given)
-        self._ping(self._probe, target)
+        core.timers.set(("verdict", ""), now + allowed_time, span=allowed_time)
+        self._send_ping(self._probe, target)
 
-    def escalate(self, now: float) -> None:
-        """The probe timeout has passed without an answer: asks helpers to ping the target, and pings it again."""
+    def probe_indirectly(self, now: float) -> None:
+        """Ask helpers to ping the target, and ping it again. Called when the probe timeout passes without an Ack."""
         core, probe = self._core, self._probe
         target = None if probe is None else core.table.members.get(probe.target)
         if probe is None or target is None:
             return
-        helpers = core.table.sample(
-            core.config.indirect_probes, lambda one: one.state is State.ALIVE and one.id != target.id
+        helpers = core.table.sample_members(
+            core.config.indirect_probes, lambda member: member.state is MemberState.ALIVE and member.id != target.id
         )
         probe.helpers = [helper.id for helper in helpers]
         request = encode(PingRequest(probe.sequence, target.id, target.address))
         for helper in helpers:
             core.send(helper.id, helper.address, request)
-        self.repeat(now)
+        self.retry_ping(now)
 
-    def repeat(self, now: float) -> None:
-        """Pings again. The pings are spread evenly up to the verdict, even if local health has delayed it."""
+    def retry_ping(self, now: float) -> None:
+        """Ping again. The pings are spread evenly up to the verdict, even if local health has delayed it."""
         core, probe = self._core, self._probe
         target = None if probe is None else core.table.members.get(probe.target)
         if probe is None or target is None:
             return
-        self._ping(probe, target)
+        self._send_ping(probe, target)
         probe.repeats += 1
-        if probe.repeats < REPEATS:
+        if probe.repeats < MAX_PING_RETRIES:
             core.timers.set(("repeat", ""), now + probe.pause)
 
-    def _ping(self, probe: Probe, target: Member) -> None:
+    def _send_ping(self, probe: Probe, target: Member) -> None:
         ping = encode(Ping(probe.sequence, target.id))
-        self._core.send(target.id, target.address, ping, *self.accusation(target))
+        self._core.send(target.id, target.address, ping, *self.encode_accusation(target))
 
-    def judge(self, now: float) -> None:
-        """The interval has ended without an answer: accuses the target. If the helpers did not even send a
+    def fail_probe(self, now: float) -> None:
+        """Accuse the target, because the interval has ended without an Ack. If the helpers did not even send a
         Nack, the fault may be here, and local health gets worse.
         """
         core, probe = self._core, self._probe
         if probe is not None:
-            core.health.apply(len(probe.helpers) - len(probe.nacks) if probe.helpers else 1)
+            core.health.adjust_score(len(probe.helpers) - len(probe.nacks) if probe.helpers else 1)
             target = core.table.members.get(probe.target)
-            if target is not None and core.health.accusing(now):
+            if target is not None and core.health.can_accuse(now):
                 claim = Suspect(target.id, target.boot, target.incarnation, core.me)
-                self._claims.suspect(claim, core.me, now)
-        self._end()
+                self._claims.apply_suspect(claim, core.me, now)
+        self._end_probe()
         self.start(now)
 
     def stop(self) -> None:
         self._probe = None
 
-    def pinged(self, sender: NodeId, address: str, ping: Ping) -> None:
-        """Answers a ping that is meant for this node. If this node suspects the sender or considers it dead, the
+    def handle_ping(self, sender: NodeId, address: str, ping: Ping) -> None:
+        """Answer a ping that is meant for this node. If this node suspects the sender or considers it dead, the
         answer says so.
         """
         if ping.target == self._core.me:
             known = self._core.table.members.get(sender)
-            self._core.send(sender, address, encode(Ack(ping.sequence)), *self.accusation(known))
+            self._core.send(sender, address, encode(Ack(ping.sequence)), *self.encode_accusation(known))
 
-    def acked(self, sender: NodeId, ack: Ack, now: float) -> None:
-        """Accepts an Ack from the target or from a helper that was asked. An Ack for an earlier probe changes
+    def handle_ack(self, sender: NodeId, ack: Ack, now: float) -> None:
+        """Accept an Ack from the target or from a helper that was asked. An Ack for an earlier probe changes
         nothing.
         """
         core, probe = self._core, self._probe
         if probe is not None and ack.sequence == probe.sequence:
             if sender == probe.target or sender in probe.helpers:
-                self._end()
-                core.health.apply(-1)
+                self._end_probe()
+                core.health.adjust_score(-1)
                 core.timers.set(("probe", ""), max(now, probe.started + core.config.probe_interval))
             return
         relay = self._relays.get(ack.sequence)
@@ -137,25 +137,27 @@ class Prober:
             core.timers.cancel(("relay", ack.sequence))
             core.send(relay.requester, relay.address, encode(Ack(relay.sequence)))
 
-    def nacked(self, sender: NodeId, nack: Nack) -> None:
+    def handle_nack(self, sender: NodeId, nack: Nack) -> None:
         probe = self._probe
         if probe is None or nack.sequence != probe.sequence:
             return
         if sender in probe.helpers and sender not in probe.nacks:
             probe.nacks.append(sender)
 
-    def requested(self, sender: NodeId, address: str, request: PingRequest, now: float) -> None:
+    def handle_ping_request(self, sender: NodeId, address: str, request: PingRequest, now: float) -> None:
         core = self._core
         if len(self._relays) >= MAX_RELAYS or request.target in core.forgotten or request.target == core.me:
             return
-        sequence = self._advance()
+        sequence = self._next_sequence()
         self._relays[sequence] = Relay(sender, address, request.sequence, request.target)
         core.timers.set(("relay", sequence), now + core.config.nack_share * core.config.probe_timeout)
         known = core.table.members.get(request.target)
-        core.send(request.target, request.address, encode(Ping(sequence, request.target)), *self.accusation(known))
+        core.send(
+            request.target, request.address, encode(Ping(sequence, request.target)), *self.encode_accusation(known)
+        )
 
-    def relay_due(self, sequence: int, now: float) -> None:
-        """Sends the Nack the first time the timer fires. An interval later it drops the relay, since an Ack would
+    def on_relay_timeout(self, sequence: int, now: float) -> None:
+        """Send the Nack the first time the timer fires. An interval later it drops the relay, since an Ack would
         be too late.
         """
         core, relay = self._core, self._relays[sequence]
@@ -166,19 +168,19 @@ class Prober:
         core.timers.set(("relay", sequence), now + core.config.probe_interval)
         core.send(relay.requester, relay.address, encode(Nack(relay.sequence)))
 
-    def accusation(self, member: Member | None) -> list[bytes]:
-        """The accusation that the member has to refute. It travels with the ping (Lifeguard's buddy system)."""
-        if member is not None and member.state is State.SUSPECT:
+    def encode_accusation(self, member: Member | None) -> list[bytes]:
+        """Return the accusation that the member has to refute. It travels with the ping (Lifeguard's buddy system)."""
+        if member is not None and member.state is MemberState.SUSPECT:
             return [encode(Suspect(member.id, member.boot, member.incarnation, self._core.me))]
-        if member is not None and member.state is State.DEAD:
+        if member is not None and member.state is MemberState.DEAD:
             return [encode(Dead(member.id, member.boot, member.incarnation))]
         return []
 
-    def _end(self) -> None:
+    def _end_probe(self) -> None:
         self._probe = None
         for kind in ("indirect", "repeat", "verdict"):
             self._core.timers.cancel((kind, ""))
 
-    def _advance(self) -> int:
+    def _next_sequence(self) -> int:
         self._sequence += 1
         return self._sequence

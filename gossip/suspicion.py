@@ -28,10 +28,10 @@ class Suspicion:
     @classmethod
     def start(cls, config: SwimConfig, *, n: int, accuser: NodeId, now: float) -> Self:
         shortest, longest = config.suspicion_bounds(n)
-        return cls(now, shortest, longest, config.confirmations(n), [accuser])
+        return cls(now, shortest, longest, config.count_confirmations(n), [accuser])
 
-    def confirm(self, accuser: NodeId) -> bool:
-        """Returns True if the accuser is new and still counts. Only then is its accusation passed on."""
+    def add_accuser(self, accuser: NodeId) -> bool:
+        """Return True if the accuser is new and still counts. Only then is its accusation passed on."""
         if accuser in self.accusers or len(self.accusers) > self.needed:
             return False
         self.accusers.append(accuser)

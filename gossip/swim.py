@@ -6,12 +6,12 @@ from typing import assert_never
 
 import msgspec
 
-from gossip.boots import Boots
-from gossip.claims import Claims
-from gossip.codec import MAX_PACKET, Packet, encode, unpack
+from gossip.boots import BootVerifier
+from gossip.claims import ClaimHandler
+from gossip.codec import MAX_PACKET, Packet, decode_packet, encode
 from gossip.config import SwimConfig
 from gossip.contacts import Contacts
-from gossip.core import Core
+from gossip.core import SwimContext
 from gossip.effects import (
     Contact,
     Effect,
@@ -30,31 +30,31 @@ from gossip.effects import (
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
 from gossip.local_member import LocalMember
-from gossip.member import LIVE, MAX_BOOT, Member, Meta, State, encode_meta, first_incarnation
+from gossip.member import LIVE, MAX_BOOT, Member, MemberState, Meta, encode_meta, first_incarnation
 from gossip.messages import (
     Ack,
     Alive,
     Dead,
     Departed,
+    MemberRecord,
     Message,
     Nack,
     Ping,
     PingRequest,
-    Record,
     Suspect,
     Sync,
 )
 from gossip.probe import Prober
 from gossip.timers import Timer
 
-LATE = 0.05
+MIN_LATE_SECONDS = 0.05
 LATE_SHARE = 0.1
 """A timer that judges others is late if it is overdue by more than 50 ms or a tenth of its span, whichever is larger.
 It is then postponed once, because the answer may have arrived while this process was frozen. (Measured: 25 of 30
 timeouts were false without this rule, none with it.)
 """
 
-JUDGEMENTS = frozenset({"indirect", "verdict", "suspicion"})
+FAILURE_TIMERS = frozenset({"indirect", "verdict", "suspicion"})
 PART_BYTES = MAX_PACKET - 4096
 RECORD_BYTES = 420
 """The most that a record takes besides its metadata: an id of 64 bytes, an address of 262, and numbers."""
@@ -86,12 +86,12 @@ class Swim:
         """
         if not 0 <= boot <= MAX_BOOT:
             raise ValueError(f"boot is {boot}; it must be from 0 to {MAX_BOOT}")
-        own = Member(me, boot, first_incarnation(boot), State.ALIVE, address, meta, 0.0)
-        self._core = Core(own, encode_meta(meta), config, rng)
-        self._boots = Boots(self._core)
+        own = Member(me, boot, first_incarnation(boot), MemberState.ALIVE, address, meta, 0.0)
+        self._core = SwimContext(own, encode_meta(meta), config, rng)
+        self._boots = BootVerifier(self._core)
         self._local = LocalMember(self._core, self._boots)
         self._contacts = Contacts(self._core)
-        self._claims = Claims(self._core, self._contacts, self._boots)
+        self._claims = ClaimHandler(self._core, self._contacts, self._boots)
         self._prober = Prober(self._core, self._claims)
         self._first_contacts = list(contacts)
         self._started = False
@@ -104,38 +104,40 @@ class Swim:
         """Local health: 0 is healthy, 7 is the worst."""
         return self._core.health.score
 
-    def due(self) -> float | None:
-        """When the next Tick is needed. 0.0 before the first event, which starts the machine."""
-        return self._core.timers.due() if self._started else 0.0
+    def next_deadline(self) -> float | None:
+        """Return when the next Tick is needed. 0.0 before the first event, which starts the machine."""
+        return self._core.timers.next_deadline() if self._started else 0.0
 
-    def contacts(self) -> list[tuple[NodeId, str]]:
-        """The addresses to save for the next start, sorted by id: all members known in the last 24 h, dead ones
+    def list_contacts(self) -> list[tuple[NodeId, str]]:
+        """Return the addresses to save for the next start, sorted by id: all members known in the last 24 h, dead ones
         included, and contacts that were not reached yet.
         """
-        return self._contacts.all() if self._started else sorted(self._first_contacts)
+        return self._contacts.list_addresses() if self._started else sorted(self._first_contacts)
 
     def handle(self, event: Event, now: float) -> list[Effect]:
-        """now: local time in seconds; it never goes back. Raises MetaTooLarge for SetMeta, otherwise nothing."""
+        """Handle an event. now: local time in seconds, monotonic. Raises only MetaTooLarge, for SetMeta."""
         core = self._core
         core.effects = []
         if self._left:
             return core.effects
         if not self._started:
-            self._start(now)
+            self._start_timers(now)
         match event:
             case Received(sender, payload):
-                self._packet(sender, payload, now)
+                self._handle_packet(sender, payload, now)
             case Tick():
-                self._tick(now)
+                self._fire_due_timers(now)
             case Lagged(seconds):
-                core.health.lagged(seconds, now)
+                core.health.record_lag(seconds, now)
             case _:
-                self._command(event, now)
+                self._handle_command(event, now)
         if self._local.leaving and core.me not in core.broadcasts:
-            self._finish()
+            self._finish_leave()
         return core.effects
 
-    def _command(self, event: Contact | SetMeta | SetAddress | Leave | Forget | Retire | Readmit, now: float) -> None:
+    def _handle_command(
+        self, event: Contact | SetMeta | SetAddress | Leave | Forget | Retire | Readmit, now: float
+    ) -> None:
         match event:
             case Contact(contact, address):
                 self._contacts.add([(contact, address)], now)
@@ -144,184 +146,190 @@ class Swim:
             case SetAddress(address):
                 self._local.set_address(address, now)
             case Leave():
-                self._leave(now)
+                self._begin_leave(now)
             case Forget(member):
-                self._forget(member, now)
+                self._forget_member(member, now)
             case Retire(member):
-                self._retire(member, now)
+                self._retire_member(member, now)
             case Readmit(member):
                 self._core.forgotten.discard(member)
             case _:
                 assert_never(event)
 
-    def _start(self, now: float) -> None:
+    def _start_timers(self, now: float) -> None:
         core, config = self._core, self._core.config
         self._started = True
         core.table.put(msgspec.structs.replace(core.own, since=now))
         for kind, interval in (
             ("probe", config.probe_interval),
             ("sync", config.sync_interval),
-            ("reconnect", self._contacts.pause()),
+            ("reconnect", self._contacts.get_reconnect_delay()),
         ):
             core.timers.set((kind, ""), now + core.rng.random() * interval)
         self._contacts.add(self._first_contacts, now)
 
-    def _packet(self, sender: NodeId, payload: bytes, now: float) -> None:
+    def _handle_packet(self, sender: NodeId, payload: bytes, now: float) -> None:
         core = self._core
         if sender in core.forgotten:
             return
         try:
-            packet = unpack(payload)
+            packet = decode_packet(payload)
         except Malformed:
             self.rejected += 1
             return
         if sender == core.me:
-            core.conflict(core.me, (core.own.address, packet.address), packet.boot, now)
+            core.report_conflict(core.me, (core.own.address, packet.address), packet.boot, now)
             return
         self._update_boot(sender, packet, now)
         known = core.table.members.get(sender)
         if known is not None and known.incarnation == packet.incarnation:
-            self._claims.located(known, packet.address, now)
+            self._claims.check_address(known, packet.address, now)
         stale = known is not None and packet.boot < known.boot
         accused = False
         for message in packet.messages:
             try:
                 if stale:
-                    message = _without_claims(message)  # noqa: PLW2901  a replay, or an earlier boot
-                accused |= self._message(sender, packet.address, message, now)
+                    message = _strip_claims(message)  # noqa: PLW2901  a replay, or an earlier boot
+                accused |= self._handle_message(sender, packet.address, message, now)
             except Malformed:
                 self.rejected += 1
         if accused:
-            core.send(sender, packet.address, self._local.encoded())
+            core.send(sender, packet.address, self._local.encode_alive())
 
     def _update_boot(self, sender: NodeId, packet: Packet, now: float) -> None:
-        """Updates the sender's boot from the packet header, before its messages are read."""
-        if (corrected := self._boots.corrected(sender, packet, now)) is not None:
-            self._claims.correct(corrected)
-        if (rumour := self._boots.confirmed(sender, packet)) is not None:
-            self._claims.alive(rumour, sender, now)
+        """Update the sender's boot from the packet header, before its messages are read."""
+        if (corrected := self._boots.find_correction(sender, packet, now)) is not None:
+            self._claims.correct_boot(corrected)
+        if (rumour := self._boots.pop_confirmed_rumour(sender, packet)) is not None:
+            self._claims.apply_alive(rumour, sender, now)
 
-    def _message(self, sender: NodeId, address: str, message: Message, now: float) -> bool:
-        """Returns True if the sender considers this node suspect, dead or departed, and should get its current Alive at
+    def _handle_message(self, sender: NodeId, address: str, message: Message, now: float) -> bool:
+        """Return True if the sender considers this node suspect, dead or departed, and should get its current Alive at
         once.
         """
         match message:
             case Ping():
-                self._prober.pinged(sender, address, message)
+                self._prober.handle_ping(sender, address, message)
             case Ack():
-                self._prober.acked(sender, message, now)
+                self._prober.handle_ack(sender, message, now)
             case Nack():
-                self._prober.nacked(sender, message)
+                self._prober.handle_nack(sender, message)
             case PingRequest():
-                self._prober.requested(sender, address, message, now)
+                self._prober.handle_ping_request(sender, address, message, now)
             case Sync(answer, records):
-                accused = self._records(sender, records, now)
+                accused = self._handle_records(sender, records, now)
                 if not answer:
                     return accused
                 _send_member_list(self._core, sender, address, answer=False, now=now)
             case Alive() | Suspect() | Dead() | Departed():
-                return self._claim(message, sender, now)
+                return self._handle_claim(message, sender, now)
             case _:
                 assert_never(message)
         return False
 
-    def _claim(self, claim: Alive | Suspect | Dead | Departed, sender: NodeId, now: float) -> bool:
+    def _handle_claim(self, claim: Alive | Suspect | Dead | Departed, sender: NodeId, now: float) -> bool:
         if claim.id in self._core.forgotten:
             return False
         about_me = claim.id == self._core.me
         match claim:
             case Alive():
-                (self._local.described if about_me else self._claims.alive)(claim, sender, now)
+                (self._local.handle_alive_claim if about_me else self._claims.apply_alive)(claim, sender, now)
             case Suspect() | Dead() | Departed() if about_me:
-                return self._local.accused(claim.boot, claim.incarnation, sender, now)
+                return self._local.handle_accusation(claim.boot, claim.incarnation, sender, now)
             case Suspect():
-                self._claims.suspect(claim, sender, now)
+                self._claims.apply_suspect(claim, sender, now)
             case Dead():
-                self._claims.dead(claim, sender, now)
+                self._claims.apply_dead(claim, sender, now)
             case Departed():
-                self._claims.departed(claim, sender, now)
+                self._claims.apply_departed(claim, sender, now)
             case _:
                 assert_never(claim)
         return False
 
-    def _records(self, sender: NodeId, records: list[Record], now: float) -> bool:
+    def _handle_records(self, sender: NodeId, records: list[MemberRecord], now: float) -> bool:
         accused = False
         for record in records:
             try:
                 if record.id == self._core.me:
-                    accused = self._own_record(record, sender, now)
+                    accused = self._handle_own_record(record, sender, now)
                 elif record.id not in self._core.forgotten:
-                    self._claims.record(record, sender, now)
+                    self._claims.apply_record(record, sender, now)
             except Malformed:
                 self.rejected += 1
         return accused
 
-    def _own_record(self, record: Record, sender: NodeId, now: float) -> bool:
-        """Reads the sender's record of this node. Returns True if the record accuses it."""
-        ill = record.state is not State.ALIVE
-        accused = ill and self._local.accused(record.boot, record.incarnation, sender, now)
+    def _handle_own_record(self, record: MemberRecord, sender: NodeId, now: float) -> bool:
+        """Read the sender's record of this node. Returns True if the record accuses it."""
+        not_alive = record.state is not MemberState.ALIVE
+        accused = not_alive and self._local.handle_accusation(record.boot, record.incarnation, sender, now)
         claim = Alive(record.id, record.boot, record.incarnation, record.address, record.meta)
-        self._local.described(claim, sender, now)
+        self._local.handle_alive_claim(claim, sender, now)
         return accused
 
-    def _tick(self, now: float) -> None:
+    def _fire_due_timers(self, now: float) -> None:
         timers = self._core.timers
         while (timer := timers.pop(now)) is not None:
             late = now - timer.due
-            if timer.key[0] in JUDGEMENTS and late > max(LATE, LATE_SHARE * timer.span) and not timer.again:
-                self._postpone(timer, late, now)
+            if (
+                timer.key[0] in FAILURE_TIMERS
+                and late > max(MIN_LATE_SECONDS, LATE_SHARE * timer.span)
+                and not timer.postponed
+            ):
+                self._postpone_timer(timer, late, now)
             else:
-                self._fire(timer, now)
+                self._fire_timer(timer, now)
 
-    def _postpone(self, timer: Timer, late: float, now: float) -> None:
-        """Postpones a late judgement. Others may have answered in time, so they get the same time again."""
+    def _postpone_timer(self, timer: Timer, late: float, now: float) -> None:
+        """Postpone a failure timer that fired late. The answer may have arrived in time, so wait as long again."""
         core, config = self._core, self._core.config
-        core.health.lagged(late, now)
+        core.health.record_lag(late, now)
         pause = config.probe_timeout if timer.key[0] == "indirect" else config.probe_interval
-        core.timers.set(timer.key, now + pause, span=pause, again=True)
+        core.timers.set(timer.key, now + pause, span=pause, postponed=True)
 
-    def _fire(self, timer: Timer, now: float) -> None:
+    def _fire_timer(self, timer: Timer, now: float) -> None:
         match timer.key:
             case ("probe", _):
                 self._prober.start(now)
             case ("indirect", _):
-                self._prober.escalate(now)
+                self._prober.probe_indirectly(now)
             case ("repeat", _):
-                self._prober.repeat(now)
+                self._prober.retry_ping(now)
             case ("verdict", _):
-                self._prober.judge(now)
+                self._prober.fail_probe(now)
             case ("relay", int(sequence)):
-                self._prober.relay_due(sequence, now)
+                self._prober.on_relay_timeout(sequence, now)
             case ("gossip", _):
-                self._gossip(now)
+                self._run_gossip_round(now)
             case (kind, str(member)):
-                self._fire_rare(kind, NodeId(member), now)
+                self._fire_rare_timer(kind, NodeId(member), now)
 
-    def _fire_rare(self, kind: str, member: NodeId, now: float) -> None:
+    def _fire_rare_timer(self, kind: str, member: NodeId, now: float) -> None:
         match kind:
             case "sync":
-                self._sync(now)
+                self._run_push_pull(now)
             case "reconnect":
-                self._reconnect(now)
+                self._reconnect_dead(now)
             case "heal":
-                self._heal(now)
+                self._heal_partition(now)
             case "suspicion":
-                self._claims.expired(member, now)
+                self._claims.on_suspicion_expired(member, now)
             case "seek":
-                self._seek(member, now)
+                self._try_contact(member, now)
             case "reap":
-                self._claims.reap(member)
+                self._claims.reap_member(member)
             case "own boot":
                 self._boots.check_own_boot(now)
             case "leave":
-                self._core.broadcasts.drop(self._core.me)
+                self._core.broadcasts.discard(self._core.me)
 
-    def _gossip(self, now: float) -> None:
-        """One gossip round: sends to a few live or recently dead members."""
+    def _run_gossip_round(self, now: float) -> None:
+        """Send queued gossip to a few live or recently dead members."""
         core, config = self._core, self._core.config
-        targets = core.table.sample(
+        targets = core.table.sample_members(
             config.gossip_fanout,
-            lambda one: one.state in LIVE or (one.state is State.DEAD and now - one.since < config.gossip_to_dead),
+            lambda peer: (
+                peer.state in LIVE or (peer.state is MemberState.DEAD and now - peer.since < config.gossip_to_dead)
+            ),
         )
         if not targets:
             core.broadcasts.clear()
@@ -331,32 +339,32 @@ class Swim:
         if core.broadcasts:
             core.timers.set(("gossip", ""), now + config.gossip_interval)
 
-    def _sync(self, now: float) -> None:
+    def _run_push_pull(self, now: float) -> None:
         core, config = self._core, self._core.config
-        core.timers.set(("sync", ""), now + config.sync_pause(core.table.live))
-        for other in core.table.sample(1, lambda one: one.state is State.ALIVE):
+        core.timers.set(("sync", ""), now + config.scale_sync_interval(core.table.live_count))
+        for other in core.table.sample_members(1, lambda peer: peer.state is MemberState.ALIVE):
             _send_member_list(core, other.id, other.address, answer=True, now=now)
 
-    def _reconnect(self, now: float) -> None:
-        core, pause = self._core, self._contacts.pause()
+    def _reconnect_dead(self, now: float) -> None:
+        core, pause = self._core, self._contacts.get_reconnect_delay()
         core.timers.set(("reconnect", ""), now + pause * (0.75 + 0.5 * core.rng.random()))
         target = self._contacts.pick_dead()
         if target is not None:
             _send_member_list(core, *target, answer=True, now=now)
 
-    def _heal(self, now: float) -> None:
+    def _heal_partition(self, now: float) -> None:
         core, dead = self._core, self._contacts.sample_dead()
-        for one in dead:
-            core.send(one.id, one.address, *self._prober.accusation(one))
-        if dead and self._contacts.healing(now):
+        for peer in dead:
+            core.send(peer.id, peer.address, *self._prober.encode_accusation(peer))
+        if dead and self._contacts.is_healing(now):
             core.timers.set(("heal", ""), now + core.config.probe_interval)
 
-    def _seek(self, contact: NodeId, now: float) -> None:
-        address = self._contacts.seek(contact, now)
+    def _try_contact(self, contact: NodeId, now: float) -> None:
+        address = self._contacts.start_attempt(contact, now)
         if address is not None:
             _send_member_list(self._core, contact, address, answer=True, now=now)
 
-    def _leave(self, now: float) -> None:
+    def _begin_leave(self, now: float) -> None:
         core = self._core
         if self._local.leaving:
             return
@@ -365,29 +373,29 @@ class Swim:
         core.broadcasts.clear()
         self._local.leave(now)
         core.timers.set(("leave", ""), now + core.config.leave_timeout)
-        self._gossip(now)
+        self._run_gossip_round(now)
 
-    def _finish(self) -> None:
+    def _finish_leave(self) -> None:
         self._left = True
         self._core.timers.clear()
         self._core.broadcasts.clear()
         self._core.effects.append(Left())
 
-    def _forget(self, member: NodeId, now: float) -> None:
+    def _forget_member(self, member: NodeId, now: float) -> None:
         if member == self._core.me or member in self._core.forgotten:
             return
         self._core.forgotten.add(member)
-        self._contacts.drop(member)
-        self._claims.forget(member, now)
+        self._contacts.discard(member)
+        self._claims.forget_member(member, now)
 
-    def _retire(self, member: NodeId, now: float) -> None:
+    def _retire_member(self, member: NodeId, now: float) -> None:
         known = self._core.table.members.get(member)
-        if known is not None and known.state is State.DEAD:
-            self._claims.departed(Departed(known.id, known.boot, known.incarnation), known.id, now)
+        if known is not None and known.state is MemberState.DEAD:
+            self._claims.apply_departed(Departed(known.id, known.boot, known.incarnation), known.id, now)
 
 
-def _without_claims(message: Message) -> Message:
-    """Strips the claims from a message that comes from an earlier boot of its sender.
+def _strip_claims(message: Message) -> Message:
+    """Strip the claims from a message that comes from an earlier boot of its sender.
 
     The message still gets its answer. So a node that was restored from a backup learns that a later boot
     existed. Raises Malformed if the message is a claim.
@@ -401,7 +409,7 @@ def _without_claims(message: Message) -> Message:
             return message
 
 
-def _send_member_list(core: Core, to: NodeId, address: str, *, answer: bool, now: float) -> None:
+def _send_member_list(core: SwimContext, to: NodeId, address: str, *, answer: bool, now: float) -> None:
     """Send the member list to one node (push-pull), in parts that fit a packet.
 
     Only the last part asks for the other node's list, so that node merges ours before it answers.
@@ -411,8 +419,8 @@ def _send_member_list(core: Core, to: NodeId, address: str, *, answer: bool, now
         core.send(to, address, encode(Sync(answer and number == len(parts), records)))
 
 
-def _split_member_list(core: Core, now: float) -> list[list[Record]]:
-    parts: list[list[Record]] = [[]]
+def _split_member_list(core: SwimContext, now: float) -> list[list[MemberRecord]]:
+    parts: list[list[MemberRecord]] = [[]]
     room = PART_BYTES
     for member in core.table.members.values():
         if member.id in core.forgotten:
@@ -427,6 +435,6 @@ def _split_member_list(core: Core, now: float) -> list[list[Record]]:
     return parts
 
 
-def _build_record(member: Member, encoded_meta: bytes, now: float) -> Record:
+def _build_record(member: Member, encoded_meta: bytes, now: float) -> MemberRecord:
     age = 0 if member.state in LIVE else max(0, int(now - member.since))
-    return Record(member.id, member.boot, member.incarnation, member.state, member.address, encoded_meta, age)
+    return MemberRecord(member.id, member.boot, member.incarnation, member.state, member.address, encoded_meta, age)

@@ -7,40 +7,40 @@ from gossip.identity import NodeId
 from gossip.member import LIVE, Member
 
 
-class Table:
-    """members: all known members, this node included. live: how many are alive or suspect."""
+class MemberTable:
+    """members: all known members, this node included. live_count: how many are alive or suspect."""
 
     def __init__(self, me: Member, encoded_meta: bytes, rng: random.Random) -> None:
         self.members: dict[NodeId, Member] = {me.id: me}
         self.metas: dict[NodeId, bytes] = {me.id: encoded_meta}
-        self.live = 1
+        self.live_count = 1
         self._me = me.id
         self._rng = rng
         self._others: list[NodeId] = []
         self._next = 0
 
     def put(self, member: Member, encoded_meta: bytes | None = None) -> None:
-        """Adds or replaces a member. A new one is probed at a random point of the current round."""
+        """Add or replaces a member. A new one is probed at a random point of the current round."""
         known = self.members.get(member.id)
-        self.live += (member.state in LIVE) - (known is not None and known.state in LIVE)
+        self.live_count += (member.state in LIVE) - (known is not None and known.state in LIVE)
         self.members[member.id] = member
         if encoded_meta is not None:
             self.metas[member.id] = encoded_meta
         if known is None:
-            place = int(self._rng.random() * (len(self._others) + 1))
-            self._others.insert(place, member.id)
-            if place < self._next:
+            position = int(self._rng.random() * (len(self._others) + 1))
+            self._others.insert(position, member.id)
+            if position < self._next:
                 self._next += 1
 
     def remove(self, member: NodeId) -> None:
         known = self.members.pop(member)
         del self.metas[member]
-        self.live -= known.state in LIVE
+        self.live_count -= known.state in LIVE
         self._others.remove(member)
 
-    def next_probe(self) -> Member | None:
-        """Round robin over a list that is shuffled after each round, so each live member is probed within 2n-1
-        probes.
+    def next_probe_target(self) -> Member | None:
+        """Pick the next member, round robin over a list that is shuffled after each round. So each live member is
+        probed within 2n-1 probes.
         """
         for _ in range(len(self._others) + 1):
             if self._next >= len(self._others):
@@ -54,8 +54,8 @@ class Table:
                 return member
         return None
 
-    def sample(self, count: int, accept: Callable[[Member], bool]) -> list[Member]:
-        """Up to `count` distinct members that `accept` allows, excluding this node. Tries 3n times (memberlist,
+    def sample_members(self, count: int, accept: Callable[[Member], bool]) -> list[Member]:
+        """Return up to `count` distinct members that `accept` allows, excluding this node. Tries 3n times (memberlist,
         kRandomNodes).
         """
         others, chosen = self._others, list[Member]()

@@ -3,45 +3,45 @@
 import heapq
 from typing import NamedTuple
 
-Key = tuple[str, str | int]
+TimerKey = tuple[str, str | int]
 """The kind of timer, and the member or sequence that it belongs to ("" if the kind has only one timer)."""
 
 
 class Timer(NamedTuple):
-    """Ordered by due time, then by the order of setting. span: seconds that the timer was set for. again: it
-    fired late once and was postponed.
+    """Ordered by due time, then by the order of setting. span: seconds that the timer was set for. postponed: it
+    fired late once and was set again.
     """
 
     due: float
     order: int
-    key: Key
+    key: TimerKey
     span: float
-    again: bool
+    postponed: bool
 
 
 class Timers:
     def __init__(self) -> None:
         self._heap: list[Timer] = []
-        self._current: dict[Key, Timer] = {}
+        self._current: dict[TimerKey, Timer] = {}
         self._order = 0
 
-    def set(self, key: Key, due: float, *, span: float = 0.0, again: bool = False) -> None:
+    def set(self, key: TimerKey, due: float, *, span: float = 0.0, postponed: bool = False) -> None:
         self._order += 1
-        timer = Timer(due, self._order, key, span, again)
+        timer = Timer(due, self._order, key, span, postponed)
         self._current[key] = timer
         heapq.heappush(self._heap, timer)
 
-    def cancel(self, key: Key) -> None:
+    def cancel(self, key: TimerKey) -> None:
         self._current.pop(key, None)
 
-    def __contains__(self, key: Key) -> bool:
+    def __contains__(self, key: TimerKey) -> bool:
         return key in self._current
 
     def clear(self) -> None:
         self._heap.clear()
         self._current.clear()
 
-    def due(self) -> float | None:
+    def next_deadline(self) -> float | None:
         heap, current = self._heap, self._current
         while heap:
             timer = heap[0]
@@ -52,7 +52,7 @@ class Timers:
 
     def pop(self, now: float) -> Timer | None:
         """Removes and returns the next timer that is due."""
-        due = self.due()
+        due = self.next_deadline()
         if due is None or due > now:
             return None
         timer = heapq.heappop(self._heap)

@@ -10,7 +10,8 @@ Rules for changing a format that is sent or stored:
 1.  Add fields at the end, with a default that means the same as their absence. Never remove a field or change
     its type or meaning. Readers ignore fields that they do not know.
 2.  A new kind of message (bulk plane, gossip packet or roster) names the protocol that introduced it and is
-    sent only to nodes that speak it (`state.replication.messages.Message.since`). Readers skip unknown kinds, and
+    sent only to nodes that speak it (`state.replication.messages.ReplicaMessage.since`). Readers skip unknown kinds,
+    and
     still read the rest of the packet.
 3.  A new kind of fact is written only when the mesh speaks its protocol (`Core.protocol`). A node that does not
     know the kind logs, relays and hashes its envelopes without reading them, and may lose the fact in a
@@ -30,10 +31,10 @@ from collections.abc import Iterable
 from typing import Protocol
 
 PROTOCOL = 2
-OLDEST = 2
+OLDEST_PROTOCOL = 2
 
 
-class Speaker(Protocol):
+class ProtocolRange(Protocol):
     """The fields of a node's metadata that matter here."""
 
     @property
@@ -44,15 +45,15 @@ class Speaker(Protocol):
     def oldest(self) -> int: ...
 
 
-def spoken(metas: Iterable[Speaker], own: int = PROTOCOL) -> int:
-    """The protocol that a mesh of this node and these members speaks."""
+def negotiate_protocol(metas: Iterable[ProtocolRange], own: int = PROTOCOL) -> int:
+    """Return the protocol that a mesh of this node and these members speaks."""
     return min([own, *(meta.protocol for meta in metas)])
 
 
-def strangers(metas: Iterable[Speaker]) -> list[str]:
-    """One message for each member that shares no protocol with this node."""
+def describe_incompatible(metas: Iterable[ProtocolRange]) -> list[str]:
+    """Return one message for each member that shares no protocol with this node."""
     return [
-        f"{meta.name} speaks protocols {meta.oldest} to {meta.protocol}, this version {OLDEST} to {PROTOCOL}"
+        f"{meta.name} speaks protocols {meta.oldest} to {meta.protocol}, this version {OLDEST_PROTOCOL} to {PROTOCOL}"
         for meta in metas
-        if meta.protocol < OLDEST or meta.oldest > PROTOCOL
+        if meta.protocol < OLDEST_PROTOCOL or meta.oldest > PROTOCOL
     ]

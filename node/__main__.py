@@ -9,33 +9,35 @@ import socket
 import sys
 from collections.abc import Sequence
 
-from node.cli.node_flags import JOIN, Flags, join_token, parse, run_setup, without_token
-from node.config.config import Config, ConfigError, load
+from node.cli.node_flags import JOIN_VARIABLE, NodeFlags, parse_flags, read_join_token, run_setup, strip_join_token
+from node.config.config import Config, ConfigError, load_config
 
-AS_ROOT = "this node runs as root, so its plugins and programs can do anything on this host; give it a user of its own"
+ROOT_WARNING = (
+    "this node runs as root, so its plugins and programs can do anything on this host; give it a user of its own"
+)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the console script. Exit codes: 0 after an orderly stop, 1 after a failure, 2 when
     the node refuses to start.
     """
-    flags = parse(sys.argv[1:] if argv is None else argv)
+    flags = parse_flags(sys.argv[1:] if argv is None else argv)
     if flags.join is not None and argv is None:
-        os.environ[JOIN] = flags.join
-        os.execv(sys.executable, without_token(sys.orig_argv))  # noqa: S606 -- this program again
+        os.environ[JOIN_VARIABLE] = flags.join
+        os.execv(sys.executable, strip_join_token(sys.orig_argv))  # noqa: S606 -- this program again
     if flags.init or flags.check or flags.verify or flags.new_key:
         sys.exit(run_setup(flags, os.environ))
     try:
-        config = load(flags.config, os.environ, flags.settings)
+        config = load_config(flags.config, os.environ, flags.settings)
     except ConfigError as error:
         print(error, file=sys.stderr)
         sys.exit(2)
-    set_logging(config)
-    sys.exit(_run(config, flags))
+    configure_logging(config)
+    sys.exit(_run_node(config, flags))
 
 
-def _run(config: Config, flags: Flags) -> int:
-    from node.tuning import require_files, tune_interpreter
+def _run_node(config: Config, flags: NodeFlags) -> int:
+    from node.tuning import check_open_file_limit, tune_interpreter
 
     tune_interpreter()
 
@@ -49,8 +51,8 @@ def _run(config: Config, flags: Flags) -> int:
     from node.security.keys import BadKey
     from node.security.roster import BadRoster
     from node.transport.base import CannotBind
-    from node.transport.gate import Unguarded
-    from state.storage.log import Damaged, Unreadable
+    from node.transport.gate import InsecureLibzmq
+    from state.storage.log import LogDamaged, UnreadableStorage
 
     refusals = (
         CannotStart,
@@ -61,18 +63,18 @@ def _run(config: Config, flags: Flags) -> int:
         BadToken,
         CannotBind,
         JoinFailed,
-        Unguarded,
-        Unreadable,
+        InsecureLibzmq,
+        UnreadableStorage,
     )
     try:
-        require_files()
-        token = join_token(flags, os.environ)
-        os.environ.pop(JOIN, None)  # the workers need no token
-        return uvloop.run(_serve(config, token, salvage=flags.salvage))
+        check_open_file_limit()
+        token = read_join_token(flags, os.environ)
+        os.environ.pop(JOIN_VARIABLE, None)  # the workers need no token
+        return uvloop.run(_serve_until_stopped(config, token, salvage=flags.salvage))
     except refusals as error:
         print(f"collect-node: {error}", file=sys.stderr)
         return 2
-    except Damaged as error:
+    except LogDamaged as error:
         print(
             f"collect-node: {error}.\nNothing was changed. If other nodes hold copies, start with --salvage: this node "
             "keeps its intact records and fetches the rest from them. Without copies, the records in the damaged part "
@@ -94,19 +96,19 @@ def _run(config: Config, flags: Flags) -> int:
         return 1
 
 
-async def _serve(config: Config, token: str | None, *, salvage: bool) -> int:
+async def _serve_until_stopped(config: Config, token: str | None, *, salvage: bool) -> int:
     import structlog
 
-    from node.app import NO_FILES, App
-    from node.tuning import freeze_loaded
+    from node.app import NO_ROOT_WARNING, NodeApp
+    from node.tuning import freeze_loaded_objects
 
-    app = App(config, join=token, salvage=salvage)
+    app = NodeApp(config, join=token, salvage=salvage)
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in stop_signals():
+    for number in list_stop_signals():
         loop.add_signal_handler(number, stop.set)
     started = await app.start()
-    freeze_loaded()
+    freeze_loaded_objects()
     kind = "a new mesh" if started.founded else f"mesh {started.cluster.mesh_id}"
     sys.stdout.write(  # in one write: other threads log to the same stream, and programs parse these lines
         f"collect-node {app.version} {config.node.name} ({app.me}) in {kind}\n"
@@ -115,12 +117,12 @@ async def _serve(config: Config, token: str | None, *, salvage: bool) -> int:
     )
     sys.stdout.flush()
     if "default" not in config.roots:
-        print(NO_FILES, file=sys.stderr)
+        print(NO_ROOT_WARNING, file=sys.stderr)
     if os.geteuid() == 0:
-        structlog.get_logger().warning(AS_ROOT)
-    tell_manager("READY=1")
+        structlog.get_logger().warning(ROOT_WARNING)
+    notify_systemd("READY=1")
     await stop.wait()
-    tell_manager("STOPPING=1")
+    notify_systemd("STOPPING=1")
     if (failure := app.stop_conditions.failure) is not None:
         await app.stop(leave=False)
         print(f"collect-node: {failure}.", file=sys.stderr)
@@ -130,7 +132,7 @@ async def _serve(config: Config, token: str | None, *, salvage: bool) -> int:
     return 0
 
 
-def tell_manager(state: str) -> None:
+def notify_systemd(state: str) -> None:
     """Tell systemd the node's state, if its unit has `Type=notify`. See sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address.startswith(("/", "@")):
@@ -139,15 +141,13 @@ def tell_manager(state: str) -> None:
             manager.send(state.encode())
 
 
-def stop_signals() -> list[signal.Signals]:
-    """Signals on which a node leaves the mesh and stops. Includes SIGHUP (the terminal closes) unless
-    `nohup` set it to be ignored.
-    """
+def list_stop_signals() -> list[signal.Signals]:
+    """Return the signals that stop a node. They include SIGHUP (the terminal closes) unless `nohup` ignores it."""
     hangup = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
     return [signal.SIGTERM, signal.SIGINT, *hangup]
 
 
-def set_logging(config: Config) -> None:
+def configure_logging(config: Config) -> None:
     """Write all logs to standard error as text or JSON, including the logs of other libraries."""
     import structlog
 

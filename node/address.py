@@ -13,7 +13,7 @@ import psutil
 MAX_LENGTH = 255  # bytes
 WILDCARDS = ("0.0.0.0", "::", "*")  # noqa: S104  these are recognised, not bound
 LOOPBACK = "127.0.0.1"
-ELSEWHERE, ELSEWHERE_V6 = "192.0.2.1", "2001:db8::1"
+PROBE_ADDRESS, PROBE_ADDRESS_V6 = "192.0.2.1", "2001:db8::1"
 """Addresses for documentation (RFC 5737, RFC 3849). They stand for any host elsewhere; nothing is sent to them."""
 
 
@@ -21,7 +21,7 @@ class BadAddress(ValueError):
     """The text is not `host:port`. The message names the value and the expected form."""
 
 
-def split(address: str) -> tuple[str, int]:
+def split_address(address: str) -> tuple[str, int]:
     """Split `host:port` or `[v6]:port` into host and port (0 to 65535). Raises BadAddress."""
     host, colon, port = address.rpartition(":")
     bracketed = host.startswith("[") and host.endswith("]")
@@ -38,61 +38,61 @@ def split(address: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def join(host: str, port: int) -> str:
+def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def shifted(address: str, offset: int) -> str:
+def shift_port(address: str, offset: int) -> str:
     """Return the address with `offset` added to its port. Port 0 (pick a free port) stays 0.
     Raises BadAddress above 65535.
     """
-    host, port = split(address)
-    moved = join(host, port + offset if port else 0)
-    split(moved)
+    host, port = split_address(address)
+    moved = join_address(host, port + offset if port else 0)
+    split_address(moved)
     return moved
 
 
-def advertised(bound: str, advertise: str | None, offset: int = 0) -> str:
+def choose_advertised_address(bound: str, advertise: str | None, offset: int = 0) -> str:
     """Return the address that other nodes dial for a socket bound at `bound`.
 
     `advertise`: a host, which keeps the bound port, or `host:port`, to which `offset` is added. None: the bound
-    host, or the result of `outward` for a wildcard. `offset`: ports from `mesh.bind` to this socket.
+    host, or the result of `find_outward_address` for a wildcard. `offset`: ports from `mesh.bind` to this socket.
     """
-    host, port = split(bound)
+    host, port = split_address(bound)
     if advertise:
         with contextlib.suppress(BadAddress):
-            return shifted(advertise, offset)
-        return join(advertise.strip("[]"), port)
-    return join(outward(v6=host == "::"), port) if host in WILDCARDS else bound
+            return shift_port(advertise, offset)
+        return join_address(advertise.strip("[]"), port)
+    return join_address(find_outward_address(v6=host == "::"), port) if host in WILDCARDS else bound
 
 
-def outward(*, v6: bool = False) -> str:
+def find_outward_address(*, v6: bool = False) -> str:
     """Return the address of this host that other nodes are most likely to reach. Sends nothing.
 
     This is the source address of the default route. A host without one (an isolated network) uses the address of an
     interface, or else loopback. `v6`: fall back to IPv6 if the host has no IPv4 address.
     """
-    address = _routed(socket.AF_INET, ELSEWHERE) or _of_interface(socket.AF_INET)
+    address = _find_route_source(socket.AF_INET, PROBE_ADDRESS) or _find_interface_address(socket.AF_INET)
     if v6 and not address:
-        address = _routed(socket.AF_INET6, ELSEWHERE_V6) or _of_interface(socket.AF_INET6)
+        address = _find_route_source(socket.AF_INET6, PROBE_ADDRESS_V6) or _find_interface_address(socket.AF_INET6)
     return address or LOOPBACK
 
 
-def _routed(family: socket.AddressFamily, there: str) -> str:
+def _find_route_source(family: socket.AddressFamily, destination: str) -> str:
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((there, 9))
+        probe.connect((destination, 9))
         return str(probe.getsockname()[0])
     return ""
 
 
-def _of_interface(family: socket.AddressFamily) -> str:
+def _find_interface_address(family: socket.AddressFamily) -> str:
     """Return the address of an interface that is up, or "". Assigned addresses come before link-local ones."""
-    addresses = [ipaddress.ip_address(each) for each in local_addresses(family) if "%" not in each]
+    addresses = [ipaddress.ip_address(each) for each in list_local_addresses(family) if "%" not in each]
     usable = sorted((each for each in addresses if not each.is_loopback), key=lambda each: each.is_link_local)
     return str(usable[0]) if usable else ""
 
 
-def local_addresses(*families: socket.AddressFamily) -> list[str]:
+def list_local_addresses(*families: socket.AddressFamily) -> list[str]:
     """Return the addresses of all interfaces that are up. Link-local IPv6 addresses end in `%interface`."""
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
     return [
@@ -103,7 +103,7 @@ def local_addresses(*families: socket.AddressFamily) -> list[str]:
     ]
 
 
-def host_of(authority: str) -> str:
+def parse_host(authority: str) -> str:
     """Return the host in `host:port` without IPv6 brackets, or "" if the text cannot be parsed."""
     try:
         return urlsplit(f"//{authority}").hostname or ""

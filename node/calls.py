@@ -27,7 +27,7 @@ import msgspec
 
 from collect_node.schema.cluster import Concern, TaskLag
 from collect_node.schema.tasks import Finding, Task
-from node.problems import refuse
+from node.problems import build_refusal
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -98,7 +98,7 @@ def decode_call(call_type: type[C], arguments: dict[str, Any]) -> C:
     try:
         return cast("C", msgspec.convert(arguments, call_type))
     except msgspec.ValidationError as error:
-        raise refuse(400, "malformed-call", f"the call {call_type.wire_name} is malformed: {error}") from None
+        raise build_refusal(400, "malformed-call", f"the call {call_type.wire_name} is malformed: {error}") from None
 
 
 # ---- calls from one service to another

@@ -12,7 +12,7 @@ from node.api.auth import ExposureError, read_token
 from node.api.certificate import TlsError, load_tls
 from node.config.config import Config
 from node.files import CannotStart, require_usable
-from node.membership.bootstrap import two_meshes
+from node.membership.bootstrap import describe_mesh_mismatch
 from node.security.data_keys import DataKeys
 from node.security.join_tokens import BadToken, parse_token
 from node.security.keys import BadKey, read_cluster_key
@@ -20,7 +20,7 @@ from node.security.keys import BadKey, read_cluster_key
 REFUSALS = (CannotStart, ExposureError, TlsError, BadKey, BadToken)
 
 
-def obstacles(config: Config, join: str | None) -> list[str]:
+def find_startup_problems(config: Config, join: str | None) -> list[str]:
     """Return a message for each problem, with its remedy. `join`: the token given with `--join`."""
     http = config.http
     checks: list[Callable[[], object]] = [
@@ -55,4 +55,4 @@ def _require_one_mesh(join: str | None, key_file: Path | None) -> None:
     key = read_cluster_key(key_file) if key_file else None
     token = parse_token(join) if join is not None else None
     if key and token and key.mesh_id != token.mesh_id:
-        raise CannotStart(two_meshes(token.mesh_id, key.mesh_id))
+        raise CannotStart(describe_mesh_mismatch(token.mesh_id, key.mesh_id))

@@ -3,11 +3,11 @@
 import time
 
 
-def boottime() -> float:
-    """The clock for all durations, in seconds. It keeps running while the machine is suspended."""
+def read_boottime() -> float:
+    """Read the clock for all durations, in seconds. It keeps running while the machine is suspended."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def wall_ms() -> int:
-    """The time of day: milliseconds since the epoch."""
+def read_wall_ms() -> int:
+    """Read the time of day, in milliseconds since the epoch."""
     return time.time_ns() // 1_000_000

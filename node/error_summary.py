@@ -5,12 +5,12 @@ from collections.abc import Iterable
 
 from collect_node.schema.tasks import ErrorEntry
 
-VARIES = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+)*")
+VARIABLE_PARTS = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+)*")
 
 
-def common_part(error: str) -> str:
-    """The error without the parts that vary for one cause: quoted names, paths, numbers, and the remedy."""
-    return VARIES.sub("…", error).partition("; ")[0]
+def normalize_error(error: str) -> str:
+    """Remove the parts that vary between errors with one cause: quoted names, paths, numbers, and the remedy."""
+    return VARIABLE_PARTS.sub("…", error).partition("; ")[0]
 
 
 def describe_dead_letters(count: int, ref: str) -> str:
@@ -21,15 +21,15 @@ def describe_dead_letters(count: int, ref: str) -> str:
     )
 
 
-def causes(errors: Iterable[ErrorEntry]) -> list[str]:
+def summarize_errors(errors: Iterable[ErrorEntry]) -> list[str]:
     groups: dict[tuple[str, str, bool], list[ErrorEntry]] = {}
     for entry in errors:
         cause = entry.reason if entry.attempt else entry.code  # the reason of a dead letter names its place
         groups.setdefault((entry.step, cause, entry.attempt > 0), []).append(entry)
-    return [f"{_place(group)}: {group[0].reason}{_attempts(group)}" for group in groups.values()]
+    return [f"{_describe_location(group)}: {group[0].reason}{_describe_attempts(group)}" for group in groups.values()]
 
 
-def _place(group: list[ErrorEntry]) -> str:
+def _describe_location(group: list[ErrorEntry]) -> str:
     first = group[0]
     if first.attempt:
         return f"{len(group)} shards" if len(group) > 1 else f"{first.step} {first.shard}".rstrip()
@@ -40,8 +40,10 @@ def _place(group: list[ErrorEntry]) -> str:
     return f"{count:,} record{'s' if count > 1 else ''} set aside by {first.step}{example}"
 
 
-def _attempts(group: list[ErrorEntry]) -> str:
-    """How often the shards were tried, and when the first of them is tried again."""
+def _describe_attempts(group: list[ErrorEntry]) -> str:
+    """Say how often the shards were tried, and when the first of them is tried again."""
     attempt = max(entry.attempt for entry in group)
-    again = min((entry.retry_at for entry in group if entry.retry_at), default=None)
-    return (f" (attempt {attempt})" if attempt else "") + (f"; the next attempt is at {again}" if again else "")
+    next_retry = min((entry.retry_at for entry in group if entry.retry_at), default=None)
+    return (f" (attempt {attempt})" if attempt else "") + (
+        f"; the next attempt is at {next_retry}" if next_retry else ""
+    )

@@ -20,7 +20,7 @@ OLDEST_FORMAT = 2
 """The format of version 1.0.0, and of a directory without a `format` file."""
 FORMAT_FILE = "format"
 _FORMAT = re.compile(r"format = (?P<format>[1-9][0-9]{0,3})\nversion = (?P<version>[^\n]{1,40})\n")
-RESERVE = 32 << 20
+RESERVED_BYTES = 32 << 20
 """Bytes kept free for the log of running tasks. On a small disk, a tenth of the disk."""
 
 
@@ -41,9 +41,9 @@ class DataDirectory:
             _keep_private(path)
             self._fd = os.open(path / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
         except FileExistsError:
-            raise _unusable(path, "it is not a folder") from None
+            raise _build_unusable_error(path, "it is not a folder") from None
         except OSError as error:
-            raise _unusable(path, str(error.strerror)) from None
+            raise _build_unusable_error(path, str(error.strerror)) from None
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -55,7 +55,7 @@ class DataDirectory:
             os.close(self._fd)
             raise
 
-    def used_by(self, version: str, *, upgraded: bool = True) -> None:
+    def record_version(self, version: str, *, upgraded: bool = True) -> None:
         """Record the format and version that now write this directory, so that an older version can refuse it.
 
         `upgraded`: the whole mesh speaks the newest protocol. Otherwise the format stays.
@@ -67,14 +67,13 @@ class DataDirectory:
             replace_file(path, text.encode())
         self.format = number
 
-    def free(self) -> int:
-        """Bytes free on the directory's disk."""
+    def measure_free_bytes(self) -> int:
         return shutil.disk_usage(self.path).free
 
     @functools.cached_property
     def reserve(self) -> int:
         """The node accepts nothing new while fewer bytes than this are free."""
-        return min(RESERVE, shutil.disk_usage(self.path).total // 10)
+        return min(RESERVED_BYTES, shutil.disk_usage(self.path).total // 10)
 
     def close(self) -> None:
         os.close(self._fd)
@@ -88,7 +87,7 @@ def _keep_private(path: Path) -> None:
     if info.st_uid == os.geteuid():
         path.chmod(info.st_mode & 0o700)
     elif info.st_mode & 0o002:
-        raise _unusable(path, "every user of this host can write there")
+        raise _build_unusable_error(path, "every user of this host can write there")
 
 
 def require_usable(path: Path) -> None:
@@ -99,22 +98,22 @@ def require_usable(path: Path) -> None:
     try:
         nearest = next(each for each in (path, *path.parents) if each.is_symlink() or each.exists())
         if not nearest.is_dir():
-            raise _unusable(path, "it is not a folder" if nearest == path else f"{nearest} is not a folder")
+            raise _build_unusable_error(path, "it is not a folder" if nearest == path else f"{nearest} is not a folder")
         if not os.access(nearest, os.W_OK | os.X_OK):
-            raise _unusable(path, f"this user cannot write in {nearest}")
+            raise _build_unusable_error(path, f"this user cannot write in {nearest}")
     except OSError as error:
-        raise _unusable(path, str(error.strerror)) from None
+        raise _build_unusable_error(path, str(error.strerror)) from None
     require_format(path)
 
 
-def _unusable(path: Path, why: str) -> CannotStart:
+def _build_unusable_error(path: Path, why: str) -> CannotStart:
     return CannotStart(
         f"node.data_dir {path} cannot be used: {why}; choose another with --data-dir, or give this user write access"
     )
 
 
 def require_format(folder: Path) -> int:
-    """The directory's format. Raises CannotStart unless this version can read it."""
+    """Return the directory's format. Raises CannotStart unless this version can read it."""
     path = folder / FORMAT_FILE
     if not path.exists():
         return OLDEST_FORMAT

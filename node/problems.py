@@ -27,14 +27,14 @@ class Refused(Exception):
         return cls(msgspec.convert(value["problem"], Problem), retry_after=value.get("retry_after"))
 
 
-PREFIX = "urn:collect-node:problem:"
-MOST = 100
+PROBLEM_TYPE_PREFIX = "urn:collect-node:problem:"
+MAX_ERRORS = 100
 """Errors reported per request. Finding the nearest known word for each of 60,000 keys blocked the event loop
 for 5 seconds.
 """
 
 
-def problem(
+def build_problem(
     status: int,
     kind: str,
     detail: str,
@@ -45,7 +45,7 @@ def problem(
 ) -> Problem:
     """Build a problem. `kind`: a short stable word that programs can test; it ends the problem's `type`."""
     return Problem(
-        type=PREFIX + kind,
+        type=PROBLEM_TYPE_PREFIX + kind,
         title=title or HTTPStatus(status).phrase,
         status=status,
         detail=detail,
@@ -54,7 +54,7 @@ def problem(
     )
 
 
-def refuse(
+def build_refusal(
     status: int,
     kind: str,
     detail: str,
@@ -63,22 +63,24 @@ def refuse(
     retry_after: float | None = None,
 ) -> Refused:
     """Build a `Refused` to raise. `retry_after`: seconds until a retry makes sense."""
-    return Refused(problem(status, kind, detail, errors=errors), retry_after=retry_after)
+    return Refused(build_problem(status, kind, detail, errors=errors), retry_after=retry_after)
 
 
-def invalid(errors: Sequence[ProblemItem], what: str = "the task") -> Refused:
-    """Refuse a request because of these errors in its content."""
-    return Refused(problem(422, "invalid", count_errors(errors, what), errors=errors, title="Invalid request"))
+def build_validation_error(errors: Sequence[ProblemItem], what: str = "the task") -> Refused:
+    """Build the refusal of a request whose content has these errors."""
+    return Refused(
+        build_problem(422, "invalid", summarize_problems(errors, what), errors=errors, title="Invalid request")
+    )
 
 
-def count_errors(errors: Sequence[ProblemItem], what: str) -> str:
-    """Summarise all errors in one sentence. With MOST errors or more, the number is a lower bound."""
-    more = "at least " if len(errors) >= MOST else ""
+def summarize_problems(errors: Sequence[ProblemItem], what: str) -> str:
+    """Summarize all errors in one sentence. With `MAX_ERRORS` or more, the number is a lower bound."""
+    more = "at least " if len(errors) >= MAX_ERRORS else ""
     number = "one error" if len(errors) == 1 else f"{more}{len(errors)} errors"
     return f"{what} has {number}: {errors[0].pointer or '/'}: {errors[0].message}"
 
 
-def bad_parameter(name: str, message: str, *, value: str | None = None, allowed: object = None) -> Refused:
-    """Refuse a query parameter or header."""
+def build_parameter_error(name: str, message: str, *, value: str | None = None, allowed: object = None) -> Refused:
+    """Build the refusal of a query parameter or header."""
     item = ProblemItem(pointer="", message=f"{name}: {message}", value=value, allowed=allowed)
-    return Refused(problem(400, "parameter", item.message, errors=[item], title="Invalid parameter"))
+    return Refused(build_problem(400, "parameter", item.message, errors=[item], title="Invalid parameter"))

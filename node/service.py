@@ -1,4 +1,4 @@
-"""Defines `Service`, one capability of a node, and `Host`, the parts of the node that a service can use.
+"""Defines `Service`, one capability of a node, and `ServiceHost`, the parts of the node that a service can use.
 
 To add a capability, write a subclass of `Service` in a module or folder of `node/services`, and add it to `SERVICES` in
 `node/services/__init__.py`. Services do not import each other. They interact through the host's events, calls between
@@ -16,14 +16,14 @@ from structlog import get_logger
 
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
-from gossip.member import State
-from node.api.app import Guard, Witness
+from gossip.member import MemberState
+from node.api.app import Guard, ResponseHook
 from node.api.route import Route, find_routes
 from node.calls import Call, CallHandler, find_handlers
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
-from node.core.protocol.jobs import Job, Report
+from node.core.protocol.jobs import Job, JobReport
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.results import RunCounters
 from node.execution.roots import FolderRoots
@@ -38,21 +38,21 @@ from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
-from node.runtime.sharing import keep
+from node.runtime.sharing import run_enrollment
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
-from node.security.shared_records import Commons, R
+from node.security.shared_records import R, SharedRecords
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 
 log = get_logger(__name__)
 
 T = TypeVar("T")
-C = TypeVar("C", bound=Commons[Any])
+C = TypeVar("C", bound=SharedRecords[Any])
 
-CANCEL_AGAIN = 15.0  # seconds that a cancelled coroutine has to clean up
+CANCEL_TIMEOUT = 15.0  # seconds that a cancelled coroutine has to clean up
 
 SubmitCheck = Callable[[str, Sequence[bytes]], Awaitable[None]]
 """(tenant, canonical specs): raises Refused for tasks that may not be submitted now."""
@@ -73,7 +73,7 @@ class Metric(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Host:
+class ServiceHost:
     """`data`: the data directory. `services`: all services of this node. `notices`: what an operator should know about
     this node's place in the network.
     """
@@ -96,15 +96,15 @@ class Host:
     roots: FolderRoots
     secrets: Secrets
     access: AccessTokens
-    commons: Mapping[type[Commons[Any]], Commons[Any]]
+    commons: Mapping[type[SharedRecords[Any]], SharedRecords[Any]]
     rules: NetworkRules
-    refused: Callable[[], int]
+    count_refused: Callable[[], int]
     """How many connections and messages from outsiders were refused."""
     notices: Callable[[], Iterable[str]]
     plugin_counts: Callable[[], Mapping[str, Mapping[str, int]]]
     """Plugin -> what it counts -> the sum since this node started."""
     memory: MemoryLimits
-    run_in_worker: Callable[[Job, float], Awaitable[Report]]
+    run_in_worker: Callable[[Job, float], Awaitable[JobReport]]
     """Runs a job that belongs to no run, with a time limit in seconds, and returns its last report."""
     quotas: Quotas = dataclasses.field(default_factory=Quotas)
     services: "list[Service]" = dataclasses.field(default_factory=list)
@@ -121,11 +121,11 @@ class Host:
     @property
     def node_facts(self) -> Mapping[NodeId, NodeFacts]:
         """What each node last reported about itself: its plugins, secrets and roots."""
-        return self.core.steward.leasing.facts
+        return self.core.steward.leasing.node_facts
 
     async def ask_live_nodes(self, call: Call[T]) -> dict[NodeId, T | None]:
         """Send a call to all live nodes. The answer is None for a node that refuses, or takes more than a second."""
-        return await self.rpc.call_all(self.core.ownership.live(), call)
+        return await self.rpc.call_all(self.core.ownership.get_live_nodes(), call)
 
     async def collect_outcomes(self, call: Call[T], *, within: float) -> list[tuple[str, T | Exception]]:
         """Send a call to all live nodes, and list each node's name with its answer or error. Names may repeat."""
@@ -133,23 +133,23 @@ class Host:
         async def ask(node: NodeId) -> tuple[str, T | Exception]:
             name = self.core.ownership.members[node].meta.name
             try:
-                return name, await self.rpc.call(node, call, timeout=within)
+                return name, await self.rpc.call_node(node, call, timeout=within)
             except (NoAnswer, Refused) as error:
                 return name, error
 
-        return await asyncio.gather(*map(ask, sorted(self.core.ownership.live())))
+        return await asyncio.gather(*map(ask, sorted(self.core.ownership.get_live_nodes())))
 
     def list_dead_nodes(self) -> list[str]:
         """List the names of the members that are dead."""
         members = self.core.ownership.members.values()
-        return [member.meta.name for member in members if member.state is State.DEAD]
+        return [member.meta.name for member in members if member.state is MemberState.DEAD]
 
-    async def share_records(self, commons: Commons[R], *records: R) -> None:
+    async def share_records(self, commons: SharedRecords[R], *records: R) -> None:
         """Change records on all live members and save them here. Raises Refused if the node stops or cannot write."""
-        await keep(self.membership, lambda enrollment: enrollment.share(commons, *records))
+        await run_enrollment(self.membership, lambda enrollment: enrollment.share_records(commons, *records))
 
-    def shared(self, kind: type[C]) -> C:
-        """The records of a kind that a service names in `commons`."""
+    def get_shared_records(self, kind: type[C]) -> C:
+        """Return the records of a kind that a service names in `commons`."""
         return cast("C", self.commons[kind])
 
 
@@ -159,63 +159,63 @@ class Service:
     Its methods with `@get`, `@post` and so on are HTTP operations; `tag` is their group in /openapi.json.
     `route_owners`: further objects with such methods.
     `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
-    `commons`: its kinds of records that all members hold. It gets them from `host.shared`.
+    `shared_records`: its kinds of records that all members hold. It gets them from `host.shared`.
     `calls`: the handlers of the calls that it answers, from `node.calls.find_handlers`.
-    `guards`: may refuse any HTTP request. `witnesses`: see each answer. `checks`: may refuse a submit.
+    `guards`: may refuse any HTTP request. `response_hooks`: see each answer. `checks`: may refuse a submit.
     """
 
     tag: ClassVar[str]
     route_owners: Sequence[object] = ()
     settings: ClassVar[Sequence[Setting[Any]]] = ()
-    commons: ClassVar[Sequence[type[Commons[Any]]]] = ()
+    shared_records: ClassVar[Sequence[type[SharedRecords[Any]]]] = ()
     calls: Mapping[str, CallHandler] = MappingProxyType({})
     guards: Sequence[Guard] = ()
-    witnesses: Sequence[Witness] = ()
+    response_hooks: Sequence[ResponseHook] = ()
     checks: Sequence[SubmitCheck] = ()
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         self.host = host
 
     def list_routes(self) -> list[Route]:
         """List the HTTP operations of the service and of its `route_owners`."""
         return [route for owner in (self, *self.route_owners) for route in find_routes(owner)]
 
-    async def metrics(self) -> Iterable[Metric]:
-        """This service's metrics for `GET /metrics`."""
+    async def collect_metrics(self) -> Iterable[Metric]:
+        """Return this service's metrics for `GET /metrics`."""
         return ()
 
-    def warnings(self) -> Iterable[str]:
-        """Sentences for `collect cluster`."""
+    def list_warnings(self) -> Iterable[str]:
+        """Return warnings for `collect cluster`, one sentence each."""
         return ()
 
-    def concerns(self, _tenant: str | None, /) -> Iterable[Concern]:
-        """What is wrong with the tasks of this tenant, or of all tenants, anywhere in the mesh."""
+    def list_concerns(self, _tenant: str | None, /) -> Iterable[Concern]:
+        """List what is wrong with the tasks of this tenant, or of all tenants, anywhere in the mesh."""
         return ()
 
     async def run(self) -> None:
         """The service's background work. Cancelled when the node stops; a failure is logged."""
 
 
-def make_services(kinds: Iterable[type[Service]], host: Host) -> None:
+def make_services(kinds: Iterable[type[Service]], host: ServiceHost) -> None:
     """Make the services, and answer the calls of other nodes. Raises ValueError if two share the name of a call."""
     calls = find_handlers(host.locks)
     for kind in kinds:
-        host.settings.declare(kind.settings)
+        host.settings.declare_settings(kind.settings)
         service = kind(host)
-        if doubles := calls.keys() & service.calls.keys():
-            raise ValueError(f"two services answer the call {min(doubles)}")
+        if duplicates := calls.keys() & service.calls.keys():
+            raise ValueError(f"two services answer the call {min(duplicates)}")
         calls |= service.calls
         host.services.append(service)
-    host.rpc.serve(calls)
+    host.rpc.register_operations(calls)
 
 
-class Background:
+class BackgroundTasks:
     """Coroutines that run until `stop`. A coroutine may end earlier; if it raises, the error is logged."""
 
     def __init__(self) -> None:
         self._tasks: list[asyncio.Task[Any]] = []
 
-    def run(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+    def spawn_task(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         task = asyncio.get_running_loop().create_task(coroutine, name=repr(coroutine))
         task.add_done_callback(_log_failure)
         self._tasks.append(task)
@@ -226,7 +226,7 @@ class Background:
         while running:
             for task in running:
                 task.cancel()
-            _, running = await asyncio.wait(running, timeout=CANCEL_AGAIN)
+            _, running = await asyncio.wait(running, timeout=CANCEL_TIMEOUT)
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:

@@ -4,20 +4,20 @@ import gc
 import resource
 import sys
 
-LEAST_FILES = 128
+MIN_OPEN_FILES = 128
 """Open files for a node with a few members, half of them in reserve. With many members, or outsiders at its ports, a
 node needs thousands.
 """
 
 
-def require_files() -> None:
+def check_open_file_limit() -> None:
     """Raise CannotStart if this process cannot open as many files as every node needs."""
     from node.files import CannotStart
 
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limit != resource.RLIM_INFINITY and limit < LEAST_FILES:
+    if limit != resource.RLIM_INFINITY and limit < MIN_OPEN_FILES:
         raise CannotStart(
-            f"this process can open {limit} files (ulimit -Hn), but a node needs at least {LEAST_FILES}, or 8192 "
+            f"this process can open {limit} files (ulimit -Hn), but a node needs at least {MIN_OPEN_FILES}, or 8192 "
             "if outsiders can reach its ports: raise the limit (LimitNOFILE in its systemd unit)"
         )
 
@@ -33,7 +33,7 @@ def tune_interpreter() -> None:
     sys.setswitchinterval(0.001)
 
 
-def freeze_loaded() -> None:
+def freeze_loaded_objects() -> None:
     """Exempt all existing objects from later garbage collections. Call this once everything is loaded.
 
     Do not collect first: that frees only about 3,000 objects, and holds up the first answers for 60 to 100 ms.

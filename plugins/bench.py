@@ -44,7 +44,7 @@ class BenchSource(Source[BenchOptions]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the batches. Record `n` holds its number in `c1`; the other columns share the remaining bytes."""
         options = self.options
-        rest = _rest(options.columns, max(options.record_bytes // options.columns - 1, 1))
+        filler = _build_filler_columns(options.columns, max(options.record_bytes // options.columns - 1, 1))
         width = max(options.record_bytes, 1)
         size = min(
             context.batch_records,
@@ -59,7 +59,7 @@ class BenchSource(Source[BenchOptions]):
             end = min(start + size, options.records)
             yield Batch(
                 stream="",
-                records=[{"c1": str(number), **rest} for number in range(start, end)],
+                records=[{"c1": str(number), **filler} for number in range(start, end)],
                 start=position,
                 end=end,
                 bytes=(end - start) * options.record_bytes,
@@ -70,8 +70,8 @@ class BenchSource(Source[BenchOptions]):
 
 
 @functools.lru_cache(maxsize=16)
-def _rest(columns: int, width: int) -> dict[str, str]:
-    """All columns but the first. Every record shares this dict; do not change it."""
+def _build_filler_columns(columns: int, width: int) -> dict[str, str]:
+    """Build all columns but the first. Every record shares this dict; do not change it."""
     return {f"c{index}": "x" * width for index in range(2, columns + 1)}
 
 

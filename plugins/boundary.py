@@ -37,22 +37,22 @@ concatenated digests of the keys in Base64.
 """
 
 
-class Note(msgspec.Struct, array_like=True):
-    """What a run tells the next one.
+class BoundaryState(msgspec.Struct, array_like=True):
+    """The state that a run saves for the next one.
 
-    `value`: the upper bound of the run. `ties`: the keys of the rows with that value. `odd`: the keys of the rows
-    without a usable value. Both are None if they are unknown or too many. `tie_count`, `odd_count`: the number of these
-    rows; version 1.0.0 did not note them.
+    `value`: the upper bound of the run. `ties`: the keys of the rows with that value. `null_cursor`: the keys of the
+    rows without a usable value. Both are None if they are unknown or too many. `tie_count`, `null_cursor_count`: the
+    number of these rows; version 1.0.0 did not save them.
     """
 
     value: Any = None
     ties: Keys | None = None
-    odd: Keys | None = None
+    null_cursor: Keys | None = None
     tie_count: int | None = None
-    odd_count: int | None = None
+    null_cursor_count: int | None = None
 
 
-class Group(msgspec.Struct, omit_defaults=True):
+class KeyGroup(msgspec.Struct, omit_defaults=True):
     """Rows to collect by their keys, if they still have the cursor value `value`, or still have none if it is None.
 
     `keys`: None stands for all rows with that value. `without`: keys to leave out.
@@ -62,10 +62,10 @@ class Group(msgspec.Struct, omit_defaults=True):
     keys: Keys | None
     without: Keys = ""
 
-    def key_test(self) -> Callable[[Position], bool]:
+    def build_key_filter(self) -> Callable[[Position], bool]:
         """Return a function that tells whether a key belongs to the group."""
-        excluded = _membership(self.without)
-        included = None if self.keys is None else _membership(self.keys)
+        excluded = _build_membership_test(self.without)
+        included = None if self.keys is None else _build_membership_test(self.keys)
         return lambda key: (included is None or included(key)) and not excluded(key)
 
 
@@ -80,9 +80,9 @@ class KeyList(msgspec.Struct):
         if self.count <= MAX_KEYS:
             self.keys.append(key)
 
-    def pack(self) -> Keys | None:
+    def compact_keys(self) -> Keys | None:
         """Return the keys in their compact form, or None if there are too many."""
-        return _pack(self.keys) if self.count <= MAX_KEYS else None
+        return _compact_keys(self.keys) if self.count <= MAX_KEYS else None
 
 
 class BoundaryRows(NamedTuple):
@@ -90,20 +90,20 @@ class BoundaryRows(NamedTuple):
 
     at_cursor: KeyList
     at_bound: KeyList
-    odd: KeyList
+    null_cursor: KeyList
 
 
-class Boundary(NamedTuple):
+class BoundaryPlan(NamedTuple):
     """What a run does at its boundary. `unidentified`: the number of new rows that cannot be told from old ones."""
 
-    note: Note
-    groups: list[Group]
+    state: BoundaryState
+    groups: list[KeyGroup]
     unidentified: int = 0
 
     @property
     def covers_bound(self) -> bool:
         """Whether a group has the rows at the upper bound, so that the other shards must leave them out."""
-        return self.note.ties is not None
+        return self.state.ties is not None
 
     def describe_loss(self, source: str, field: str) -> str:
         return (
@@ -118,49 +118,57 @@ def find_future_limit(now: float) -> str:
     return f"{datetime.fromtimestamp(now, UTC) + MAX_AHEAD:%Y-%m-%d}"
 
 
-def equal_to(value: Any) -> Callable[[Any], bool]:
+def build_equality_test(value: Any) -> Callable[[Any], bool]:
     """Return a test for the values that are equal to a cursor value, however they are spelled."""
     at_least, above = ordering.build_cursor_filter(value, inclusive=True), ordering.build_cursor_filter(value)
     return lambda other: at_least(other) and not above(other)
 
 
-def plan_boundary(since: Since, bound: Any, rows: BoundaryRows, last: Note) -> Boundary:
-    """Decide which rows a run collects by their keys. `bound`: its upper bound. `last`: the previous run's note."""
-    note = Note(bound, rows.at_bound.pack(), rows.odd.pack(), rows.at_bound.count, rows.odd.count)
+def plan_boundary(since: Since, bound: Any, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
+    """Decide which rows a run collects by key. `bound`: its upper bound. `last_state`: that of the previous run."""
+    state = BoundaryState(
+        bound,
+        rows.at_bound.compact_keys(),
+        rows.null_cursor.compact_keys(),
+        rows.at_bound.count,
+        rows.null_cursor.count,
+    )
     groups, unidentified = [], 0
-    cursor, previous = ordering.to_sort_key(since.value), ordering.to_sort_key(last.value)
-    if note.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
-        groups.append(Group(bound, note.ties))
+    cursor, previous = ordering.to_sort_key(since.value), ordering.to_sort_key(last_state.value)
+    if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
+        groups.append(KeyGroup(bound, state.ties))
     if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
-        collected, count = (last.ties, last.tie_count) if previous == cursor else ([], 0)
+        collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
         unidentified += _count_unidentified(rows.at_cursor, collected, count)
         if collected is not None:
-            noted = note.ties if ordering.to_sort_key(bound) == cursor else None
-            groups += _group_new_rows(since.value, rows.at_cursor, collected, noted)
-    if note.odd:
-        unidentified += _count_unidentified(rows.odd, last.odd or [], last.odd_count)
-        groups += _group_new_rows(None, rows.odd, last.odd or [], note.odd)
-    return Boundary(note, groups, unidentified)
+            saved_keys = state.ties if ordering.to_sort_key(bound) == cursor else None
+            groups += _group_new_rows(since.value, rows.at_cursor, collected, saved_keys)
+    if state.null_cursor:
+        unidentified += _count_unidentified(
+            rows.null_cursor, last_state.null_cursor or [], last_state.null_cursor_count
+        )
+        groups += _group_new_rows(None, rows.null_cursor, last_state.null_cursor or [], state.null_cursor)
+    return BoundaryPlan(state, groups, unidentified)
 
 
-def _group_new_rows(value: Any, rows: KeyList, collected: Keys, noted: Keys | None) -> list[Group]:
-    """Return the group of the rows that were not collected yet, if there are any. `noted`: the keys of all `rows`."""
-    is_collected = _membership(collected)
-    new = _pack([key for key in rows.keys if not is_collected(key)]) if rows.count <= MAX_KEYS else None
+def _group_new_rows(value: Any, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:
+    """Return the group of the rows that were not collected yet, if any. `all_keys`: the keys of all `rows`."""
+    is_collected = _build_membership_test(collected)
+    new = _compact_keys([key for key in rows.keys if not is_collected(key)]) if rows.count <= MAX_KEYS else None
     if new is None:
-        return [Group(value, noted, without=collected)]
-    return [Group(value, new)] if new else []
+        return [KeyGroup(value, all_keys, without=collected)]
+    return [KeyGroup(value, new)] if new else []
 
 
 def _count_unidentified(rows: KeyList, collected: Keys | None, count: int | None) -> int:
     """Count the rows that look as if they had been collected, beyond the `count` rows that really were."""
     if count is None:
         return 0
-    alike = rows.count if collected is None else sum(map(_membership(collected), rows.keys))
+    alike = rows.count if collected is None else sum(map(_build_membership_test(collected), rows.keys))
     return max(0, alike - count)
 
 
-def _pack(keys: Sequence[Position]) -> Keys | None:
+def _compact_keys(keys: Sequence[Position]) -> Keys | None:
     ranges: list[tuple[Position, Position]] = []
     for key in keys:
         if ranges and type(key) is int and type(ranges[-1][1]) is int and ranges[-1][1] == key - 1:
@@ -169,18 +177,18 @@ def _pack(keys: Sequence[Position]) -> Keys | None:
             ranges.append((key, key))
     if len(ranges) <= MAX_RANGES:
         return ranges
-    return "".join(map(_digest, keys)) if len(keys) <= MAX_DIGESTS else None
+    return "".join(map(_hash_key, keys)) if len(keys) <= MAX_DIGESTS else None
 
 
-def _digest(key: Position) -> str:
+def _hash_key(key: Position) -> str:
     digest = hashlib.blake2b(msgspec.json.encode(key), digest_size=DIGEST_BYTES).digest()
     return base64.b64encode(digest).decode()
 
 
-def _membership(keys: Keys) -> Callable[[Position], bool]:
+def _build_membership_test(keys: Keys) -> Callable[[Position], bool]:
     if isinstance(keys, str):
-        size = len(_digest(None))
+        size = len(_hash_key(None))
         digests = {keys[start : start + size] for start in range(0, len(keys), size)}
-        return lambda key: bool(digests) and _digest(key) in digests
+        return lambda key: bool(digests) and _hash_key(key) in digests
     listed = {repr(key) for low, high in keys for key in ([low] if low == high else range(low, high + 1))}
     return lambda key: repr(key) in listed

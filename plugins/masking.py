@@ -33,14 +33,14 @@ def may_contain(data: bytes, values: frozenset[str]) -> bool:
 
 @lru_cache(maxsize=64)
 def _list_plain_parts(values: frozenset[str]) -> set[bytes]:
-    """For each value and each of its Base64 forms, the longest run of letters and digits."""
+    """List the longest run of letters and digits in each value and in each of its Base64 forms."""
     texts = (text for value in values for text in (value, *_list_base64_forms(value)))
     return {max(re.split(r"[^A-Za-z0-9]", text), key=len).lower().encode() for text in texts}
 
 
 @lru_cache(maxsize=64)
 def _compile_pattern(values: frozenset[str]) -> re.Pattern[str]:
-    """Longer values come first, so that no part remains of a value that begins with another."""
+    """Compile one pattern, longest value first, so that a value that begins with another is masked completely."""
     ordered = sorted(values, key=lambda value: (-len(value), value))
     return re.compile("|".join(pattern for value in ordered for pattern in _list_patterns(value)))
 
@@ -62,7 +62,7 @@ def _list_escaped_forms(value: str) -> list[str]:
 
 
 def _match_character(character: str) -> str:
-    """A pattern for all spellings of a character. The group is atomic, so that matching takes linear time."""
+    """Build a pattern for all escapes of a character. The group is atomic, so that matching takes linear time."""
     code = ord(character)
     units = character.encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
     spellings = [
@@ -80,7 +80,7 @@ def _match_character(character: str) -> str:
 
 
 def _list_base64_forms(value: str) -> Iterator[str]:
-    """The characters that the value alone determines, for each of its three possible offsets in the encoded data."""
+    """Yield the Base64 text that the value alone determines, for each of its three possible byte alignments."""
     for form in _list_escaped_forms(value) if len(value) <= MAX_MIXED_LENGTH else [value]:
         data = form.encode("utf-8", "surrogatepass")
         for offset, start in enumerate((0, 2, 3)):

@@ -9,7 +9,7 @@ from collect_node.plugin import Record, RecordError, Rejected
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 
-Format = Annotated[
+MessageFormat = Annotated[
     Literal["json", "text"],
     about("`json`: a message is a JSON object. `text`: the record has one field, `text`.", "text"),
 ]
@@ -19,14 +19,14 @@ _decode = msgspec.json.Decoder(Record).decode
 _decode_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number).decode
 
 
-def read(body: bytes, form: str) -> Record | Rejected:
-    """The record, or the reason why the message is unreadable. `form`: a `Format`."""
+def decode_message(body: bytes, message_format: str) -> Record | Rejected:
+    """Decode a message into a record, or into a `Rejected` with the reason why it is unreadable."""
     try:
-        if form == "text":
+        if message_format == "text":
             return {"text": body.decode()}
         return _decode_exactly(body) if has_long_numbers(body) else _decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        return Rejected(raw=body.decode(errors="replace"), reason=f"no {form}: {error}")
+        return Rejected(raw=body.decode(errors="replace"), reason=f"no {message_format}: {error}")
 
 
 def fill_key(template: str, record: Record, label: str) -> str:

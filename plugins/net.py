@@ -24,11 +24,11 @@ from collect_node.plugin.hosts import InvalidHost, normalize_host
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
-PROBE = 5.0
+PROBE_TIMEOUT = 5.0
 """Seconds to wait for one address of a host, before the next is tried."""
 KEEPALIVE = {"TCP_KEEPIDLE": 20, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 """Probe after 20 idle seconds, then every 5 seconds, 4 times: a dead peer is noticed after 40 seconds."""
-_REFUSED: tuple[tuple[Network, str], ...] = tuple(
+_BLOCKED_NETWORKS: tuple[tuple[Network, str], ...] = tuple(
     (ipaddress.ip_network(network), reason)
     for network, reason in (
         # IANA special-purpose registries (RFC 6890), and the addresses where clouds serve credentials.
@@ -70,8 +70,8 @@ _REFUSED: tuple[tuple[Network, str], ...] = tuple(
 )
 _CERTIFICATE = re.compile(r"certificate verify failed: ([^(]+)|InvalidCertificate\(\s*(\w+)")
 """Finds the reason in certificate errors from Python and from Rust."""
-_SYSTEM = "let the system of the node trust the authority that has signed it"
-_OWN_AUTHORITY = (
+_SYSTEM_CA_REMEDY = "let the system of the node trust the authority that has signed it"
+_PRIVATE_CA_REMEDY = (
     "if an authority of your own has signed it, name the authority's certificate in [network] ca_file in node.toml"
 )
 _GLOBAL_V6 = ipaddress.IPv6Network("2000::/3")
@@ -121,22 +121,22 @@ class NetworkRules:
             self.check(host, str(ipaddress.ip_address(host)))
         return self.proxy
 
-    def refusal(self, address: str) -> str | None:
-        """Why connecting to this IP address is refused. None: it is allowed."""
+    def find_block_reason(self, address: str) -> str | None:
+        """Return why connections to this IP address are refused, or None if they are allowed."""
         ip = ipaddress.ip_address(address.partition("%")[0])
-        forms = _forms(ip)
-        if _any(forms, self.deny):
+        forms = _list_address_forms(ip)
+        if _is_in_networks(forms, self.deny):
             return "denied"
-        if _any(forms, self.allow):
+        if _is_in_networks(forms, self.allow):
             return None
-        for network, reason in _REFUSED:
+        for network, reason in _BLOCKED_NETWORKS:
             if ip in network:
                 return reason
         return "reserved" if isinstance(ip, ipaddress.IPv6Address) and ip not in _GLOBAL_V6 else None
 
     def check(self, host: str, address: str) -> None:
-        """Raises Permanent (code "network") if the address is refused. The message names the remedy."""
-        reason = self.refusal(address)
+        """Raise Permanent (code "network") if the address is refused. The message names the remedy."""
+        reason = self.find_block_reason(address)
         if reason is None:
             return
         remedy = (
@@ -153,33 +153,33 @@ class NetworkRules:
         """
         require_valid_host(host)
         try:
-            found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError as error:
             raise Retryable(
                 f"the host {host!r} has no address ({error.strerror}); check its name", code="unreachable"
             ) from None
-        addresses = list(dict.fromkeys(str(entry[4][0]) for entry in found))
+        addresses = list(dict.fromkeys(str(entry[4][0]) for entry in address_infos))
         for address in addresses:
             self.check(host, address)
         return addresses
 
 
 def require_valid_host(host: str) -> None:
-    """Raises Permanent (code "network"). Servers name hosts too: in links, SRV records and lists of replicas."""
+    """Raise Permanent (code "network"). Servers name hosts too: in links, SRV records and lists of replicas."""
     try:
         normalize_host(host)
     except InvalidHost as error:
         raise Permanent(f"{error}, so no connection is made", code="network") from None
 
 
-async def address_of(network: context.Network | None, host: str, port: int) -> str:
-    """A checked address to give a driver in place of the name. With several, picks the first that connects."""
+async def resolve_host(network: context.Network | None, host: str, port: int) -> str:
+    """Return an allowed IP address to give a driver. If there are several, pick the first that connects."""
     if network is None:
         return host
     *others, last = await network.check_host(host, port)
     for address in others:
         with contextlib.suppress(OSError):
-            async with asyncio.timeout(PROBE):
+            async with asyncio.timeout(PROBE_TIMEOUT):
                 transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address, port)
             transport.close()
             return address
@@ -198,19 +198,19 @@ def enable_keepalive(connection: socket.socket) -> None:
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def _forms(ip: Address) -> tuple[Address, ...]:
-    """The address, and for an IPv4-mapped IPv6 address also the IPv4 address that the kernel connects to."""
+def _list_address_forms(ip: Address) -> tuple[Address, ...]:
+    """Return the address, and for an IPv4-mapped IPv6 address also the IPv4 address that the kernel connects to."""
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     return (ip,) if mapped is None else (ip, mapped)
 
 
-def _any(forms: Iterable[Address], networks: Iterable[Network]) -> bool:
+def _is_in_networks(forms: Iterable[Address], networks: Iterable[Network]) -> bool:
     networks = tuple(networks)
     return any(form in network for form in forms for network in networks)
 
 
-def certificate_error(server: str, error: object, remedy: str = _SYSTEM) -> Permanent | None:
-    """What to tell the user if a server is refused because of its certificate. None: the error has another cause.
+def explain_certificate_error(server: str, error: object, remedy: str = _SYSTEM_CA_REMEDY) -> Permanent | None:
+    """Build the error for a server whose TLS certificate was rejected. Returns None for any other cause.
 
     `error`: an error from any driver. `remedy`: shown unless the certificate has expired.
     """
@@ -223,13 +223,13 @@ def certificate_error(server: str, error: object, remedy: str = _SYSTEM) -> Perm
     return Permanent(f"{server}: the certificate is not trusted ({reason}); {remedy}", code="tls")
 
 
-def no_connection(request: str, error: Exception) -> CollectError:
-    """Why an HTTP request got no response, and what to check."""
-    untrusted = certificate_error(request, error, _OWN_AUTHORITY)
-    return untrusted or Retryable(f"{request}: {_reason(error)}", code="connection")
+def explain_connection_error(request: str, error: Exception) -> CollectError:
+    """Build the error that says why an HTTP request got no response, and what to check."""
+    untrusted = explain_certificate_error(request, error, _PRIVATE_CA_REMEDY)
+    return untrusted or Retryable(f"{request}: {_describe_client_error(error)}", code="connection")
 
 
-def _reason(error: Exception) -> str:
+def _describe_client_error(error: Exception) -> str:
     import aiohttp
 
     if isinstance(error, aiohttp.ClientConnectorDNSError):

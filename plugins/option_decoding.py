@@ -331,7 +331,9 @@ def _escape_pointer(part: str) -> str:
 
 
 def list_recipients(plugin: type[Plugin], options: Any) -> list[str]:
-    """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `Host` name."""
+    """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `ServiceHost`
+    name.
+    """
     tables = (value for name, value in walk_options(options) if name == "headers" and isinstance(value, dict))
     routed = [str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)]
     connected = list(plugin.list_hosts(options))

@@ -6,9 +6,9 @@ import msgspec
 
 from collect_node.plugin import Position
 
-MOST = 10_000
+MAX_BUFFERED_RECORDS = 10_000
 """A sink asks for a commit at this many records. Even a small record may take 2 KB of memory."""
-LARGE = 8_000_000
+MAX_BUFFERED_BYTES = 8_000_000
 """A sink also asks for a commit at this many bytes."""
 
 
@@ -22,33 +22,33 @@ def is_same_position(first: Position, second: Position) -> bool:
     return encode_position(first) == encode_position(second)
 
 
-class Step(msgspec.Struct):
+class BufferedBatch(msgspec.Struct):
     """`end`: the position of the batch. `writes`: the write operations for its records."""
 
     end: Position
     writes: list[Any]
 
 
-class Steps:
-    """`joined`: small batches are merged into steps of at most this many records."""
+class WriteBuffer:
+    """`merge_limit`: small batches are merged until they have this many records."""
 
-    def __init__(self, joined: int = 0) -> None:
-        self._joined = joined
-        self._waiting: list[Step] = []
+    def __init__(self, merge_limit: int = 0) -> None:
+        self._merge_limit = merge_limit
+        self._batches: list[BufferedBatch] = []
         self._count = self._size = 0
 
     @property
     def full(self) -> bool:
-        return self._count >= MOST or self._size >= LARGE
+        return self._count >= MAX_BUFFERED_RECORDS or self._size >= MAX_BUFFERED_BYTES
 
     def add(self, end: Position, writes: list[Any], size: int) -> None:
-        fits = self._waiting and 0 < len(self._waiting[-1].writes) + len(writes) <= self._joined
-        self._waiting.append(Step(end, self._waiting.pop().writes + writes if fits else writes))
+        fits = self._batches and 0 < len(self._batches[-1].writes) + len(writes) <= self._merge_limit
+        self._batches.append(BufferedBatch(end, self._batches.pop().writes + writes if fits else writes))
         self._count += len(writes)
         self._size += size
 
-    def take(self) -> list[Step]:
-        """Remove and return all waiting steps."""
-        waiting, self._waiting = self._waiting, []
+    def take_batches(self) -> list[BufferedBatch]:
+        """Remove and return all buffered batches."""
+        batches, self._batches = self._batches, []
         self._count = self._size = 0
-        return waiting
+        return batches

@@ -14,9 +14,9 @@ Schema = Mapping[str, Any]
 TYPES = {"string": "text", "boolean": "`true` or `false`", "object": "table"}
 
 
-class Option(NamedTuple):
-    """`default`: "required" if there is none. `example`: a line of a task file. `table`: the path of the `Table` that
-    describes the value.
+class OptionDoc(NamedTuple):
+    """`default`: "required" if there is none. `example`: a line of a task file. `table`: the path of the `TableDoc`
+    that describes the value.
     """
 
     key: str
@@ -27,78 +27,89 @@ class Option(NamedTuple):
     table: str = ""
 
 
-class Table(NamedTuple):
+class TableDoc(NamedTuple):
     """`path`: its location in a task file, such as `source.auth`."""
 
     path: str
     meaning: str
-    options: list[Option]
+    options: list[OptionDoc]
 
 
-def tables(shape: Schema, path: str, known: Schema | None = None) -> Iterator[Table]:
-    """The options of a schema, then those of the tables in it."""
-    known = known or shape.get("$defs", {})
-    options, inner = [], {}
-    for key, field in shape.get("properties", {}).items():
-        place, words = "", field
-        if (part := _struct(field, known)) is not None:
-            place = f"{path}.{key}".lstrip(".")
-            inner[place] = part
-            words = field if "description" in field else part
-        kind = "table" if place else _type(field)
+def describe_tables(schema: Schema, path: str, definitions: Schema | None = None) -> Iterator[TableDoc]:
+    """Describe the options of a JSON Schema, then those of its nested tables."""
+    definitions = definitions or schema.get("$defs", {})
+    options, nested = [], {}
+    for key, field in schema.get("properties", {}).items():
+        nested_path, described = "", field
+        if (part := _find_nested_schema(field, definitions)) is not None:
+            nested_path = f"{path}.{key}".lstrip(".")
+            nested[nested_path] = part
+            described = field if "description" in field else part
+        kind = "table" if nested_path else _describe_type(field)
         options.append(
-            Option(key, kind, _default(shape, key), words.get("description", ""), _example(key, field), place)
+            OptionDoc(
+                key,
+                kind,
+                _describe_default(schema, key),
+                described.get("description", ""),
+                _format_example(key, field),
+                nested_path,
+            )
         )
-    yield Table(path, shape.get("description", ""), options)
-    for place, part in inner.items():
-        yield from tables(part, place, known)
+    yield TableDoc(path, schema.get("description", ""), options)
+    for nested_path, part in nested.items():
+        yield from describe_tables(part, nested_path, definitions)
 
 
-def _struct(field: Schema, known: Schema) -> Schema | None:
-    """The fields of a value that is a table with keys of its own."""
+def _find_nested_schema(field: Schema, definitions: Schema) -> Schema | None:
+    """Return the schema of a field that is a nested table, or None."""
     for part in (field, *field.get("anyOf", ()), field.get("items", {})):
         if "$ref" in part:
-            return dict(known[part["$ref"].rpartition("/")[2]])
+            return dict(definitions[part["$ref"].rpartition("/")[2]])
     return None
 
 
-def _type(field: Schema) -> str:
+def _describe_type(field: Schema) -> str:
     if "title" in field:
         return str(field["title"])
     if "anyOf" in field:
-        return " or ".join(_type(part) for part in field["anyOf"] if part.get("type") != "null")
+        return " or ".join(_describe_type(part) for part in field["anyOf"] if part.get("type") != "null")
     if "enum" in field:
         return ", ".join(f"`{json.dumps(word)}`" for word in field["enum"])
     if "secret" in field.get("properties", {}):
         return "secret"
     if "items" in field:
-        return f"list of {_type(field['items'])}".replace("table", "tables")
+        return f"list of {_describe_type(field['items'])}".replace("table", "tables")
     if field.get("maximum", math.inf) <= 1000:
         return f"{field['minimum']} to {field['maximum']}"
     return TYPES.get(field.get("type", ""), "number")
 
 
-def _default(shape: Schema, key: str) -> str:
-    if key in shape.get("required", ()):
+def _describe_default(schema: Schema, key: str) -> str:
+    if key in schema.get("required", ()):
         return "required"
-    value = shape["properties"][key].get("default")
-    return "" if value in (None, [], {}) else f"`{_toml(value)}`"
+    value = schema["properties"][key].get("default")
+    return "" if value in (None, [], {}) else f"`{_format_toml_value(value)}`"
 
 
-def _example(key: str, field: Schema) -> str:
+def _format_example(key: str, field: Schema) -> str:
     examples = field.get("examples")
-    return f"`{key} = {_toml(examples[0])}`" if examples else ""
+    return f"`{key} = {_format_toml_value(examples[0])}`" if examples else ""
 
 
-def _key(name: str) -> str:
+def _format_toml_key(name: str) -> str:
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else json.dumps(name)
 
 
-def _toml(value: Any) -> str:
+def _format_toml_value(value: Any) -> str:
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{_key(key)} = {_toml(inner)}" for key, inner in value.items()) + " }"
+        return (
+            "{ "
+            + ", ".join(f"{_format_toml_key(key)} = {_format_toml_value(inner)}" for key, inner in value.items())
+            + " }"
+        )
     if isinstance(value, list):
-        return "[" + ", ".join(map(_toml, value)) + "]"
+        return "[" + ", ".join(map(_format_toml_value, value)) + "]"
     return json.dumps(value)

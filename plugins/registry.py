@@ -2,9 +2,9 @@
 
 One entry-point line in a package's metadata names a plugin, in the group of its kind (`collect_node.sinks`). The
 plugin's module is imported on first use. A plugin is *broken* if it does not load or lacks part of its contract.
-`describe` reports broken plugins with the reason; the others keep working.
+`describe_all` reports broken plugins with the reason; the others keep working.
 
-If two packages use one name, collect-node's own plugin wins, else the package that sorts first by name. `describe`
+If two packages use one name, collect-node's own plugin wins, else the package that sorts first by name. `describe_all`
 reports the other as broken.
 """
 
@@ -20,7 +20,7 @@ from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
 from plugins.option_decoding import build_schema, find_nearest_name
 
-OWN = "collect-node"
+OWN_PACKAGE = "collect-node"
 BASES: dict[str, type[Plugin]] = {"collector": Source, "sink": Sink, "transform": Transform}
 """The kinds of plugins, as the API and the wire name them, and their base classes."""
 KINDS = tuple(BASES)
@@ -53,7 +53,7 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
 
 
-class _Entry:
+class _Registration:
     """One registered name: how to load its class, then the class or the error."""
 
     def __init__(self, load: Callable[[], Any], version: str | None) -> None:
@@ -64,97 +64,100 @@ class _Entry:
 
 
 class Registry:
-    """Plugins by kind and name. The constructor makes an empty registry; `installed` finds the host's plugins."""
+    """Plugins by kind and name. The constructor makes an empty registry; `from_entry_points` finds the
+    host's plugins.
+    """
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[str, str], _Entry] = {}
-        self._refused: list[PluginInfo] = []
+        self._entries: dict[tuple[str, str], _Registration] = {}
+        self._name_conflicts: list[PluginInfo] = []
 
     @classmethod
-    def installed(cls, points: Iterable[importlib.metadata.EntryPoint] | None = None) -> "Registry":
-        """The plugins that the given entry points name; default: those of this environment. Imports nothing yet."""
+    def from_entry_points(cls, points: Iterable[importlib.metadata.EntryPoint] | None = None) -> "Registry":
+        """Register the plugins of these entry points, by default those of this environment. Imports nothing yet."""
         registry = cls()
         known = importlib.metadata.entry_points() if points is None else importlib.metadata.EntryPoints(points)
         for kind, base in BASES.items():
-            for point in sorted(known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_precedence):
-                registry._register(kind, point)
+            for point in sorted(known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_rank_entry_point):
+                registry._register_entry_point(kind, point)
         return registry
 
-    def _register(self, kind: str, point: importlib.metadata.EntryPoint) -> None:
-        package, version = _origin(point.dist)
+    def _register_entry_point(self, kind: str, point: importlib.metadata.EntryPoint) -> None:
+        package, version = _read_name_and_version(point.dist)
         if (kind, point.name) not in self._entries:
-            self._entries[kind, point.name] = _Entry(point.load, version)
+            self._entries[kind, point.name] = _Registration(point.load, version)
             return
         error = f"the name is taken by another package; rename the plugin in {package or point.value}"
-        self._refused.append(PluginInfo(kind=kind, name=point.name, version=version or "0", error=error))
+        self._name_conflicts.append(PluginInfo(kind=kind, name=point.name, version=version or "0", error=error))
 
     def add(self, kind: str, name: str, plugin: type[Any]) -> None:
         """Register a class directly. Raises ValueError if it lacks part of the contract of its kind."""
         if fault := find_fault(plugin, BASES[kind]):
             raise ValueError(f"{kind} {name}: {fault}")
-        self._entries[kind, name] = _Entry(lambda: plugin, None)
+        self._entries[kind, name] = _Registration(lambda: plugin, None)
 
     def get(self, kind: str, name: str) -> type[Any]:
-        """The class. Raises UnknownPlugin."""
+        """Return the plugin class. Raises UnknownPlugin."""
         entry = self._entries.get((kind, name))
         if entry is None:
-            raise UnknownPlugin(kind, name, self.names(kind))
-        plugin = _loaded(kind, entry)
+            raise UnknownPlugin(kind, name, self.list_names(kind))
+        plugin = _load_plugin(kind, entry)
         if plugin is None:
-            raise UnknownPlugin(kind, name, self.names(kind), entry.error)
+            raise UnknownPlugin(kind, name, self.list_names(kind), entry.error)
         return plugin
 
-    def find(self, kind: str, name: str) -> type[Plugin] | None:
-        """The class, or None if there is no working plugin of this name."""
+    def find_plugin(self, kind: str, name: str) -> type[Plugin] | None:
+        """Return the plugin class, or None if there is no working plugin of this name."""
         entry = self._entries.get((kind, name))
-        return None if entry is None else _loaded(kind, entry)
+        return None if entry is None else _load_plugin(kind, entry)
 
     def find_source(self, name: str) -> type[Source] | None:
         """Return the class, or None if there is no working source of this name."""
-        return cast("type[Source] | None", self.find("collector", name))
+        return cast("type[Source] | None", self.find_plugin("collector", name))
 
     def locate_output(self, table: Mapping[str, Any]) -> OutputFiles | None:
         """Return the files that the sink with this table of a task writes; None if it writes none, or is unknown."""
-        plugin, path = cast("type[Sink] | None", self.find("sink", table["plugin"])), table.get("path")
+        plugin, path = cast("type[Sink] | None", self.find_plugin("sink", table["plugin"])), table.get("path")
         return plugin.locate_output(path) if plugin is not None and isinstance(path, str) else None
 
-    def collector(self, name: str) -> type[Source]:
+    def get_source(self, name: str) -> type[Source]:
         return self.get("collector", name)
 
-    def sink(self, name: str) -> type[Sink]:
+    def get_sink(self, name: str) -> type[Sink]:
         return self.get("sink", name)
 
-    def transform(self, name: str) -> type[Transform]:
+    def get_transform(self, name: str) -> type[Transform]:
         return self.get("transform", name)
 
-    def names(self, kind: str) -> list[str]:
-        """The names of a kind, sorted, including broken plugins."""
-        return sorted(name for of, name in self._entries if of == kind)
+    def list_names(self, kind: str) -> list[str]:
+        """List the names of a kind, sorted, including broken plugins."""
+        return sorted(name for entry_kind, name in self._entries if entry_kind == kind)
 
-    def nearest(self, kind: str, name: str) -> str | None:
-        return find_nearest_name(name, self.names(kind))
+    def suggest_name(self, kind: str, name: str) -> str | None:
+        return find_nearest_name(name, self.list_names(kind))
 
-    def version(self, kind: str, name: str) -> str:
-        """The version of the class, else that of its package, else "0"."""
+    def get_version(self, kind: str, name: str) -> str:
+        """Return the version of the class, else that of its package, else "0"."""
         entry = self._entries[kind, name]
-        return str((_loaded(kind, entry) or Plugin).version or entry.distribution or "0")
+        return str((_load_plugin(kind, entry) or Plugin).version or entry.distribution or "0")
 
-    def versions(self) -> dict[str, str]:
-        """`kind:name` -> version of every working plugin. A node announces this list."""
-        return {":".join(key): self.version(*key) for key in sorted(self._entries) if self.find(*key)}
+    def list_versions(self) -> dict[str, str]:
+        """Map `kind:name` to the version of every working plugin. A node announces this list."""
+        return {":".join(key): self.get_version(*key) for key in sorted(self._entries) if self.find_plugin(*key)}
 
-    def describe(self) -> list[PluginInfo]:
-        """All plugins by kind and name, broken ones with the reason. Imports every plugin."""
-        known = [self.info(kind, name) for kind in KINDS for name in self.names(kind)]
-        return known + self._refused
+    def describe_all(self) -> list[PluginInfo]:
+        """Describe all plugins by kind and name, broken ones with the reason. Imports every plugin."""
+        known = [self.describe_plugin(kind, name) for kind in KINDS for name in self.list_names(kind)]
+        return known + self._name_conflicts
 
-    def broken(self) -> list[PluginInfo]:
-        return [self.info(*key) for key in sorted(self._entries) if not self.find(*key)] + self._refused
+    def list_broken(self) -> list[PluginInfo]:
+        return [
+            self.describe_plugin(*key) for key in sorted(self._entries) if not self.find_plugin(*key)
+        ] + self._name_conflicts
 
-    def info(self, kind: str, name: str) -> PluginInfo:
-        """Describes one registered plugin."""
+    def describe_plugin(self, kind: str, name: str) -> PluginInfo:
         entry = self._entries[kind, name]
-        plugin, version = _loaded(kind, entry), self.version(kind, name)
+        plugin, version = _load_plugin(kind, entry), self.get_version(kind, name)
         if plugin is None:
             return PluginInfo(kind=kind, name=name, version=version, error=entry.error)
         return PluginInfo(
@@ -170,7 +173,7 @@ class Registry:
         )
 
 
-def _loaded(kind: str, entry: _Entry) -> type[Plugin] | None:
+def _load_plugin(kind: str, entry: _Registration) -> type[Plugin] | None:
     if entry.loaded is None and entry.error is None:
         try:
             plugin = entry.load()
@@ -183,12 +186,12 @@ def _loaded(kind: str, entry: _Entry) -> type[Plugin] | None:
     return entry.loaded
 
 
-def _precedence(point: importlib.metadata.EntryPoint) -> tuple[bool, str, str, str]:
-    package, _ = _origin(point.dist)
-    return (package != OWN, package or "", point.name, point.value)
+def _rank_entry_point(point: importlib.metadata.EntryPoint) -> tuple[bool, str, str, str]:
+    package, _ = _read_name_and_version(point.dist)
+    return (package != OWN_PACKAGE, package or "", point.name, point.value)
 
 
 @functools.lru_cache(maxsize=32)
-def _origin(distribution: importlib.metadata.Distribution | None) -> tuple[str | None, str | None]:
-    """Name and version of a package. Reading either parses all its metadata again."""
+def _read_name_and_version(distribution: importlib.metadata.Distribution | None) -> tuple[str | None, str | None]:
+    """Read the name and version of a package. Cached, because each access parses all its metadata again."""
     return (None, None) if distribution is None else (distribution.name, distribution.version)

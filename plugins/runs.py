@@ -36,7 +36,7 @@ class PublishedResult(NamedTuple):
     complete: bool
     floor: RunRank | None
 
-    def supersedes(self, generation: int, run: str) -> bool:
+    def is_superseded(self, generation: int, run: str) -> bool:
         return self.floor is not None and rank_run(generation, run) < self.floor
 
 
@@ -88,8 +88,8 @@ def decide_publication(run: RunSummary, previous: tuple[int, str] | None) -> Pub
         return Publication.APPEND
     table = RunSummary(task=run.task, generation=previous[0], run=previous[1], replaces=True)
     result = select_result([table, run])
-    if result.supersedes(run.generation, run.run):
+    if result.is_superseded(run.generation, run.run):
         return Publication.LATE
-    if result.supersedes(*previous):
+    if result.is_superseded(*previous):
         return Publication.REPLACE
     return Publication.APPEND if len(result.runs) == 2 else Publication.DEFER

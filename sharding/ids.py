@@ -8,64 +8,64 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from sharding.slots import MAX_NAME, region_of, shown, slot_in
+from sharding.slots import MAX_REGION_LENGTH, format_slot, get_region, make_slot
 
-_ID = re.compile(rf"^([a-z0-9]{{1,{MAX_NAME}}})-([0-9a-f]{{3}})-([a-z2-7]{{13}})([0-9a-f]{{3}})\Z")
+_ID = re.compile(rf"^([a-z0-9]{{1,{MAX_REGION_LENGTH}}})-([0-9a-f]{{3}})-([a-z2-7]{{13}})([0-9a-f]{{3}})\Z")
 
 BATCH_LENGTH = 13
 
-_COMMON = 500
-_PLACES = [f"{place:03x}" for place in range(_COMMON)]
+_CACHED_INDICES = 500
+_INDEX_SUFFIXES = [f"{place:03x}" for place in range(_CACHED_INDICES)]
 """The formatted indices of a bulk submit. Formatting them each time would be 2 % of the cost of a small task."""
 
 
 class TaskId(NamedTuple):
-    """slot: the slot number, which includes the region. place: index in the batch, 0 to 4095. A task that was
-    submitted alone is a batch of one.
+    """slot: the slot number, which includes the region. batch: name of the task group. index: position in the
+    group, 0 to 4095. A task that was submitted alone is a group of one.
     """
 
     slot: int
     batch: str
-    place: int
+    group_index: int
 
     @property
     def region(self) -> str:
         """The home region."""
-        return region_of(self.slot)
+        return get_region(self.slot)
 
     def __str__(self) -> str:
-        return f"{shown(self.slot)}-{self.batch}{self.place:03x}"
+        return f"{format_slot(self.slot)}-{self.batch}{self.group_index:03x}"
 
 
-def ids_in(slot: int, batch: str, places: Iterable[int]) -> list[str]:
-    """The ids of many tasks of one batch."""
-    prefix = f"{shown(slot)}-{batch}"
-    return [prefix + (_PLACES[place] if 0 <= place < _COMMON else f"{place:03x}") for place in places]
+def format_task_ids(slot: int, batch: str, indices: Iterable[int]) -> list[str]:
+    """Return the ids of many tasks of one batch."""
+    prefix = f"{format_slot(slot)}-{batch}"
+    return [prefix + (_INDEX_SUFFIXES[index] if 0 <= index < _CACHED_INDICES else f"{index:03x}") for index in indices]
 
 
-def places_of(ids: Iterable[str]) -> list[int]:
-    """The reverse of `ids_in`."""
+def parse_indices(ids: Iterable[str]) -> list[int]:
+    """Return each task's index in its batch: the reverse of `format_task_ids`."""
     return [int(text[-3:], 16) for text in ids]
 
 
-def of_one_batch(ids: list[str]) -> bool:
-    """Whether the list is not empty and all its ids belong to the same batch."""
-    first = parse(ids[0]) if ids else None
+def is_single_batch(ids: list[str]) -> bool:
+    """Check whether the list is not empty and all its ids belong to the same batch."""
+    first = parse_task_id(ids[0]) if ids else None
     try:
-        return first is not None and ids == ids_in(first.slot, first.batch, places_of(ids))
+        return first is not None and ids == format_task_ids(first.slot, first.batch, parse_indices(ids))
     except ValueError:
         return False
 
 
-def batch_name(digest: bytes) -> str:
-    """13 base32 characters (65 bits) from bytes 4 to 13 of a 16-byte digest. Its first four bytes choose the slot."""
+def derive_batch_name(digest: bytes) -> str:
+    """Encode bytes 4 to 13 of a 16-byte digest as 13 base32 characters (65 bits). Bytes 0 to 3 choose the slot."""
     return base64.b32encode(digest[4:14]).decode().lower()[:BATCH_LENGTH]
 
 
-def parse(text: str) -> TaskId | None:
-    """The parts of a task id, or None if the text is not a task id."""
+def parse_task_id(text: str) -> TaskId | None:
+    """Return the parts of a task id, or None if the text is not a task id."""
     match = _ID.match(text)
     if match is None:
         return None
     region, slot, batch, index = match.groups()
-    return TaskId(slot_in(region, int(slot, 16)), batch, int(index, 16))
+    return TaskId(make_slot(region, int(slot, 16)), batch, int(index, 16))

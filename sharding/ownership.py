@@ -4,8 +4,8 @@ The steward of a slot schedules its tasks. It is the node with the largest claim
 node is gone, it is the first replica that is ready.
 
 Flapping. A node that dies and returns every few seconds would move its slots each time. So a returning node
-must stay alive for a while before it gets its slots back, and each further death within `WINDOW` makes that
-time longer. From the third death on it is at least `FLAPPING`, so a slot moves at most once in five minutes.
+must stay alive for a while before it gets its slots back, and each further death within `FLAP_WINDOW` makes that
+time longer. From the third death on it is at least `MIN_FLAP_DELAY`, so a slot moves at most once in five minutes.
 Each node counts the deaths that it saw itself. Only the present steward hands a slot over, so nodes that count
 differently can disagree about the timing, but never about the new steward.
 
@@ -24,20 +24,20 @@ from typing import Annotated
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from gossip.member import LIVE, Member, State
+from gossip.member import LIVE, Member, MemberState
 from sharding.placement import Placement
-from sharding.slots import LOCAL, region_of
+from sharding.slots import DEFAULT_REGION, get_region
 
-Whole = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+NonNegativeInt = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
 
-Token = tuple[Whole, str, Whole]
+Token = tuple[NonNegativeInt, str, NonNegativeInt]
 """A claim to be the steward of a slot: `(epoch, node, boot)`. The largest claim wins."""
 
 NO_TOKEN: Token = (0, "", 0)
 
 
 def next_token(claim: Token, me: NodeId, boot: int) -> Token:
-    """The token for a new claim that beats `claim`."""
+    """Return the token for a new claim that beats `claim`."""
     return (claim[0] + 1, me, boot)
 
 
@@ -47,7 +47,7 @@ class OwnershipConfig(msgspec.Struct, frozen=True, kw_only=True):
     takeover_delay: time from a steward's death to the takeover. Shorter: faster recovery, but more tasks run
         twice after a false death.
     stable_after: time that a returning replica must stay alive before it gets its slots back; longer if it died
-        often (see `Damping`). Shorter: slots move more often when a node flaps.
+        often (see `FlapDamping`). Shorter: slots move more often when a node flaps.
     replace_after: time for which a dead member still counts as a replica, so that a restart copies no data.
     region_takeover: time for which a whole region must be dead before another takes over its tasks. Shorter:
         more tasks run twice after a partition.
@@ -66,163 +66,163 @@ class OwnershipConfig(msgspec.Struct, frozen=True, kw_only=True):
 class Ownership:
     """The members as gossip last reported them, and the steward of each slot that follows from them."""
 
-    def __init__(self, me: NodeId, config: OwnershipConfig, region: str = LOCAL) -> None:
+    def __init__(self, me: NodeId, config: OwnershipConfig, region: str = DEFAULT_REGION) -> None:
         self.me = me
-        self.regions = Regions(region, config.region_takeover)
+        self.regions = RegionTracker(region, config.region_takeover)
         self.config = config
         self.members: Mapping[NodeId, Member] = {}
-        """Replace it as a whole: `live` does not notice changes made in place."""
+        """Replace it as a whole: `get_live_nodes` does not notice changes made in place."""
         self._live: tuple[object, frozenset[NodeId]] = self.members, frozenset()
         self.placement = Placement((), slots=1)
-        self.damping = Damping()
+        self.damping = FlapDamping()
         self.leaving = False
-        self._outvoted: dict[int, tuple[str, float]] = {}
+        self._reclaimed: dict[int, tuple[str, float]] = {}
 
-    def live(self) -> frozenset[NodeId]:
+    def get_live_nodes(self) -> frozenset[NodeId]:
         if self._live[0] is not self.members:
-            self._live = self.members, frozenset(node for node, one in self.members.items() if _alive(one))
+            self._live = self.members, frozenset(node for node, member in self.members.items() if _is_live(member))
         return self._live[1]
 
-    def ready(self, node: str, boot: int | None = None) -> bool:
+    def is_ready(self, node: str, boot: int | None = None) -> bool:
         """Returns True if the node is alive or suspect and announces that it can work. If a boot is given, the
         node must still run with that boot.
         """
         member = self.members.get(NodeId(node))
-        return member is not None and _alive(member) and member.meta.ready and (boot is None or member.boot == boot)
+        return member is not None and _is_live(member) and member.meta.ready and (boot is None or member.boot == boot)
 
-    def steward(self, slot: int, claim: Token, now: float) -> NodeId | None:
-        """The steward of a slot. claim: the largest claim in the slot's ledger.
+    def find_steward(self, slot: int, claim: Token, now: float) -> NodeId | None:
+        """Return the steward of a slot. claim: the largest claim in the slot's ledger.
 
         None while the takeover delay of a dead steward runs, or if no replica is ready.
         """
         _, holder, boot = claim
-        if holder and self.ready(holder, boot):
+        if holder and self.is_ready(holder, boot):
             return NodeId(holder)
-        if holder and self._recently_dead(holder, boot, now):
+        if holder and self._is_recently_dead(holder, boot, now):
             return None
-        return self._first(slot, now)
+        return self._pick_default_steward(slot, now)
 
-    def _first(self, slot: int, now: float) -> NodeId | None:
-        """The first ready replica. If the home region is dead, the node in another region that keeps the copy;
+    def _pick_default_steward(self, slot: int, now: float) -> NodeId | None:
+        """Return the first ready replica. If the home region is dead, the node in another region that keeps the copy;
         no other region may take the slot while the home region is alive.
         """
-        replica = next((node for node in self.placement.owners(slot) if self.ready(node)), None)
-        at_home = not self.placement.region_has_no_members(slot)
+        replica = next((node for node in self.placement.get_replicas(slot) if self.is_ready(node)), None)
+        at_home = not self.placement.is_region_empty(slot)
         if replica is not None and at_home:
             return replica
-        if not self.regions.region_is_dead(region_of(slot), now):
+        if not self.regions.is_region_dead(get_region(slot), now):
             return None
-        copy = self.placement.copy(slot) if at_home else replica
-        return copy if copy is not None and self.ready(copy) else None
+        copy = self.placement.get_remote_copy(slot) if at_home else replica
+        return copy if copy is not None and self.is_ready(copy) else None
 
-    def stewards(self, slots: range, claims: Mapping[int, Token], now: float) -> list[NodeId | None]:
-        """`steward` for slots of one region. It is faster because unclaimed slots share a few replica lists."""
-        replicas = list(map(self.placement.owners, slots))
-        at_home = not self.placement.region_has_no_members(slots[0])
-        first = {owners: next(filter(self.ready, owners), None) for owners in set(replicas) if at_home}
+    def find_stewards(self, slots: range, claims: Mapping[int, Token], now: float) -> list[NodeId | None]:
+        """Run `find_steward` for slots of one region. Faster, because unclaimed slots share a few replica lists."""
+        replicas = list(map(self.placement.get_replicas, slots))
+        at_home = not self.placement.is_region_empty(slots[0])
+        first = {owners: next(filter(self.is_ready, owners), None) for owners in set(replicas) if at_home}
         return [
-            (slot not in claims and first.get(owners)) or self.steward(slot, claims.get(slot, NO_TOKEN), now)
+            (slot not in claims and first.get(owners)) or self.find_steward(slot, claims.get(slot, NO_TOKEN), now)
             for slot, owners in zip(slots, replicas, strict=True)
         ]
 
-    def _recently_dead(self, holder: str, boot: int, now: float) -> bool:
+    def _is_recently_dead(self, holder: str, boot: int, now: float) -> bool:
         member = self.members.get(NodeId(holder))
         return (
             member is not None
-            and member.state is State.DEAD
+            and member.state is MemberState.DEAD
             and member.boot == boot
             and now < member.since + self.config.takeover_delay
         )
 
-    def successor(self, slot: int, now: float) -> NodeId | None:
-        """The replica that should get the slot from this node, once it is stable. None if this node keeps the
+    def find_successor(self, slot: int, now: float) -> NodeId | None:
+        """Return the replica that should get the slot from this node, once it is stable. None if this node keeps the
         slot.
         """
-        for node in self.placement.owners(slot):
+        for node in self.placement.get_replicas(slot):
             if node == self.me:
                 return None
-            if self.ready(node) and self._stable(node, now):
+            if self.is_ready(node) and self._is_stable(node, now):
                 return node
         return None
 
-    def intruder(self, slot: int, node: str, now: float) -> float | None:
-        """When `node` came back, if it must have claimed the slot while it was cut off. Otherwise None.
+    def detect_isolated_claim(self, slot: int, node: str, now: float) -> float | None:
+        """Return when `node` came back, if it must have claimed the slot while it was partitioned. Otherwise None.
 
         That is the case if the node was dead until just now, while most replicas of the slot, including this node,
-        stayed. After a one-way partition two nodes may see each other like this, so `outvotes` agrees only once
-        per return.
+        stayed. After a one-way partition two nodes may see each other like this, so `should_reclaim` returns True only
+        once per return.
         """
         member = self.members.get(NodeId(node))
-        if member is None or not self.damping.deaths(member.id, now) or self._stable(member.id, now):
+        if member is None or not self.damping.count_deaths(member.id, now) or self._is_stable(member.id, now):
             return None
-        owners = self.placement.owners(slot)
+        owners = self.placement.get_replicas(slot)
         stayed = [
-            one
-            for one in owners
-            if one == self.me or (one != node and self.ready(one) and self.members[one].since < member.since)
+            owner
+            for owner in owners
+            if owner == self.me or (owner != node and self.is_ready(owner) and self.members[owner].since < member.since)
         ]
         return member.since if self.me in owners and 2 * len(stayed) > len(owners) else None
 
-    def outvotes(self, slot: int, node: str, now: float) -> bool:
-        """Returns True if this node, the former steward, should claim the slot again because an intruder holds
-        the largest claim.
+    def should_reclaim(self, slot: int, node: str, now: float) -> bool:
+        """Check whether this node, the former steward, should claim the slot again because the largest claim was
+        made by a partitioned node.
         """
-        returned_at = self.intruder(slot, node, now)
-        if self.leaving or returned_at is None or self._outvoted.get(slot) == (node, returned_at):
+        returned_at = self.detect_isolated_claim(slot, node, now)
+        if self.leaving or returned_at is None or self._reclaimed.get(slot) == (node, returned_at):
             return False
-        self._outvoted[slot] = (node, returned_at)
+        self._reclaimed[slot] = (node, returned_at)
         return True
 
-    def _stable(self, node: NodeId, now: float) -> bool:
-        required = self.damping.stable_after(node, self.config.stable_after, now)
+    def _is_stable(self, node: NodeId, now: float) -> bool:
+        required = self.damping.compute_delay(node, self.config.stable_after, now)
         return now - self.members[node].since >= required
 
 
-WINDOW = 600.0
+FLAP_WINDOW = 600.0
 """Seconds for which a death counts against a node (penalty of ten minutes: reliability reference, section 3)."""
-GROWTH = 4.0
+FLAP_BACKOFF_FACTOR = 4.0
 """Each further death makes the waiting time this many times longer: 10, 40, 160 s in the default profile."""
-FLAPPING = 300.0
+MIN_FLAP_DELAY = 300.0
 """Shortest waiting time of a flapping node, in seconds."""
-MANY = 3
+FLAP_THRESHOLD = 3
 """A node with this many deaths within the window is flapping."""
 
 
-class Damping:
+class FlapDamping:
     """Counts the deaths of other nodes that this node has seen."""
 
     def __init__(self) -> None:
-        self._last_seen: dict[NodeId, tuple[Boot, State]] = {}
+        self._last_seen: dict[NodeId, tuple[Boot, MemberState]] = {}
         self._deaths: dict[NodeId, deque[float]] = {}
 
-    def observe(self, members: Mapping[NodeId, Member], now: float) -> None:
-        """Counts a death if a live member is declared dead, or returns with a new boot. A leave does not count."""
+    def observe_members(self, members: Mapping[NodeId, Member], now: float) -> None:
+        """Count a death if a live member is declared dead, or returns with a new boot. A leave does not count."""
         for node, member in members.items():
             boot, state = self._last_seen.get(node, (member.boot, member.state))
-            died = member.state is State.DEAD or member.boot != boot
+            died = member.state is MemberState.DEAD or member.boot != boot
             if state in LIVE and died:
                 self._deaths.setdefault(node, deque()).append(now)
             self._last_seen[node] = (member.boot, member.state)
         for node in self._last_seen.keys() - members.keys():
             del self._last_seen[node]
 
-    def deaths(self, node: NodeId, now: float) -> int:
-        """The deaths of a node within the window."""
-        seen = self._deaths.get(node)
-        while seen and seen[0] <= now - WINDOW:
-            seen.popleft()
-        return len(seen) if seen else 0
+    def count_deaths(self, node: NodeId, now: float) -> int:
+        """Count the deaths of a node within the window."""
+        death_times = self._deaths.get(node)
+        while death_times and death_times[0] <= now - FLAP_WINDOW:
+            death_times.popleft()
+        return len(death_times) if death_times else 0
 
-    def stable_after(self, node: NodeId, base: float, now: float) -> float:
-        """Seconds that a returning node must stay alive before it gets its slots back. base: the value for a
-        node that never died.
+    def compute_delay(self, node: NodeId, base: float, now: float) -> float:
+        """Return the seconds that a returning node must stay alive before it gets its slots back. base: the value
+        for a node that never died.
         """
-        deaths = self.deaths(node, now)
-        grown = base * GROWTH ** min(max(0, deaths - 1), 16)
-        return min(WINDOW, max(grown, FLAPPING) if deaths >= MANY else grown)
+        deaths = self.count_deaths(node, now)
+        delay = base * FLAP_BACKOFF_FACTOR ** min(max(0, deaths - 1), 16)
+        return min(FLAP_WINDOW, max(delay, MIN_FLAP_DELAY) if deaths >= FLAP_THRESHOLD else delay)
 
 
-class Regions:
+class RegionTracker:
     """What this node sees of all regions. own: the region of this node."""
 
     def __init__(self, own: str, takeover: float) -> None:
@@ -232,28 +232,28 @@ class Regions:
         self.known: frozenset[str] = frozenset((own,))
         self._takeover = takeover
         self._began: float | None = None
-        self._seen: dict[str, float] = {}
+        self._last_alive_at: dict[str, float] = {}
 
-    def observe(self, members: Mapping[NodeId, Member], now: float) -> None:
+    def observe_members(self, members: Mapping[NodeId, Member], now: float) -> None:
         """Call this whenever the members change."""
         if self._began is None:
             self._began = now
         before = self.alive
-        self.alive = self._regions_of(members, LIVE)
-        self.answering = self._regions_of(members, {State.ALIVE})
-        self.known = self._regions_of(members, set(State) - {State.LEFT})
-        self._seen.update(dict.fromkeys(before | self.alive, now))
+        self.alive = self._collect_regions(members, LIVE)
+        self.answering = self._collect_regions(members, {MemberState.ALIVE})
+        self.known = self._collect_regions(members, set(MemberState) - {MemberState.LEFT})
+        self._last_alive_at.update(dict.fromkeys(before | self.alive, now))
 
-    def region_is_dead(self, region: str, now: float) -> bool:
-        """Returns True if other regions may take over this region's tasks."""
+    def is_region_dead(self, region: str, now: float) -> bool:
+        """Return True if other regions may take over this region's tasks."""
         if region in self.alive or self._began is None or 2 * len(self.answering) < len(self.known):
             return False
-        return now >= self._seen.get(region, self._began) + self._takeover
+        return now >= self._last_alive_at.get(region, self._began) + self._takeover
 
-    def _regions_of(self, members: Mapping[NodeId, Member], states: Container[State]) -> frozenset[str]:
-        """The regions of the members in these states, and this node's own region."""
+    def _collect_regions(self, members: Mapping[NodeId, Member], states: Container[MemberState]) -> frozenset[str]:
+        """Return the regions of the members in these states, and this node's own region."""
         return frozenset((self.own, *(m.meta.region for m in members.values() if m.state in states)))
 
 
-def _alive(member: Member) -> bool:
-    return member.state in (State.ALIVE, State.SUSPECT)
+def _is_live(member: Member) -> bool:
+    return member.state in (MemberState.ALIVE, MemberState.SUSPECT)

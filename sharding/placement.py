@@ -6,7 +6,7 @@ members of all regions are ranked instead.
 Invariant: removing a member moves only its own slots, each to the next node of the same ranking. Adding a
 member only gives slots to that member. A change in one region moves no replica in another.
 
-`choose` picks the node for the next piece of work: consistent hashing with bounded loads (Mirrokni, Thorup,
+`choose_node` picks the node for the next piece of work: consistent hashing with bounded loads (Mirrokni, Thorup,
 Zadimoghaddam 2016).
 """
 
@@ -19,9 +19,9 @@ from typing import NamedTuple
 import xxhash
 
 from gossip.identity import NodeId
-from sharding.slots import LOCAL, SLOTS, number_of, region_of, valid
+from sharding.slots import DEFAULT_REGION, SLOTS, get_region, get_slot_number, is_valid_slot
 
-_FULL = float(1 << 64)
+_HASH_RANGE = float(1 << 64)
 
 
 class Candidate(NamedTuple):
@@ -30,7 +30,7 @@ class Candidate(NamedTuple):
     id: NodeId
     weight: float = 1.0
     zone: str = ""
-    region: str = LOCAL
+    region: str = DEFAULT_REGION
 
 
 _Column = tuple[NodeId, float, Sequence[float]]
@@ -38,13 +38,13 @@ _Column = tuple[NodeId, float, Sequence[float]]
 
 
 @lru_cache(maxsize=2048)  # with more members than this, each placement hashes all of them again
-def _distances(node: NodeId, slots: int) -> Sequence[float]:
-    """`-ln(u)` for each slot and this node, with u uniform in (0, 1]. The smallest distance divided by weight
-    ranks first.
+def _compute_distances(node: NodeId, slots: int) -> Sequence[float]:
+    """Return `-ln(u)` for each slot and this node, with u uniform in (0, 1]. The smallest distance divided by
+    weight ranks first.
     """
     prefix = f"{node}:"
     digest = xxhash.xxh3_64_intdigest
-    return array("d", (-math.log((digest(f"{prefix}{slot}".encode()) + 1) / _FULL) for slot in range(slots)))
+    return array("d", (-math.log((digest(f"{prefix}{slot}".encode()) + 1) / _HASH_RANGE) for slot in range(slots)))
 
 
 class Placement:
@@ -66,7 +66,7 @@ class Placement:
         self.candidates: tuple[Candidate, ...] = tuple(sorted(c for c in candidates if c.weight > 0))
         self.replicas = replicas
         self.slots = slots
-        self._columns = [(c.id, c.weight, _distances(c.id, slots)) for c in self.candidates]
+        self._columns = [(c.id, c.weight, _compute_distances(c.id, slots)) for c in self.candidates]
         self._zones = {c.id: f"{c.region}/{c.zone}" if c.zone else "" for c in self.candidates}
         self._by_region: dict[str, list[_Column]] = {}
         for candidate, column in zip(self.candidates, self._columns, strict=True):
@@ -83,47 +83,47 @@ class Placement:
     def __hash__(self) -> int:
         return hash((self.candidates, self.replicas, self.slots))
 
-    def valid(self, slot: int) -> bool:
-        """Returns True if the slot number can exist."""
-        return valid(slot, self.slots)
+    def is_valid_slot(self, slot: int) -> bool:
+        """Return True if the slot number can exist."""
+        return is_valid_slot(slot, self.slots)
 
-    def region_has_no_members(self, slot: int) -> bool:
-        """Returns True if the slot's home region has no candidates."""
-        return region_of(slot) not in self._by_region
+    def is_region_empty(self, slot: int) -> bool:
+        """Return True if the slot's home region has no candidates."""
+        return get_region(slot) not in self._by_region
 
-    def keepers(self, slot: int) -> list[NodeId]:
-        """The nodes that can be replicas of the slot."""
-        return [node for node, _, _ in self._by_region.get(region_of(slot), self._columns)]
+    def list_eligible(self, slot: int) -> list[NodeId]:
+        """Return the nodes that can be replicas of the slot."""
+        return [node for node, _, _ in self._by_region.get(get_region(slot), self._columns)]
 
-    def owners(self, slot: int) -> tuple[NodeId, ...]:
-        """The replicas of the slot, the preferred one first. Fewer than R if there are not enough members."""
-        found = self._cache.get(slot)
-        if found is None:
-            columns = self._by_region.get(region_of(slot), self._columns)
-            found = self._cache[slot] = self._spread(_ranked(columns, slot))
-        return found
+    def get_replicas(self, slot: int) -> tuple[NodeId, ...]:
+        """Return the replicas of the slot, the preferred one first. Fewer than R if there are not enough members."""
+        replicas = self._cache.get(slot)
+        if replicas is None:
+            columns = self._by_region.get(get_region(slot), self._columns)
+            replicas = self._cache[slot] = self._spread_over_zones(_rank_for_slot(columns, slot))
+        return replicas
 
-    def copy(self, slot: int) -> NodeId | None:
-        """The node that keeps the asynchronous copy: the best ranked of all other regions. None if there is no
+    def get_remote_copy(self, slot: int) -> NodeId | None:
+        """Return the node that keeps the asynchronous copy: the best ranked of all other regions. None if there is no
         other region.
         """
         if slot not in self._copies:
-            home = region_of(slot)
+            home = get_region(slot)
             others = [column for region, columns in self._by_region.items() if region != home for column in columns]
-            there = bool(others) and home in self._by_region
-            self._copies[slot] = _ranked(others, slot)[0] if there else None
+            has_remote = bool(others) and home in self._by_region
+            self._copies[slot] = _rank_for_slot(others, slot)[0] if has_remote else None
         return self._copies[slot]
 
-    def holders(self, slot: int) -> tuple[NodeId, ...]:
-        """All nodes that store the slot: its replicas, then the node with the asynchronous copy."""
-        found = self._holders.get(slot)
-        if found is None:
-            copy = self.copy(slot)
-            found = self._holders[slot] = self.owners(slot) + (() if copy is None else (copy,))
-        return found
+    def get_holders(self, slot: int) -> tuple[NodeId, ...]:
+        """Return all nodes that store the slot: its replicas, then the node with the asynchronous copy."""
+        holders = self._holders.get(slot)
+        if holders is None:
+            copy = self.get_remote_copy(slot)
+            holders = self._holders[slot] = self.get_replicas(slot) + (() if copy is None else (copy,))
+        return holders
 
-    def _spread(self, ranked: Sequence[NodeId]) -> tuple[NodeId, ...]:
-        """Picks R nodes: first the best of each zone, then the best of the rest. Returns them in rank order."""
+    def _spread_over_zones(self, ranked: Sequence[NodeId]) -> tuple[NodeId, ...]:
+        """Pick R nodes: first the best of each zone, then the best of the rest. Returns them in rank order."""
         chosen: list[NodeId] = []
         zones: set[str] = set()
         for node in ranked:
@@ -139,24 +139,24 @@ class Placement:
         return tuple(node for node in ranked if node in chosen)
 
 
-def _ranked(columns: Iterable[_Column], slot: int) -> list[NodeId]:
-    number = number_of(slot)
+def _rank_for_slot(columns: Iterable[_Column], slot: int) -> list[NodeId]:
+    number = get_slot_number(slot)
     return [node for _, node in sorted((column[number] / weight, node) for node, weight, column in columns)]
 
 
-def rank(key: str, nodes: Iterable[NodeId]) -> list[NodeId]:
-    """The nodes ranked for any key, the best first; used for a shard's affinity to an executor."""
+def rank_nodes(key: str, nodes: Iterable[NodeId]) -> list[NodeId]:
+    """Rank the nodes for any key, the best first; used for a shard's affinity to an executor."""
     return sorted(nodes, key=lambda node: xxhash.xxh3_64_intdigest(f"{node}:{key}".encode()), reverse=True)
 
 
-CAP = 1.25
+MAX_LOAD_FACTOR = 1.25
 """No node gets more than 1.25 times the mean load. Smaller: more even loads. Larger: affinity is kept more often."""
 
 
-def choose(affinity: str, loads: Mapping[NodeId, float]) -> NodeId | None:
-    """The best ranked node whose load stays below the cap after one more unit. None if there is no node."""
+def choose_node(affinity: str, loads: Mapping[NodeId, float]) -> NodeId | None:
+    """Return the best ranked node whose load stays below the cap after one more unit. None if there is no node."""
     if not loads:
         return None
-    limit = max(1.0, math.ceil(CAP * (sum(loads.values()) + 1) / len(loads)))
-    ranked = rank(affinity, loads)
+    limit = max(1.0, math.ceil(MAX_LOAD_FACTOR * (sum(loads.values()) + 1) / len(loads)))
+    ranked = rank_nodes(affinity, loads)
     return next((node for node in ranked if loads[node] + 1 <= limit), ranked[0])

@@ -4,7 +4,7 @@ A slot is one number: the code of its home region times `SLOTS`, plus its number
 spells the region's name in base-37 digits, so any node can recover the name. The default region has
 code 0, so a mesh that names no region has the slots 0 to 4095.
 
-Invariant: `region_of(slot_in(region, number)) == region`, and every slot is below 2**59. Slots are stored and
+Invariant: `get_region(slot_in(region, number)) == region`, and every slot is below 2**59. Slots are stored and
 sent as signed 64-bit integers.
 
 Names that users choose are hashed with BLAKE2b, so that nobody can aim many names at one slot.
@@ -19,99 +19,99 @@ SLOTS = 4096
 3 nodes, 1.21 with 50. With 1024 slots it was 1.41 for 50 nodes.
 """
 
-LOCAL = "local"
+DEFAULT_REGION = "local"
 """The region of nodes that do not name one."""
-MAX_NAME = 9
+MAX_REGION_LENGTH = 9
 """Longest region name, in characters: 37**9 * 4096 is below 2**59."""
-REGION = re.compile(rf"^[a-z0-9]{{1,{MAX_NAME}}}\Z")
+REGION_PATTERN = re.compile(rf"^[a-z0-9]{{1,{MAX_REGION_LENGTH}}}\Z")
 
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 _BASE = len(_DIGITS) + 1
 
 
 @lru_cache(maxsize=1024)
-def code_of(region: str) -> int:
-    """The code of a region name. Names are left-aligned; digit 0 stands for no character. Raises ValueError for
+def encode_region(region: str) -> int:
+    """Return the code of a region name. Names are left-aligned; digit 0 stands for no character. Raises ValueError for
     an invalid name.
     """
-    if region == LOCAL:
+    if region == DEFAULT_REGION:
         return 0
-    if REGION.match(region) is None:
-        raise ValueError(f"region {region!r} is not valid: use 1 to {MAX_NAME} lower-case letters or digits")
+    if REGION_PATTERN.match(region) is None:
+        raise ValueError(f"region {region!r} is not valid: use 1 to {MAX_REGION_LENGTH} lower-case letters or digits")
     code = 0
-    for place in range(MAX_NAME):
-        code = code * _BASE + (_DIGITS.index(region[place]) + 1 if place < len(region) else 0)
+    for position in range(MAX_REGION_LENGTH):
+        code = code * _BASE + (_DIGITS.index(region[position]) + 1 if position < len(region) else 0)
     return code
 
 
 @lru_cache(maxsize=1024)
-def _name_of(code: int) -> str | None:
+def _decode_region(code: int) -> str | None:
     if code == 0:
-        return LOCAL
-    if not 0 < code < _BASE**MAX_NAME:
+        return DEFAULT_REGION
+    if not 0 < code < _BASE**MAX_REGION_LENGTH:
         return None
     digits = []
-    for _ in range(MAX_NAME):
+    for _ in range(MAX_REGION_LENGTH):
         code, digit = divmod(code, _BASE)
         digits.append(digit)
     name = "".join(_DIGITS[digit - 1] if digit else " " for digit in reversed(digits)).rstrip()
-    return name if REGION.match(name) and name != LOCAL else None
+    return name if REGION_PATTERN.match(name) and name != DEFAULT_REGION else None
 
 
-def slot_in(region: str, number: int) -> int:
-    """The slot with this number within the region."""
-    return code_of(region) * SLOTS + number
+def make_slot(region: str, number: int) -> int:
+    """Return the slot with this number within the region."""
+    return encode_region(region) * SLOTS + number
 
 
 @lru_cache(maxsize=SLOTS)
-def region_of(slot: int) -> str:
-    """The home region of a valid slot."""
-    name = _name_of(slot // SLOTS)
+def get_region(slot: int) -> str:
+    """Return the home region of a valid slot."""
+    name = _decode_region(slot // SLOTS)
     assert name is not None, slot
     return name
 
 
-def number_of(slot: int) -> int:
-    """The slot's number within its region."""
+def get_slot_number(slot: int) -> int:
+    """Return the slot's number within its region."""
     return slot % SLOTS
 
 
-def valid(slot: int, slots: int = SLOTS) -> bool:
-    """Returns True if the slot can exist in a mesh with this many slots per region."""
-    return slot >= 0 and slot % SLOTS < slots and _name_of(slot // SLOTS) is not None
+def is_valid_slot(slot: int, slots: int = SLOTS) -> bool:
+    """Return True if the slot can exist in a mesh with this many slots per region."""
+    return slot >= 0 and slot % SLOTS < slots and _decode_region(slot // SLOTS) is not None
 
 
 @lru_cache(maxsize=SLOTS)
-def shown(slot: int, own: str = "") -> str:
-    """The slot as it appears in task ids: region and hexadecimal number. Leaves the region out if it is `own`."""
-    number = f"{number_of(slot):03x}"
-    return number if region_of(slot) == own else f"{region_of(slot)}-{number}"
+def format_slot(slot: int, own: str = "") -> str:
+    """Format the slot as in task ids: region and hexadecimal number. Leaves the region out if it is `own`."""
+    number = f"{get_slot_number(slot):03x}"
+    return number if get_region(slot) == own else f"{get_region(slot)}-{number}"
 
 
 GROUP_LINES = 500
 """Lines of a bulk submit that are stored together in one slot."""
 
 
-def slot_of(digest: bytes, slots: int = SLOTS) -> int:
-    """The slot number for a digest: its first four bytes, modulo the number of slots."""
+def digest_to_slot(digest: bytes, slots: int = SLOTS) -> int:
+    """Return the slot number for a digest: its first four bytes, modulo the number of slots."""
     return int.from_bytes(digest[:4], "big") % slots
 
 
-def named_digest(tenant: str, name: str) -> bytes:
-    """16 bytes that identify a named task. They are the same on every node and never change."""
-    return _digest("name", tenant, name)
+def hash_name(tenant: str, name: str) -> bytes:
+    """Return 16 bytes that identify a named task. They are the same on every node and never change."""
+    return _hash_parts("name", tenant, name)
 
 
-def task_digest(tenant: str, name: str) -> bytes:
-    """Like `named_digest`, but all tasks NAME.SINK of one source share a slot, the same as a task NAME."""
-    return _digest("name", tenant, name.partition(".")[0])[:4] + _digest("name", tenant, name)[4:]
+def hash_task_name(tenant: str, name: str) -> bytes:
+    """Hash like `hash_name`, but give all tasks NAME.SINK of one source the same slot as a task NAME."""
+    return _hash_parts("name", tenant, name.partition(".")[0])[:4] + _hash_parts("name", tenant, name)[4:]
 
 
-def group_digest(tenant: str, key: str, group: int) -> bytes:
-    """16 bytes that identify one group of a submit under an Idempotency-Key. They are the same on every node."""
-    return _digest("group", tenant, key, str(group))
+def hash_submit_group(tenant: str, key: str, group: int) -> bytes:
+    """Return 16 bytes that identify one group of a submit under an Idempotency-Key, the same on every node."""
+    return _hash_parts("group", tenant, key, str(group))
 
 
-def _digest(*parts: str) -> bytes:
+def _hash_parts(*parts: str) -> bytes:
     joined = "\x00".join(parts)
     return hashlib.blake2b(joined.encode(), digest_size=16).digest()

@@ -24,8 +24,8 @@ Authors may still disagree, for example about which node ran a shard. Such confl
 are *read*, by the pure functions in `merge`. Most facts never change. The others are overwritten only by their author,
 and the later value wins.
 
-Invariants: a replica applies an author's envelopes of a slot in order and without gaps (`Ledger.apply`). An
-author never reuses a sequence number. An update has at most 1 MiB and no nested values (`document.inspect`).
+Invariants: a replica applies an author's envelopes of a slot in order and without gaps (`Ledger.apply_envelope`). An
+author never reuses a sequence number. An update has at most 1 MiB and no nested values (`document.parse_update`).
 
 Compaction (`Ledger.compact`). A replica holds the envelopes `1..head` of each author, so the heads determine
 its content. Therefore any replica may compact its ledger alone, at any time. The facts of finished batches move

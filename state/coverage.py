@@ -10,12 +10,12 @@ from typing import Any
 Interval = tuple[Any, Any]
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
-def joined(ranges: Iterable[Interval], order: Callable[[Any], Any] = _same) -> list[Interval]:
-    """The union of the ranges as sorted, disjoint ranges. Touching ranges are merged and empty ones dropped."""
+def merge_ranges(ranges: Iterable[Interval], order: Callable[[Any], Any] = _identity) -> list[Interval]:
+    """Return the union of the ranges as sorted, disjoint ranges. Touching ranges are merged and empty ones dropped."""
     result: list[Interval] = []
     for start, end in sorted(ranges, key=lambda r: (order(r[0]), order(r[1]))):
         if not order(start) < order(end):
@@ -28,34 +28,34 @@ def joined(ranges: Iterable[Interval], order: Callable[[Any], Any] = _same) -> l
     return result
 
 
-def gaps(
-    wanted: Sequence[Interval], covered: Iterable[Interval], order: Callable[[Any], Any] = _same
+def find_gaps(
+    wanted: Sequence[Interval], covered: Iterable[Interval], order: Callable[[Any], Any] = _identity
 ) -> list[Interval]:
-    """The parts of `wanted` that no range covers."""
-    have = joined(covered, order)
+    """Return the parts of `wanted` that no range covers."""
+    merged = merge_ranges(covered, order)
     result: list[Interval] = []
-    for start, end in joined(wanted, order):
-        at = start
-        for low, high in have:
-            if order(high) <= order(at) or order(low) >= order(end):
+    for start, end in merge_ranges(wanted, order):
+        position = start
+        for low, high in merged:
+            if order(high) <= order(position) or order(low) >= order(end):
                 continue
-            if order(low) > order(at):
-                result.append((at, low))
-            at = high
-        if order(at) < order(end):
-            result.append((at, end))
+            if order(low) > order(position):
+                result.append((position, low))
+            position = high
+        if order(position) < order(end):
+            result.append((position, end))
     return result
 
 
-def overlaps(covered: Iterable[Interval], order: Callable[[Any], Any] = _same) -> list[Interval]:
-    """The parts that more than one range covers."""
+def find_overlaps(covered: Iterable[Interval], order: Callable[[Any], Any] = _identity) -> list[Interval]:
+    """Return the parts that more than one range covers."""
     result: list[Interval] = []
-    reach: Any = None
+    max_end: Any = None
     for start, end in sorted(covered, key=lambda r: (order(r[0]), order(r[1]))):
         if not order(start) < order(end):
             continue
-        if reach is not None and order(start) < order(reach):
-            result.append((start, end if order(end) < order(reach) else reach))
-        if reach is None or order(end) > order(reach):
-            reach = end
-    return joined(result, order)
+        if max_end is not None and order(start) < order(max_end):
+            result.append((start, end if order(end) < order(max_end) else max_end))
+        if max_end is None or order(end) > order(max_end):
+            max_end = end
+    return merge_ranges(result, order)

@@ -3,7 +3,7 @@
 The client id must be fresh for each process and document. If an id is reused after unsynced writes were lost,
 replicas diverge for ever although their state vectors are equal (measured; y-crdt issue 361).
 
-`inspect` checks every update before the CRDT library sees it. The library panics on 0.5 % of mutated updates,
+`parse_update` checks every update before the CRDT library sees it. The library panics on 0.5 % of mutated updates,
 crashes on deep nesting, and 8 bytes can silence another client (y-crdt; measured). So only updates of the form
 that this program writes are accepted (Yjs update format 1): one client; new entries of the root map `f`, each
 with one byte string as its value; deletions only of that client's own entries that they replace.
@@ -18,11 +18,11 @@ ROOT = "f"
 _ROOT_BYTES = ROOT.encode()
 
 
-class Malformed(ValueError):
+class MalformedUpdate(ValueError):
     """The update does not have the accepted form. Nothing was applied."""
 
 
-class Item(NamedTuple):
+class UpdateItem(NamedTuple):
     """One entry. If `key` is None, it replaces the client's entry at clock `origin` and has the same key."""
 
     clock: int
@@ -31,7 +31,7 @@ class Item(NamedTuple):
     value: bytes
 
 
-class Shape(NamedTuple):
+class ParsedUpdate(NamedTuple):
     """What an update does: it adds entries `first..first + entries - 1` to one client's clock. An empty update
     has no `client`.
     """
@@ -41,16 +41,16 @@ class Shape(NamedTuple):
     entries: int
     replaced: frozenset[int] = frozenset()
     """Clocks of the client's own entries that this update replaces. Only these may be deleted."""
-    items: tuple[Item, ...] = ()
+    items: tuple[UpdateItem, ...] = ()
 
 
-_EMPTY = Shape(None, 0, 0)
+_EMPTY = ParsedUpdate(None, 0, 0)
 
 
 class Document:
     """A flat map, merged by Yrs. client_id: a random 53-bit number of this process."""
 
-    __slots__ = ("_clients", "_doc", "_keys", "_map", "_subscription", "_update", "shape")
+    __slots__ = ("_clients", "_doc", "_keys", "_map", "_subscription", "_update", "last_update")
 
     def __init__(self, client_id: int) -> None:
         self._doc: Doc[Any] = Doc(client_id=client_id)
@@ -59,8 +59,8 @@ class Document:
         self._clients: dict[str, tuple[int, int]] = {}
         self._keys: dict[str, set[str]] = {}
         """Keys by author. An author adds a key once and changes it by overwriting its own entry."""
-        self.shape: Shape = _EMPTY
-        """The shape of the last update that was written or merged."""
+        self.last_update: ParsedUpdate = _EMPTY
+        """The parsed form of the last update that was written or merged."""
         self._subscription: Any = None
 
     def _on_update(self, event: Any) -> None:
@@ -75,47 +75,47 @@ class Document:
                 self._map[key] = value
         self._keys.setdefault(author, set()).update(facts)
         update, self._update = self._update, b""  # it may hold the specs of 500 tasks
-        shape = self.shape = inspect(update)
-        if shape.client is not None:
-            self._clients[author] = (shape.client, shape.first + shape.entries)
+        parsed = self.last_update = parse_update(update)
+        if parsed.client is not None:
+            self._clients[author] = (parsed.client, parsed.first + parsed.entries)
         return update
 
-    def apply(self, update: bytes, *, author: str) -> None:
-        """Merges another author's next update. `shape` then describes it.
+    def apply_update(self, update: bytes, *, author: str) -> None:
+        """Merge another author's next update. `parsed` then describes it.
 
         Raises Malformed, and applies nothing, if this program cannot have written the update or if it does not
         continue where the author's last one ended.
         """
-        shape = inspect(update)
-        if shape.client is None:
-            self.shape = shape
+        parsed = parse_update(update)
+        if parsed.client is None:
+            self.last_update = parsed
             return
-        client, clock = self._clients.get(author, (shape.client, 0))
-        if client != shape.client or clock != shape.first:
-            raise Malformed(f"client {shape.client} clock {shape.first}; expected {client} clock {clock}")
+        client, clock = self._clients.get(author, (parsed.client, 0))
+        if client != parsed.client or clock != parsed.first:
+            raise MalformedUpdate(f"client {parsed.client} clock {parsed.first}; expected {client} clock {clock}")
         if any(other[0] == client for name, other in self._clients.items() if name != author):
-            raise Malformed(f"client {client} is another author's")
-        fresh = [item.key for item in shape.items if item.key is not None]
+            raise MalformedUpdate(f"client {client} is another author's")
+        new_keys = [item.key for item in parsed.items if item.key is not None]
         keys = self._keys.setdefault(author, set())
-        if len(fresh) != len(set(fresh)) or not keys.isdisjoint(fresh):
-            raise Malformed("puts a key in twice")
+        if len(new_keys) != len(set(new_keys)) or not keys.isdisjoint(new_keys):
+            raise MalformedUpdate("puts a key in twice")
         try:
             self._doc.apply_update(update)
         except BaseException as error:  # a panic of the library derives from BaseException
             if isinstance(error, KeyboardInterrupt | SystemExit):
                 raise
-            raise Malformed(f"the library refused the update: {error}") from None
-        self.shape = shape
-        keys.update(fresh)
-        self._clients[author] = (client, shape.first + shape.entries)
+            raise MalformedUpdate(f"the library refused the update: {error}") from None
+        self.last_update = parsed
+        keys.update(new_keys)
+        self._clients[author] = (client, parsed.first + parsed.entries)
 
-    def take_shape(self) -> Shape:
-        """Returns `shape` and resets it, because it holds a copy of each value of the update."""
-        shape, self.shape = self.shape, _EMPTY
-        return shape
+    def take_last_update(self) -> ParsedUpdate:
+        """Returns `parsed` and resets it, because it holds a copy of each value of the update."""
+        parsed, self.last_update = self.last_update, _EMPTY
+        return parsed
 
     def close(self) -> None:
-        """Releases the library's memory. The library and this object refer to each other, which the garbage
+        """Release the library's memory. The library and this object refer to each other, which the garbage
         collector cannot see.
         """
         if self._subscription is not None:
@@ -145,88 +145,88 @@ _MAX_VARINT = 9
 MAX_KEYS = 4096
 
 
-def inspect(update: bytes) -> Shape:
-    """Returns the shape of an acceptable update. Raises Malformed for any other."""
+def parse_update(update: bytes) -> ParsedUpdate:
+    """Parse and validate an update. Raises MalformedUpdate if this program cannot have written it."""
     reader = _Reader(update)
-    clients = reader.varint()
+    clients = reader.read_varint()
     if clients > 1:
-        raise Malformed(f"{clients} clients in one update")
-    shape = _structs(reader) if clients else _EMPTY
-    _deletes(reader, shape)
-    if reader.at != reader.end:
-        raise Malformed("bytes after the end")
-    return shape
+        raise MalformedUpdate(f"{clients} clients in one update")
+    parsed = _parse_structs(reader) if clients else _EMPTY
+    _check_delete_set(reader, parsed)
+    if reader.offset != reader.end:
+        raise MalformedUpdate("bytes after the end")
+    return parsed
 
 
 class _Reader:
-    __slots__ = ("at", "data", "end")
+    __slots__ = ("data", "end", "offset")
 
     def __init__(self, data: bytes) -> None:
-        self.data, self.at, self.end = data, 0, len(data)
+        self.data, self.offset, self.end = data, 0, len(data)
 
-    def byte(self) -> int:
-        if self.at >= self.end:
-            raise Malformed("update ends early")
-        self.at += 1
-        return self.data[self.at - 1]
+    def read_byte(self) -> int:
+        if self.offset >= self.end:
+            raise MalformedUpdate("update ends early")
+        self.offset += 1
+        return self.data[self.offset - 1]
 
-    def varint(self) -> int:
+    def read_varint(self) -> int:
         value = shift = 0
-        for part in self.data[self.at : self.at + _MAX_VARINT]:
-            self.at += 1
+        for part in self.data[self.offset : self.offset + _MAX_VARINT]:
+            self.offset += 1
             value |= (part & 0x7F) << shift
             if part < 0x80:
                 return value
             shift += 7
-        raise Malformed("number too large" if shift == 7 * _MAX_VARINT else "update ends early")
+        raise MalformedUpdate("number too large" if shift == 7 * _MAX_VARINT else "update ends early")
 
-    def skip(self) -> bytes:
-        size = self.varint()
-        start = self.at
+    def read_bytes(self) -> bytes:
+        size = self.read_varint()
+        start = self.offset
         if size > self.end - start:
-            raise Malformed("length beyond the end")
-        self.at = start + size
-        return self.data[start : self.at]
+            raise MalformedUpdate("length beyond the end")
+        self.offset = start + size
+        return self.data[start : self.offset]
 
 
-def _structs(reader: _Reader) -> Shape:
-    count, client, first = reader.varint(), reader.varint(), reader.varint()
+def _parse_structs(reader: _Reader) -> ParsedUpdate:
+    count, client, first = reader.read_varint(), reader.read_varint(), reader.read_varint()
     if not 0 < count <= MAX_KEYS:
-        raise Malformed(f"{count} entries in one update")
+        raise MalformedUpdate(f"{count} entries in one update")
     replaced: set[int] = set()
-    items: list[Item] = []
+    items: list[UpdateItem] = []
     for clock in range(first, first + count):
-        info, key, origin = reader.byte(), None, -1
+        info, key, origin = reader.read_byte(), None, -1
         if info == _NEW_KEY:
-            if reader.byte() != 1 or reader.skip() != _ROOT_BYTES:
-                raise Malformed("entry outside the root map")
-            key = _text(reader.skip())
+            if reader.read_byte() != 1 or reader.read_bytes() != _ROOT_BYTES:
+                raise MalformedUpdate("entry outside the root map")
+            key = _decode_key(reader.read_bytes())
         elif info == _OVERWRITE:
-            if reader.varint() != client or (origin := reader.varint()) >= clock:
-                raise Malformed("overwrites another client's entry")
+            if reader.read_varint() != client or (origin := reader.read_varint()) >= clock:
+                raise MalformedUpdate("overwrites another client's entry")
             replaced.add(origin)
         else:
-            raise Malformed(f"entry of kind {info}")
-        if reader.varint() != 1 or reader.byte() != _BYTES:
-            raise Malformed("value is not one byte string")
-        items.append(Item(clock, key, origin, reader.skip()))
-    return Shape(client, first, count, frozenset(replaced), tuple(items))
+            raise MalformedUpdate(f"entry of kind {info}")
+        if reader.read_varint() != 1 or reader.read_byte() != _BYTES:
+            raise MalformedUpdate("value is not one byte string")
+        items.append(UpdateItem(clock, key, origin, reader.read_bytes()))
+    return ParsedUpdate(client, first, count, frozenset(replaced), tuple(items))
 
 
-def _deletes(reader: _Reader, shape: Shape) -> None:
-    clients = reader.varint()
+def _check_delete_set(reader: _Reader, parsed: ParsedUpdate) -> None:
+    clients = reader.read_varint()
     if clients == 0:
         return
-    if clients > 1 or reader.varint() != shape.client:
-        raise Malformed("deletes another client's entries")
-    for _ in range(reader.varint()):
-        clock, length = reader.varint(), reader.varint()
-        if not 0 < length <= len(shape.replaced) or not shape.replaced.issuperset(range(clock, clock + length)):
-            raise Malformed("deletes what it does not replace")
+    if clients > 1 or reader.read_varint() != parsed.client:
+        raise MalformedUpdate("deletes another client's entries")
+    for _ in range(reader.read_varint()):
+        clock, length = reader.read_varint(), reader.read_varint()
+        if not 0 < length <= len(parsed.replaced) or not parsed.replaced.issuperset(range(clock, clock + length)):
+            raise MalformedUpdate("deletes what it does not replace")
 
 
-def _text(data: bytes) -> str:
+def _decode_key(data: bytes) -> str:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        raise Malformed("a key is not UTF-8") from None
+        raise MalformedUpdate("a key is not UTF-8") from None

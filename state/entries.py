@@ -9,9 +9,19 @@ from typing import NamedTuple
 from pyroaring import BitMap
 
 from state.envelope import SegmentId, Writer
-from state.facts import CommandFact, Ended, Group, Letter, Part, Plan, Progress, RunFact, Summary
+from state.facts import (
+    CommandFact,
+    EndedShard,
+    LetterFact,
+    OutcomeGroup,
+    RunFact,
+    RunPlan,
+    RunProgress,
+    RunSummary,
+    SubmitPart,
+)
 
-_NONE = frozenset[str]()
+_NO_IDS = frozenset[str]()
 
 
 class RunFacts:
@@ -21,10 +31,10 @@ class RunFacts:
 
     def __init__(self) -> None:
         self.facts: dict[Writer, RunFact] = {}
-        self.plans: dict[Writer, Plan] = {}
-        self.live: dict[Writer, Progress] = {}
-        self.ended: dict[str, Ended] = {}
-        self.letters: dict[str, Letter] = {}
+        self.plans: dict[Writer, RunPlan] = {}
+        self.live: dict[Writer, RunProgress] = {}
+        self.ended: dict[str, EndedShard] = {}
+        self.letters: dict[str, LetterFact] = {}
         self.cleared: set[str] = set()
         self.writers: dict[Writer, list[str]] = {}
         """The authors of all these facts, each with the ids of its dead letters."""
@@ -36,39 +46,39 @@ class TaskFacts:
     __slots__ = ("commands", "erased", "old_letters", "runs", "summaries")
 
     def __init__(self) -> None:
-        self.erased: frozenset[str] = _NONE
+        self.erased: frozenset[str] = _NO_IDS
         """Ids of the dead letters that were erased."""
         self.commands: list[CommandFact] = []
         self.runs: dict[str, RunFacts] = {}
-        self.summaries: tuple[Summary, ...] = ()
-        self.old_letters: dict[tuple[str, Writer], dict[str, Letter]] = {}
+        self.summaries: tuple[RunSummary, ...] = ()
+        self.old_letters: dict[tuple[str, Writer], dict[str, LetterFact]] = {}
         """The dead letters of runs that a summary has replaced."""
 
-    def letters(self) -> dict[tuple[str, str], Letter]:
-        """All dead letters by run and id, including those that are no longer listed."""
-        old = ((at[0], self.old_letters[at]) for at in sorted(self.old_letters))
+    def collect_letters(self) -> dict[tuple[str, str], LetterFact]:
+        """Return all dead letters by run and id, including those that are no longer listed."""
+        old = ((key[0], self.old_letters[key]) for key in sorted(self.old_letters))
         new = ((name, run.letters) for name, run in self.runs.items() if run.letters)
-        return {(name, letter.id): letter for name, some in (*old, *new) for letter in some.values()}
+        return {(name, letter.id): letter for name, by_id in (*old, *new) for letter in by_id.values()}
 
-    def run(self, name: str) -> RunFacts:
-        found = self.runs.get(name)
-        if found is None:
-            found = self.runs[name] = RunFacts()
-        return found
+    def ensure_run(self, name: str) -> RunFacts:
+        run = self.runs.get(name)
+        if run is None:
+            run = self.runs[name] = RunFacts()
+        return run
 
 
-class Outcome:
+class BulkOutcome:
     """First runs that ended the same way, decoded."""
 
     __slots__ = ("at_ms", "bits", "group")
 
-    def __init__(self, at_ms: int, group: Group) -> None:
+    def __init__(self, at_ms: int, group: OutcomeGroup) -> None:
         self.at_ms = at_ms
         self.group = group
         self.bits = BitMap.deserialize(group.bits)
 
 
-class Place(NamedTuple):
+class PartLocation(NamedTuple):
     """Where a part is stored. If two parts hold the same tasks, the earlier one wins; on a tie, the smaller key."""
 
     created_ms: int
@@ -77,30 +87,30 @@ class Place(NamedTuple):
     segment: SegmentId
 
 
-class Batch:
-    """Tasks that were submitted together. `parts`: where their specs are stored, by first index."""
+class TaskGroup:
+    """Tasks submitted together; `batch` in keys and ids. `parts`: where their specs are stored, by first index."""
 
     __slots__ = (
-        "also_created_ms",
+        "command_names",
+        "conflicting_submits",
         "content",
         "count",
         "created_ms",
         "done",
-        "heard",
+        "duplicate_created_ms",
         "key",
         "name",
         "origin",
         "outcomes",
         "parts",
         "present",
-        "rivals",
         "roots",
         "segment",
         "tasks",
         "tenant",
     )
 
-    def __init__(self, segment: SegmentId, part: Part) -> None:
+    def __init__(self, segment: SegmentId, part: SubmitPart) -> None:
         self.segment = segment
         self.tenant = part.tenant
         self.key = part.key
@@ -110,84 +120,86 @@ class Batch:
         self.roots = part.roots
         self.count = part.count
         self.created_ms = part.created_ms
-        self.also_created_ms: tuple[int, ...] = ()
+        self.duplicate_created_ms: tuple[int, ...] = ()
         """When other nodes accepted a submit of this batch, before they had heard of the first."""
         self.present = BitMap()
         self.done = BitMap()
-        self.outcomes: list[Outcome] = []
-        self.parts: dict[int, Place] = {}
-        self.rivals: dict[str, tuple[int, str]] | None = None
+        self.outcomes: list[BulkOutcome] = []
+        self.parts: dict[int, PartLocation] = {}
+        self.conflicting_submits: dict[str, tuple[int, str]] | None = None
         """Set if different submits used the same name or Idempotency-Key: content -> when it was accepted, and
         by which node.
         """
-        self.heard: set[str] = set()
-        """Names of the known commands. Each is derived from the key of its request, so a repeated
+        self.command_names: set[str] = set()
+        """Names of the known commands. Each is derived from the idempotency key of its request, so a repeated
         request is recognised.
         """
         self.tasks: dict[int, TaskFacts] = {}
 
-    def add_part(self, segment: SegmentId, key: str, part: Part) -> None:
-        """Adds a part. If two different submits collide, the earlier one provides the metadata and the specs.
+    def add_part(self, segment: SegmentId, key: str, part: SubmitPart) -> None:
+        """Add a part. If two different submits collide, the earlier one provides the metadata and the specs.
 
         If they have different numbers of tasks, the additional tasks of the longer one remain.
         """
         if self.parts and part.content != self.content:
-            self._meet(self.content, self.created_ms, self.origin)
-            self._meet(part.content, part.created_ms, part.origin)
-        place = Place(part.created_ms, part.origin, key, segment)
+            self._record_conflict(self.content, self.created_ms, self.origin)
+            self._record_conflict(part.content, part.created_ms, part.origin)
+        location = PartLocation(part.created_ms, part.origin, key, segment)
         first, known_ms = min(self.parts.values(), default=None), self.created_ms
-        if first is None or place[:3] < first[:3]:
+        if first is None or location[:3] < first[:3]:
             self.created_ms, self.origin, self.key = part.created_ms, part.origin, part.key
             self.roots, self.content = part.roots, part.content
         if part.created_ms != known_ms:
-            self.also_created_ms = tuple(sorted({*self.also_created_ms, max(known_ms, part.created_ms)}))
+            self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
         self.segment = min(self.segment, segment)
         self.count = max(self.count, part.count)
         self.present.update(range(part.start, part.start + len(part.specs)))
         known = self.parts.get(part.start)
-        if known is None or place[:3] <= known[:3]:
-            self.parts[part.start] = place
+        if known is None or location[:3] <= known[:3]:
+            self.parts[part.start] = location
 
     @property
-    def lost(self) -> list[tuple[int, str]]:
+    def losing_submits(self) -> list[tuple[int, str]]:
         """Submits that were accepted but do not count, because another took the name or the key: when, and by
         which node.
         """
-        if not self.rivals:
+        if not self.conflicting_submits:
             return []
-        return sorted(when for content, when in self.rivals.items() if content != self.content)
+        return sorted(when for content, when in self.conflicting_submits.items() if content != self.content)
 
-    def _meet(self, content: str, created_ms: int, origin: str) -> None:
-        self.rivals = self.rivals or {}
-        self.rivals[content] = min(self.rivals.get(content, (created_ms, origin)), (created_ms, origin))
+    def _record_conflict(self, content: str, created_ms: int, origin: str) -> None:
+        self.conflicting_submits = self.conflicting_submits or {}
+        self.conflicting_submits[content] = min(
+            self.conflicting_submits.get(content, (created_ms, origin)), (created_ms, origin)
+        )
 
-    def task(self, index: int) -> TaskFacts:
-        found = self.tasks.get(index)
-        if found is None:
-            found = self.tasks[index] = TaskFacts()
-        return found
+    def ensure_task(self, index: int) -> TaskFacts:
+        task = self.tasks.get(index)
+        if task is None:
+            task = self.tasks[index] = TaskFacts()
+        return task
 
-    def packed(self, among: BitMap) -> dict[str, int]:
-        """Counts how the first runs of these tasks ended. Covers only packed outcomes, and counts each task once."""
+    def count_outcomes(self, indices: BitMap) -> dict[str, int]:
+        """Count these tasks by how their first run ended. Covers only bulk outcomes, and counts each task once."""
         counts: dict[str, int] = {}
         seen = BitMap()
         for outcome in self.outcomes:
-            fresh = (outcome.bits & among) - seen
-            seen |= fresh
-            if fresh:
-                counts[outcome.group.state] = counts.get(outcome.group.state, 0) + len(fresh)
+            uncounted = (outcome.bits & indices) - seen
+            seen |= uncounted
+            if uncounted:
+                counts[outcome.group.state] = counts.get(outcome.group.state, 0) + len(uncounted)
         return counts
 
-    def outcome(self, index: int) -> Outcome | None:
-        """How the first run of the task ended; the best outcome if there are several. None if no packed outcome
-        has it.
+    def find_outcome(self, index: int) -> BulkOutcome | None:
+        """Return how the task's first run ended; the best outcome if there are several. None if no bulk outcome
+        includes the task.
         """
         if index not in self.done:
             return None
         return min(
             (outcome for outcome in self.outcomes if index in outcome.bits),
-            key=lambda outcome: (_ORDER.get(outcome.group.state, 9), outcome.at_ms),
+            key=lambda outcome: (_STATE_RANK.get(outcome.group.state, 9), outcome.at_ms),
         )
 
 
-_ORDER = {"succeeded": 0, "cancelled": 1, "failed": 2}
+_STATE_RANK = {"succeeded": 0, "cancelled": 1, "failed": 2}

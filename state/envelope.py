@@ -11,7 +11,7 @@ import msgspec
 from gossip.identity import Boot, NodeId
 
 VERSION = 1
-MAX_UPDATE = 1 << 20
+MAX_UPDATE_BYTES = 1 << 20
 """Bytes. Applying 4.4 MB blocked the interpreter for 132 ms, longer than a probe timeout."""
 
 MAX_SLOT = 1 << 59
@@ -24,16 +24,16 @@ Writer = NewType("Writer", str)
 T = TypeVar("T")
 
 
-def writer_of(node: NodeId, boot: Boot) -> Writer:
+def make_writer(node: NodeId, boot: Boot) -> Writer:
     return Writer(f"{node}.{boot}")
 
 
-def writer_node(writer: Writer) -> NodeId:
+def get_writer_node(writer: Writer) -> NodeId:
     return NodeId(writer.partition(".")[0])
 
 
-def writer_boot(writer: Writer) -> Boot:
-    """Raises ValueError if the writer names no valid boot."""
+def get_writer_boot(writer: Writer) -> Boot:
+    """Raise ValueError if the writer names no valid boot."""
     boot = int(writer.partition(".")[2])
     if not 0 <= boot <= MAX_BOOT:
         raise ValueError(f"boot {boot}")
@@ -70,20 +70,20 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Envelope)
 
 
-def encode(envelope: Envelope) -> bytes:
+def encode_envelope(envelope: Envelope) -> bytes:
     return _encoder.encode(envelope)
 
 
-def decode(data: bytes) -> Envelope:
-    """Raises BadEnvelope if the bytes are malformed, too large or of another version."""
+def decode_envelope(data: bytes) -> Envelope:
+    """Raise BadEnvelope if the bytes are malformed, too large or of another version."""
     try:
         envelope = _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadEnvelope(f"not an envelope: {error}") from None
     if envelope.version != VERSION:
         raise BadEnvelope(f"envelope version {envelope.version}; this node reads {VERSION}")
-    if len(envelope.update) > MAX_UPDATE:
-        raise BadEnvelope(f"update of {len(envelope.update)} bytes; at most {MAX_UPDATE}")
+    if len(envelope.update) > MAX_UPDATE_BYTES:
+        raise BadEnvelope(f"update of {len(envelope.update)} bytes; at most {MAX_UPDATE_BYTES}")
     if envelope.seq < 1 or envelope.segment.number < 1 or not 0 <= envelope.slot < MAX_SLOT:
         raise BadEnvelope(
             f"slot {envelope.slot}, segment {envelope.segment.number}, sequence {envelope.seq}: out of bounds"

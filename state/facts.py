@@ -25,7 +25,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import xxhash
 
-from sharding.ownership import Token, Whole
+from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
 FIRST_RUN = "0-submit"
@@ -36,31 +36,31 @@ with an instant.
 MAX_INDEX = (1 << 32) - 1
 """Largest index of a task in its batch. A bitmap silently changes larger numbers."""
 
-Index = Annotated[int, msgspec.Meta(ge=0, le=MAX_INDEX)]
-Number = Annotated[int, msgspec.Meta(ge=-(1 << 53), le=1 << 53)]
+TaskIndex = Annotated[int, msgspec.Meta(ge=0, le=MAX_INDEX)]
+BoundedInt = Annotated[int, msgspec.Meta(ge=-(1 << 53), le=1 << 53)]
 """Bounded, so that sums of these numbers can still be stored and sent."""
 
 Millis = Annotated[int, msgspec.Meta(ge=-62_135_596_800_000, le=253_402_300_799_999)]
 """Unix time in milliseconds, in the years 1 to 9999."""
 
 STAGES = ("source", "rate limit", "transforms", "sinks")
-Spent = tuple[Number, ...]
+StageTimes = tuple[BoundedInt, ...]
 """Milliseconds that the last attempt of a shard has spent in each of the `STAGES`."""
 
 
-LOST = b'{"sink":[{"plugin":"lost"}],"source":{"plugin":"lost"}}'
+LOST_SPEC = b'{"sink":[{"plugin":"lost"}],"source":{"plugin":"lost"}}'
 """Replaces a spec that its author has overwritten with something else. A run of it fails."""
-LARGEST_FACT = 900 << 10
+MAX_FACT_BYTES = 900 << 10
 """The size of the largest fact that fits into an envelope, in bytes."""
-PIECE = 200 << 10
-LARGEST_WHOLE = 64 << 20
+FRAGMENT_BYTES = 200 << 10
+MAX_ASSEMBLED_BYTES = 64 << 20
 
 
 class Fact(msgspec.Struct, frozen=True, array_like=True):
     """Base of all values."""
 
 
-class Part(Fact, frozen=True, array_like=True):
+class SubmitPart(Fact, frozen=True, array_like=True):
     """Tasks `start..start + len(specs) - 1` of a batch of `count`.
 
     key: the Idempotency-Key.
@@ -72,8 +72,8 @@ class Part(Fact, frozen=True, array_like=True):
     tenant: str
     key: str
     created_ms: Millis
-    start: Index
-    count: Whole
+    start: TaskIndex
+    count: NonNegativeInt
     specs: list[bytes]
     origin: str
     content: str = ""
@@ -81,20 +81,20 @@ class Part(Fact, frozen=True, array_like=True):
     roots: dict[str, str] = {}
 
 
-class Group(Fact, frozen=True, array_like=True):
+class OutcomeGroup(Fact, frozen=True, array_like=True):
     """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap."""
 
     state: str
     bits: builtins.bytes  # from Python 3.14 on, plain `bytes` would mean the field below
-    read: Number = 0
-    written: Number = 0
-    skipped: Number = 0
-    bytes: Number = 0
+    read: BoundedInt = 0
+    written: BoundedInt = 0
+    skipped: BoundedInt = 0
+    bytes: BoundedInt = 0
 
 
 class Outcomes(Fact, frozen=True, array_like=True):
     at_ms: Millis
-    groups: list[Group]
+    groups: list[OutcomeGroup]
 
 
 class CommandFact(Fact, frozen=True, array_like=True):
@@ -103,41 +103,41 @@ class CommandFact(Fact, frozen=True, array_like=True):
     indices: the tasks, by index in the batch.
     """
 
-    revision: Number
+    revision: BoundedInt
     kind: str
     at_ms: Millis
-    indices: list[Index]
+    indices: list[TaskIndex]
     by: str = ""
     arguments: dict[str, Any] = {}
     run: str = ""
 
 
 MAX_REASONS = 8
-OTHERS = "other reasons"
+OTHER_REASONS = "other reasons"
 
-Drops = dict[str, tuple[Number, str, bool]]
+Drops = dict[str, tuple[BoundedInt, str, bool]]
 """Why records were left out: reason -> (how many, an example, whether the task asked for that)."""
 
 
-def joined(drops: Drops, more: Drops) -> Drops:
-    """Adds up both. Reasons beyond the first `MAX_REASONS` are counted together as `OTHERS`."""
+def merge_drops(drops: Drops, more: Drops) -> Drops:
+    """Add up both sets of counts. Reasons beyond the first `MAX_REASONS` are counted as `OTHER_REASONS`."""
     if not more:
         return drops
-    found = dict(drops)
+    merged = dict(drops)
     for reason, (count, example, expected) in more.items():
-        if len(found) >= MAX_REASONS and reason not in (*found, OTHERS):
-            reason, example = OTHERS, reason  # noqa: PLW2901
-        known, shown, wanted = found.get(reason, (0, "", expected))
-        found[reason] = (known + count, shown or example, wanted and expected)
-    return found
+        if len(merged) >= MAX_REASONS and reason not in (*merged, OTHER_REASONS):
+            reason, example = OTHER_REASONS, reason  # noqa: PLW2901
+        known_count, known_example, known_expected = merged.get(reason, (0, "", expected))
+        merged[reason] = (known_count + count, known_example or example, known_expected and expected)
+    return merged
 
 
 Fields = dict[str, list[str]]
 """Stream -> names of fields."""
 
 
-def united(fields: Fields, more: Fields) -> Fields:
-    """The fields of both, in the order in which they were found."""
+def merge_fields(fields: Fields, more: Fields) -> Fields:
+    """Return the fields of both, in the order in which they were found."""
     if not fields or not more:
         return fields or more
     streams = dict.fromkeys([*fields, *more])
@@ -147,31 +147,31 @@ def united(fields: Fields, more: Fields) -> Fields:
 class Totals(Fact, frozen=True, array_like=True):
     """Numbers of records, and bytes read from the source. `fields`: the fields that were new to the task."""
 
-    read: Number = 0
-    written: Number = 0
-    skipped: Number = 0
-    dead: Number = 0
-    bytes: Number = 0
+    read: BoundedInt = 0
+    written: BoundedInt = 0
+    skipped: BoundedInt = 0
+    dead: BoundedInt = 0
+    bytes: BoundedInt = 0
     drops: Drops = {}
     fields: Fields = {}
 
-    def plus(self, other: "Totals") -> "Totals":
+    def add(self, other: "Totals") -> "Totals":
         return Totals(
             self.read + other.read,
             self.written + other.written,
             self.skipped + other.skipped,
             self.dead + other.dead,
             self.bytes + other.bytes,
-            joined(self.drops, other.drops),
-            united(self.fields, other.fields),
+            merge_drops(self.drops, other.drops),
+            merge_fields(self.fields, other.fields),
         )
 
 
 class StreamProfile(Fact, frozen=True, array_like=True):
     """What one stream delivered. fields: name -> bits of `node.core.forecast.streams`; None if they are unknown."""
 
-    records: Number
-    fields: dict[str, Number] | None = None
+    records: BoundedInt
+    fields: dict[str, BoundedInt] | None = None
 
 
 class RunFact(Fact, frozen=True, array_like=True):
@@ -193,19 +193,19 @@ class RunFact(Fact, frozen=True, array_like=True):
     started_ms: Millis
     finished_ms: Millis = 0
     origin: str = ""
-    revision: Number = 0
-    generation: Number = 0
+    revision: BoundedInt = 0
+    generation: BoundedInt = 0
     totals: Totals = Totals()
     error: str = ""
     cursor: Any = None
     ranges: list[tuple[Any, Any]] = []
-    shards: dict[str, Number] = {}
+    shards: dict[str, BoundedInt] = {}
     since: Any = None
     published: bool = False
     streams: dict[str, StreamProfile] = {}
     checked: bool = False
-    sink_generation: Number | None = None
-    crashes: Number = 0
+    sink_generation: BoundedInt | None = None
+    crashes: BoundedInt = 0
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):
@@ -217,7 +217,7 @@ class PlannedShard(Fact, frozen=True, array_like=True):
     covers: tuple[Any, Any] | None = None
 
 
-class Plan(Fact, frozen=True, array_like=True):
+class RunPlan(Fact, frozen=True, array_like=True):
     """The shards of a run. If there are two plans, the one with the lower token counts.
 
     notes: values that later runs pass to the source, by name.
@@ -229,13 +229,13 @@ class Plan(Fact, frozen=True, array_like=True):
     notes: dict[str, Any] = {}
 
 
-class Live(Fact, frozen=True, array_like=True):
+class ShardProgress(Fact, frozen=True, array_like=True):
     """A running shard. position: what its sink has committed. error, code: from the last attempt."""
 
     token: Token
     state: str
     node: str = ""
-    attempt: Number = 1
+    attempt: BoundedInt = 1
     position: Any = None
     totals: Totals = Totals()
     error: str = ""
@@ -243,35 +243,35 @@ class Live(Fact, frozen=True, array_like=True):
     at_ms: Millis = 0
     retry_ms: Millis = 0
     high: Any = None
-    spent: Spent = ()
+    spent: StageTimes = ()
 
 
-class Progress(Fact, frozen=True, array_like=True):
-    """shard key -> Live."""
+class RunProgress(Fact, frozen=True, array_like=True):
+    """The running shards of a run, by shard key."""
 
-    shards: dict[str, Live]
+    shards: dict[str, ShardProgress]
 
 
-class Ended(Fact, frozen=True, array_like=True):
+class EndedShard(Fact, frozen=True, array_like=True):
     key: str
     token: Token
     state: str
     position: Any = None
     totals: Totals = Totals()
     node: str = ""
-    attempt: Number = 1
+    attempt: BoundedInt = 1
     error: str = ""
     code: str = ""
     high: Any = None
     at_ms: Millis = 0
-    spent: Spent = ()
+    spent: StageTimes = ()
 
 
-class Finished(Fact, frozen=True, array_like=True):
-    shards: list[Ended]
+class FinishedShards(Fact, frozen=True, array_like=True):
+    shards: list[EndedShard]
 
 
-class Letter(Fact, frozen=True, array_like=True):
+class LetterFact(Fact, frozen=True, array_like=True):
     """A record that was set aside. Its `id` is derived from (run, shard, position), so the same record never gives two
     dead letters.
     """
@@ -285,29 +285,29 @@ class Letter(Fact, frozen=True, array_like=True):
     reason: str
     at_ms: Millis
     record: Any
-    attempts: Number = 1
+    attempts: BoundedInt = 1
 
 
-class Letters(Fact, frozen=True, array_like=True):
-    letters: list[Letter]
+class LetterList(Fact, frozen=True, array_like=True):
+    letters: list[LetterFact]
 
 
-class Cleared(Fact, frozen=True, array_like=True):
+class ClearedLetters(Fact, frozen=True, array_like=True):
     """erased: the dead letters were not replayed. They leave the list at once, and their records are deleted."""
 
     ids: list[str]
     erased: bool = False
 
 
-class Collected(Fact, frozen=True, array_like=True):
+class CarriedState(Fact, frozen=True, array_like=True):
     """The state that the runs of one revision pass on to later runs. run: the last of them.
 
     published: the last of them that was published, by the id under which the sinks know it.
     """
 
     run: str
-    generation: Number
-    revision: Number
+    generation: BoundedInt
+    revision: BoundedInt
     cursor: Any = None
     notes: dict[str, Any] = {}
     fields: Fields = {}
@@ -315,21 +315,21 @@ class Collected(Fact, frozen=True, array_like=True):
     published: str = ""
 
 
-class Sample(Fact, frozen=True, array_like=True):
+class RunSample(Fact, frozen=True, array_like=True):
     """A good run's figures, for predictions. errors: failed attempts. streams: records per stream, if several."""
 
-    generation: Number
+    generation: BoundedInt
     scheduled_ms: Millis
     started_ms: Millis
     finished_ms: Millis
-    read: Number
-    bytes: Number
-    dead: Number
-    errors: Number
-    streams: dict[str, Number]
+    read: BoundedInt
+    bytes: BoundedInt
+    dead: BoundedInt
+    errors: BoundedInt
+    streams: dict[str, BoundedInt]
 
 
-class Summary(Fact, frozen=True, array_like=True):
+class RunSummary(Fact, frozen=True, array_like=True):
     """Takes the place of a task's old runs; see `state.summaries`.
 
     replaces: writer -> the number of its last summary that this summary includes.
@@ -340,72 +340,72 @@ class Summary(Fact, frozen=True, array_like=True):
     states: the number of runs by final state. totals: summed over the good runs.
     """
 
-    number: Whole = 0
+    number: NonNegativeInt = 0
     writer: str = ""
-    replaces: dict[str, Whole] = {}
+    replaces: dict[str, NonNegativeInt] = {}
     through: dict[str, str] = {}
     last: str = ""
     due_ms: Millis = 0
     requested: dict[str, str] = {}
     unfinished: list[str] = []
-    with_letters: dict[str, Number] = {}
+    with_letters: dict[str, BoundedInt] = {}
     erased: list[str] = []
-    states: dict[str, Number] = {}
+    states: dict[str, BoundedInt] = {}
     totals: Totals = Totals()
-    collected: list[Collected] = []
-    samples: list[Sample] = []
+    collected: list[CarriedState] = []
+    samples: list[RunSample] = []
 
     @property
     def name(self) -> str:
         return f"{self.number}-{self.writer}"
 
 
-class Piece(Fact, frozen=True, array_like=True):
+class FactFragment(Fact, frozen=True, array_like=True):
     """One of `count` pieces of another fact; see `split_into_pieces`."""
 
-    count: Whole
+    count: NonNegativeInt
     data: bytes
 
 
 class StewardClaim(Fact, frozen=True, array_like=True):
     """This writer has been the slot's steward since `epoch`. The largest (epoch, node, boot) wins."""
 
-    epoch: Whole
+    epoch: NonNegativeInt
 
 
 KINDS: dict[str, type[Fact]] = {
-    "b": Part,
+    "b": SubmitPart,
     "o": Outcomes,
     "w": CommandFact,
     "r": RunFact,
-    "p": Plan,
-    "z": Piece,
-    "q": Progress,
-    "d": Finished,
-    "l": Letters,
-    "x": Cleared,
-    "s": Piece,
+    "p": RunPlan,
+    "z": FactFragment,
+    "q": RunProgress,
+    "d": FinishedShards,
+    "l": LetterList,
+    "x": ClearedLetters,
+    "s": FactFragment,
     "e": StewardClaim,
 }
-_WRITER_AT = dict.fromkeys(KINDS, 4) | {"b": 3, "o": 2, "w": 3, "e": 1}
+_WRITER_POSITION = dict.fromkeys(KINDS, 4) | {"b": 3, "o": 2, "w": 3, "e": 1}
 
 _encoder = msgspec.msgpack.Encoder()
 _decoders = {kind: msgspec.msgpack.Decoder(fact) for kind, fact in KINDS.items()}
 
 
-def encode(fact: Fact) -> bytes:
+def encode_fact(fact: Fact) -> bytes:
     return _encoder.encode(fact)
 
 
-Check = Callable[[Fact], object]
+FactValidator = Callable[[Fact], object]
 
 
-def unchecked(_: Fact) -> None:
-    """Accepts any fact."""
+def skip_validation(_: Fact) -> None:
+    """Accept any fact."""
 
 
-def decode(key: str, value: bytes, check: Check = unchecked) -> Any:
-    """Returns the fact under this key. Raises ValueError for an unknown kind or a malformed value.
+def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) -> Any:
+    """Return the fact under this key. Raises ValueError for an unknown kind or a malformed value.
 
     check: called with the fact. It raises ValueError if no node could use the fact.
     """
@@ -417,40 +417,40 @@ def decode(key: str, value: bytes, check: Check = unchecked) -> Any:
     return fact
 
 
-def key_of(kind: str, *parts: object) -> str:
+def make_key(kind: str, *parts: object) -> str:
     return "|".join((kind, *map(str, parts)))
 
 
-def author_in(key: str) -> Writer | None:
-    """The writer in a key. None if the key has none."""
+def parse_author(key: str) -> Writer | None:
+    """Return the writer in a key. None if the key has none."""
     parts = key.split("|")
-    at = _WRITER_AT.get(parts[0])
-    return Writer(parts[at]) if at is not None and len(parts) > at else None
+    position = _WRITER_POSITION.get(parts[0])
+    return Writer(parts[position]) if position is not None and len(parts) > position else None
 
 
 SplitFact = TypeVar("SplitFact", bound=Fact)
 
 
-def split_into_pieces(key: str, fact: Fact) -> Iterator[tuple[str, Piece]]:
+def split_into_pieces(key: str, fact: Fact) -> Iterator[tuple[str, FactFragment]]:
     """Compress a fact that may be too large for an envelope, and yield its pieces with their keys.
 
     A key ends with a hash of the whole fact and the number of the piece, so pieces of different facts never mix.
     """
-    data = zlib.compress(encode(fact), 1)
-    name, starts = xxhash.xxh3_64_hexdigest(data), range(0, len(data), PIECE)
+    data = zlib.compress(encode_fact(fact), 1)
+    name, starts = xxhash.xxh3_64_hexdigest(data), range(0, len(data), FRAGMENT_BYTES)
     for number, start in enumerate(starts):
-        yield key_of(key, name, number), Piece(len(starts), data[start : start + PIECE])
+        yield make_key(key, name, number), FactFragment(len(starts), data[start : start + FRAGMENT_BYTES])
 
 
-def build_plan_facts(plan: Plan, *place: object) -> list[tuple[str, Fact]]:
+def build_plan_facts(plan: RunPlan, *place: object) -> list[tuple[str, Fact]]:
     """Return the keys and facts that record a plan. `place`: batch, index, run and writer."""
-    if len(encode(plan)) <= LARGEST_FACT:
-        return [(key_of("p", *place), plan)]
-    return list(split_into_pieces(key_of("z", *place), plan))
+    if len(encode_fact(plan)) <= MAX_FACT_BYTES:
+        return [(make_key("p", *place), plan)]
+    return list(split_into_pieces(make_key("z", *place), plan))
 
 
 def assemble_pieces(
-    waiting: dict[str, dict[int, bytes]], key: str, piece: Piece, kind: type[SplitFact]
+    waiting: dict[str, dict[int, bytes]], key: str, piece: FactFragment, kind: type[SplitFact]
 ) -> SplitFact | None:
     """Add a piece to `waiting`, and return the whole fact once it is complete. Raises ValueError, DecodeError."""
     name, _, number = key.rpartition("|")
@@ -460,7 +460,7 @@ def assemble_pieces(
         return None
     del waiting[name]
     try:
-        data = zlib.decompressobj().decompress(b"".join(received[at] for at in sorted(received)), LARGEST_WHOLE)
+        data = zlib.decompressobj().decompress(b"".join(received[at] for at in sorted(received)), MAX_ASSEMBLED_BYTES)
     except zlib.error as error:
         raise ValueError(f"damaged pieces: {error}") from None
     return msgspec.msgpack.decode(data, type=kind)

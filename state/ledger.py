@@ -1,7 +1,7 @@
 """Keeps one slot's ledger: its segments, the sequence of each author, and the index of its facts.
 
 Invariant (contiguous): exactly the envelopes `1..heads[author]` of each author have been applied, in order.
-Those up to `floors[author]` are compacted: their facts are in `_kept` or in the archive, and their documents
+Those up to `floors[author]` are compacted: their facts are in `_snapshot_values` or in the archive, and their documents
 are gone.
 """
 
@@ -15,27 +15,27 @@ from msgspec.structs import replace
 
 from sharding.ownership import Token
 from state import facts as model
-from state.document import MAX_KEYS, Document, Item, Malformed, Shape, inspect
-from state.entries import Batch
+from state.document import MAX_KEYS, Document, MalformedUpdate, ParsedUpdate, UpdateItem, parse_update
+from state.entries import TaskGroup
 from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer, chunk_by_size
-from state.facts import Letters
-from state.index import UNREADABLE, Index, specs_in
-from state.snapshot import OVERWRITTEN, Base, Kept, batch_of
+from state.facts import LetterList
+from state.index import DECODE_ERRORS, FactIndex, decode_specs
+from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, parse_batch_name
 from state.snapshot import VERSION as BASE_VERSION
 
-_ANY = 1 << 62
-SEAL_BYTES = 1 << 20
-SEAL_TASKS = 10_000
+_UNKNOWN_SEQ = 1 << 62
+MAX_SEGMENT_BYTES = 1 << 20
+MAX_SEGMENT_TASKS = 10_000
 CHUNK_BYTES = 256 << 10
 """Writes are split into envelopes of this size, far below the limit of 1 MiB."""
 _KEY_BYTES = CHUNK_BYTES // MAX_KEYS
 """Added to the size of each fact, so that no envelope has too many keys."""
 
-Change = tuple[str, object]
+FactChange = tuple[str, object]
 """A key that changed, and its decoded fact."""
 
 
-class Gap(Exception):
+class SequenceGap(Exception):
     """The envelope is not its author's next one; `expected` is. Nothing was applied."""
 
     def __init__(self, expected: int) -> None:
@@ -43,8 +43,10 @@ class Gap(Exception):
         self.expected = expected
 
 
-class _Place(NamedTuple):
-    """Where a key's newest value is stored. segment: None if it is in `_kept`. Other fields: see `snapshot.Kept`."""
+class _ValueLocation(NamedTuple):
+    """Where a key's newest value is stored. segment: None if it is in `_snapshot_values`. Other fields: see
+    `snapshot.StoredFact`.
+    """
 
     segment: SegmentId | None
     client: int
@@ -62,101 +64,103 @@ class _Segment:
 
 
 class Ledger:
-    """client_id: returns a fresh random 53-bit id for each document of this process. check: see `facts.decode`."""
+    """client_id: returns a fresh random 53-bit id for each document of this process. check: see `facts.decode_fact`."""
 
-    def __init__(self, slot: int, client_id: Callable[[], int], check: model.Check = model.unchecked) -> None:
+    def __init__(
+        self, slot: int, client_id: Callable[[], int], check: model.FactValidator = model.skip_validation
+    ) -> None:
         self.slot, self._check = slot, check
         self.heads: dict[Writer, int] = {}
         self.floors: dict[Writer, int] = {}
-        self.growth = 0
+        self.uncompacted_bytes = 0
         """Bytes of updates since the last compaction."""
-        self.unresolved: dict[tuple[int, int], tuple[Item, int]] = {}
-        """New values for keys of archived batches, by the CRDT entry that each one replaces. `unarchive` uses
+        self.unresolved: dict[tuple[int, int], tuple[UpdateItem, int]] = {}
+        """New values for keys of archived batches, by the CRDT entry that each one replaces. `restore_batch` uses
         them.
         """
-        self._index = Index()
+        self._index = FactIndex()
         self.batches = self._index.batches
         self._chains: dict[Writer, bytes] = {}
         self._segments: dict[SegmentId, _Segment] = {}
-        self._open: dict[Writer, SegmentId] = {}
+        self._open_segments: dict[Writer, SegmentId] = {}
         self._compacted: dict[Writer, int] = {}
-        self._kept: dict[str, bytes] = {}
-        self._places: dict[str, _Place] = {}
+        self._snapshot_values: dict[str, bytes] = {}
+        self._locations: dict[str, _ValueLocation] = {}
         """Where the newest value is stored, for keys that may be overwritten."""
-        self._entries: dict[tuple[int, int], str] = {}
-        """The reverse of `_places`: CRDT entry -> key."""
+        self._keys_by_entry: dict[tuple[int, int], str] = {}
+        """The reverse of `_locations`: CRDT entry -> key."""
         self._client_id = client_id
         self._hash: bytes | None = None
-        self._late: dict[str, int] = {}
+        self._recent_parts: dict[str, int] = {}
         """Key of a part that arrived since the last compaction -> an upper bound of its sequence number."""
-        self._parts: dict[str, list[bytes]] = {}
-        self._checked: dict[str, int] = {}
+        self._spec_cache: dict[str, list[bytes]] = {}
+        self._validated: dict[str, int] = {}
         """Key of a part with several specs -> hash of the value that was checked. A faulty node may overwrite it."""
 
     def write(
         self, author: Writer, facts: Iterable[tuple[str | None, str, model.Fact]]
-    ) -> tuple[list[Envelope], list[Change]]:
-        """Writes facts, given as `(batch, key, fact)`. Returns the envelopes to log and send, and what changed.
+    ) -> tuple[list[Envelope], list[FactChange]]:
+        """Write facts, given as `(batch, key, fact)`. Returns the envelopes to log and send, and what changed.
 
         A fact goes into the segment of its batch, or into the author's open segment if there is none. An author
         writes only keys that contain its name.
         """
         written: dict[SegmentId, list[tuple[str, bytes]]] = {}
-        changes: list[Change] = []
+        changes: list[FactChange] = []
         for batch, key, fact in facts:
-            known = self.batches.get(batch) if batch is not None else None
-            segment = known.segment if known and known.segment in self._segments else self._open_segment(author)
-            written.setdefault(segment, []).append((key, value := model.encode(fact)))
-            self._note_checked(key, value, fact)
-            self._add(segment, key, fact)
+            group = self.batches.get(batch) if batch is not None else None
+            segment = group.segment if group and group.segment in self._segments else self._open_segment(author)
+            written.setdefault(segment, []).append((key, value := model.encode_fact(fact)))
+            self._mark_validated(key, value, fact)
+            self._index_fact(segment, key, fact)
             changes.append((key, fact))
-            if isinstance(fact, model.Part) and len(fact.specs) == 1:
-                self._parts = {key: fact.specs}  # the answer to the submit reads it at once
-        produced = [
-            self._commit(author, segment, dict(portion))
+            if isinstance(fact, model.SubmitPart) and len(fact.specs) == 1:
+                self._spec_cache = {key: fact.specs}  # the answer to the submit reads it at once
+        envelopes = [
+            self._build_envelope(author, segment, dict(chunk))
             for segment, content in written.items()
-            for portion in chunk_by_size(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
+            for chunk in chunk_by_size(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
         ]
-        self._late.update((key, self.heads[author]) for key, _ in changes if key[0] == "b")
-        return produced, changes
+        self._recent_parts.update((key, self.heads[author]) for key, _ in changes if key[0] == "b")
+        return envelopes, changes
 
-    def _commit(self, author: Writer, segment: SegmentId, content: Mapping[str, bytes]) -> Envelope:
-        holder = self._segment(segment)
-        update = holder.document.set(content, author=author)
-        holder.bytes += len(update)
+    def _build_envelope(self, author: Writer, segment: SegmentId, content: Mapping[str, bytes]) -> Envelope:
+        stored_segment = self._ensure_segment(segment)
+        update = stored_segment.document.set(content, author=author)
+        stored_segment.bytes += len(update)
         seq = self.heads.get(author, 0) + 1
-        self._resolve(holder.document.take_shape(), segment, seq)
-        self._advance(author, seq, update)
+        self._resolve_keys(stored_segment.document.take_last_update(), segment, seq)
+        self._advance_head(author, seq, update)
         return Envelope(VERSION, segment, author, seq, update)
 
-    def _advance(self, author: Writer, seq: int, update: bytes) -> None:
+    def _advance_head(self, author: Writer, seq: int, update: bytes) -> None:
         chain = self._chains.get(author, b"")
         self._chains[author] = xxhash.xxh3_64_digest(chain + update)
         self.heads[author] = seq
-        self.growth += len(update)
+        self.uncompacted_bytes += len(update)
         self._hash = None
 
     def _open_segment(self, author: Writer) -> SegmentId:
-        segment = self._open.get(author)
+        segment = self._open_segments.get(author)
         if segment is not None:
-            holder = self._segments[segment]
-            if holder.bytes < SEAL_BYTES and holder.tasks < SEAL_TASKS:
+            stored_segment = self._segments[segment]
+            if stored_segment.bytes < MAX_SEGMENT_BYTES and stored_segment.tasks < MAX_SEGMENT_TASKS:
                 return segment
         number = segment.number if segment else self._compacted.get(author, 0)
-        segment = self._open[author] = SegmentId(self.slot, author, number + 1)
-        self._segment(segment)
+        segment = self._open_segments[author] = SegmentId(self.slot, author, number + 1)
+        self._ensure_segment(segment)
         return segment
 
-    def _segment(self, segment: SegmentId) -> _Segment:
-        holder = self._segments.get(segment)
-        if holder is None:
-            holder = self._segments[segment] = _Segment(Document(self._client_id()))
-        return holder
+    def _ensure_segment(self, segment: SegmentId) -> _Segment:
+        stored_segment = self._segments.get(segment)
+        if stored_segment is None:
+            stored_segment = self._segments[segment] = _Segment(Document(self._client_id()))
+        return stored_segment
 
     # ---- merging
 
-    def apply(self, envelope: Envelope) -> list[Change] | None:
-        """Merges an envelope and returns what changed. None if it was applied before.
+    def apply_envelope(self, envelope: Envelope) -> list[FactChange] | None:
+        """Merge an envelope and returns what changed. None if it was applied before.
 
         Raises Gap if an earlier envelope of its author is missing. Raises BadEnvelope, and changes nothing, if no
         correct author could have written it.
@@ -165,225 +169,231 @@ class Ledger:
         if envelope.seq <= head:
             return None
         if envelope.seq != head + 1:
-            raise Gap(head + 1)
+            raise SequenceGap(head + 1)
         try:
-            raw = self._merge(envelope)
-        except Malformed as error:
+            raw = self._merge_update(envelope)
+        except MalformedUpdate as error:
             raise BadEnvelope(str(error)) from None
-        self._advance(envelope.author, envelope.seq, envelope.update)
-        changes: list[Change] = []
+        self._advance_head(envelope.author, envelope.seq, envelope.update)
+        changes: list[FactChange] = []
         for key, value in raw:
             try:
-                fact = model.decode(key, value, self._check)
-                if model.author_in(key) != envelope.author:
+                fact = model.decode_fact(key, value, self._check)
+                if model.parse_author(key) != envelope.author:
                     continue
-                self._add(envelope.segment, key, fact)
-            except UNREADABLE:
+                self._index_fact(envelope.segment, key, fact)
+            except DECODE_ERRORS:
                 continue
             changes.append((key, fact))
             if key[0] == "b":
-                self._late[key] = envelope.seq
-                self._note_checked(key, value, fact)
+                self._recent_parts[key] = envelope.seq
+                self._mark_validated(key, value, fact)
         return changes
 
-    def _merge(self, envelope: Envelope) -> Iterable[tuple[str, bytes]]:
+    def _merge_update(self, envelope: Envelope) -> Iterable[tuple[str, bytes]]:
         segment = envelope.segment
         if segment.number <= self._compacted.get(segment.opener, 0):
             # The document was compacted away. A key has one author whose updates come in order, so the update
             # alone gives the newest values.
-            found = self._resolve(inspect(envelope.update), None, envelope.seq)
-            self._kept.update((k, v) for k, v in found.items() if model.author_in(k) == envelope.author)
-            return found.items()
-        holder = self._segments.get(segment) or _Segment(Document(self._client_id()))
-        holder.document.apply(envelope.update, author=envelope.author)
-        self._segments[segment] = holder
-        holder.bytes += len(envelope.update)
-        return self._resolve(holder.document.take_shape(), segment, envelope.seq).items()
+            values = self._resolve_keys(parse_update(envelope.update), None, envelope.seq)
+            self._snapshot_values.update((k, v) for k, v in values.items() if model.parse_author(k) == envelope.author)
+            return values.items()
+        stored_segment = self._segments.get(segment) or _Segment(Document(self._client_id()))
+        stored_segment.document.apply_update(envelope.update, author=envelope.author)
+        self._segments[segment] = stored_segment
+        stored_segment.bytes += len(envelope.update)
+        return self._resolve_keys(stored_segment.document.take_last_update(), segment, envelope.seq).items()
 
-    def _resolve(self, shape: Shape, segment: SegmentId | None, seq: int) -> dict[str, bytes]:
-        """Returns the keys and values of an update, and notes which CRDT entry holds a key that may be
+    def _resolve_keys(self, parsed: ParsedUpdate, segment: SegmentId | None, seq: int) -> dict[str, bytes]:
+        """Return the keys and values of an update, and notes which CRDT entry holds a key that may be
         overwritten.
         """
-        found: dict[str, bytes] = {}
-        for item in shape.items:
-            assert shape.client is not None
-            key = item.key or self._entries.pop((shape.client, item.origin), None)
+        values: dict[str, bytes] = {}
+        for item in parsed.items:
+            assert parsed.client is not None
+            key = item.key or self._keys_by_entry.pop((parsed.client, item.origin), None)
             if key is None:
-                self.unresolved[shape.client, item.origin] = item, seq
+                self.unresolved[parsed.client, item.origin] = item, seq
                 continue
-            known = self._places.get(key)
+            known = self._locations.get(key)
             if known is not None and known.seq > seq:  # an archived row had a later value
-                self._entries[shape.client, item.clock] = key
+                self._keys_by_entry[parsed.client, item.clock] = key
                 continue
-            found[key] = item.value
-            if key[:1] in OVERWRITTEN:
-                self._place(key, _Place(segment, shape.client, item.clock, seq))
-        return found
+            values[key] = item.value
+            if key[:1] in MUTABLE_KINDS:
+                self._set_location(key, _ValueLocation(segment, parsed.client, item.clock, seq))
+        return values
 
-    def _place(self, key: str, place: _Place) -> None:
-        before = self._places.get(key)
+    def _set_location(self, key: str, location: _ValueLocation) -> None:
+        before = self._locations.get(key)
         if before is not None:
-            self._entries.pop((before.client, before.clock), None)
-        self._places[key] = place
-        self._entries[place.client, place.clock] = key
+            self._keys_by_entry.pop((before.client, before.clock), None)
+        self._locations[key] = location
+        self._keys_by_entry[location.client, location.clock] = key
 
-    def _add(self, segment: SegmentId, key: str, fact: model.Fact) -> None:
+    def _index_fact(self, segment: SegmentId, key: str, fact: model.Fact) -> None:
         self._index.add(segment, key, fact)
-        if isinstance(fact, model.Part) and segment in self._segments:
+        if isinstance(fact, model.SubmitPart) and segment in self._segments:
             self._segments[segment].tasks += len(fact.specs)
 
-    def _note_checked(self, key: str, value: bytes, fact: model.Fact) -> None:
-        if key[0] == "b" and isinstance(fact, model.Part) and len(fact.specs) > 1:
-            self._checked[key] = hash(value)
+    def _mark_validated(self, key: str, value: bytes, fact: model.Fact) -> None:
+        if key[0] == "b" and isinstance(fact, model.SubmitPart) and len(fact.specs) > 1:
+            self._validated[key] = hash(value)
 
     # ---- compaction
 
-    def compact(self, over: Iterable[str] = (), gone: Iterable[str] = ()) -> dict[str, list[Kept]]:
-        """Keeps only the newest value of each key and drops all documents.
+    def compact(self, finished: Iterable[str] = (), expired: Iterable[str] = ()) -> dict[str, list[StoredFact]]:
+        """Keep only the newest value of each key and drop all documents.
 
-        over: finished batches. Their facts are removed and returned, for the archive. gone: batches whose facts
-        are deleted.
+        finished: batches whose facts are removed and returned, for the archive. expired: batches whose facts are
+        deleted.
         """
-        rows: dict[str, list[Kept]] = {name: [] for name in over}
-        gone = dict.fromkeys(gone)
+        rows: dict[str, list[StoredFact]] = {name: [] for name in finished}
+        expired = dict.fromkeys(expired)
         kept: dict[str, bytes] = {}
-        for key, value in self._newest():
-            batch = batch_of(key)
-            if batch is not None and (batch in rows or batch in gone):
+        for key, value in self._iter_current_facts():
+            batch = parse_batch_name(key)
+            if batch is not None and (batch in rows or batch in expired):
                 if batch in rows:
-                    rows[batch].append(self._as_kept(key, value))
+                    rows[batch].append(self._to_stored_fact(key, value))
             else:
                 kept[key] = value
-        self._keep_only(kept)
+        self._prune_bookkeeping(kept)
         self._close_segments(kept)
-        for name in [*rows, *gone]:
+        for name in [*rows, *expired]:
             self.batches.pop(name, None)
-        self._parts = {}
+        self._spec_cache = {}
         return rows
 
-    def _newest(self) -> Iterable[tuple[str, bytes]]:
-        """Every key once, with its newest value. Erased records are left out, and so are the facts of pruned runs."""
+    def _iter_current_facts(self) -> Iterable[tuple[str, bytes]]:
+        """Yield every key once, with its newest value. Erased records and the facts of pruned runs are left out."""
         erased: dict[str | None, set[tuple[int, str]]] = {}
         for name, batch in self.batches.items():
             erased[name] = {(index, letter) for index, task in batch.tasks.items() for letter in task.erased}
         pruned = {name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries}
-        for key, value in self._stored():
-            if pruned and batch_of(key) in pruned and self._index.replaced(key):
+        for key, value in self._iter_stored_facts():
+            if pruned and parse_batch_name(key) in pruned and self._index.is_summarized(key):
                 continue
-            letters = erased.get(batch_of(key)) if key[:1] in "lw" else None
+            letters = erased.get(parse_batch_name(key)) if key[:1] in "lw" else None
             yield key, remove_erased_records(key, value, letters) if letters else value
 
-    def _stored(self) -> Iterable[tuple[str, bytes]]:
-        for key, value in self._kept.items():
-            if key not in self._places or self._places[key].segment is None:
+    def _iter_stored_facts(self) -> Iterable[tuple[str, bytes]]:
+        for key, value in self._snapshot_values.items():
+            if key not in self._locations or self._locations[key].segment is None:
                 yield key, value
-        for segment, holder in self._segments.items():
-            for key, value in holder.document.items():
-                if key not in self._places or self._places[key].segment == segment:
+        for segment, stored_segment in self._segments.items():
+            for key, value in stored_segment.document.items():
+                if key not in self._locations or self._locations[key].segment == segment:
                     yield key, value
 
     def _close_segments(self, kept: dict[str, bytes]) -> None:
-        for segment, holder in self._segments.items():
-            holder.document.close()
+        for segment, stored_segment in self._segments.items():
+            stored_segment.document.close()
             self._compacted[segment.opener] = max(self._compacted.get(segment.opener, 0), segment.number)
-        self._segments, self._open, self._kept = {}, {}, kept
-        self._places = {key: place._replace(segment=None) for key, place in self._places.items()}
-        self._late = {key: seq for key, seq in self._late.items() if seq == _ANY and key in kept}
-        self.floors, self.growth = dict(self.heads), 0
+        self._segments, self._open_segments, self._snapshot_values = {}, {}, kept
+        self._locations = {key: location._replace(segment=None) for key, location in self._locations.items()}
+        self._recent_parts = {
+            key: seq for key, seq in self._recent_parts.items() if seq == _UNKNOWN_SEQ and key in kept
+        }
+        self.floors, self.uncompacted_bytes = dict(self.heads), 0
 
-    def _keep_only(self, kept: Mapping[str, bytes]) -> None:
-        self._checked = {key: value for key, value in self._checked.items() if key in kept}
-        for key in self._places.keys() - kept.keys():
-            place = self._places.pop(key)
-            self._entries.pop((place.client, place.clock), None)
-        waiting = self._index.pieces.items()
-        self._index.pieces = {name: some for name, some in waiting if f"{name}|{min(some, default=0)}" in kept}
+    def _prune_bookkeeping(self, kept: Mapping[str, bytes]) -> None:
+        self._validated = {key: value for key, value in self._validated.items() if key in kept}
+        for key in self._locations.keys() - kept.keys():
+            location = self._locations.pop(key)
+            self._keys_by_entry.pop((location.client, location.clock), None)
+        waiting = self._index.fragments.items()
+        self._index.fragments = {
+            name: fragments for name, fragments in waiting if f"{name}|{min(fragments, default=0)}" in kept
+        }
 
-    def _as_kept(self, key: str, value: bytes) -> Kept:
-        place = self._places.get(key)
-        return Kept(key, value, *place[1:]) if place is not None else Kept(key, value)
+    def _to_stored_fact(self, key: str, value: bytes) -> StoredFact:
+        location = self._locations.get(key)
+        return StoredFact(key, value, *location[1:]) if location is not None else StoredFact(key, value)
 
-    def base(self, archived: Sequence[str] = ()) -> Base:
-        """The snapshot of the ledger. Call this directly after `compact`, before anything else is written or
+    def build_snapshot(self, archived: Sequence[str] = ()) -> Snapshot:
+        """Return the snapshot of the ledger. Call this directly after `compact`, before anything else is written or
         applied.
         """
         assert self.floors == self.heads
-        return Base(
+        return Snapshot(
             BASE_VERSION,
             self.slot,
             {str(author): head for author, head in self.heads.items()},
             {str(author): chain for author, chain in self._chains.items()},
             {str(opener): number for opener, number in self._compacted.items()},
-            [self._as_kept(key, value) for key, value in sorted(self._kept.items())],
+            [self._to_stored_fact(key, value) for key, value in sorted(self._snapshot_values.items())],
             list(archived),
         )
 
-    def adopt(self, base: Base, rows: Mapping[str, Sequence[Kept]] | None = None) -> tuple[list[Change], list[str]]:
-        """Merges another replica's snapshot by the rule in `state.snapshot`.
+    def merge_snapshot(
+        self, snapshot: Snapshot, rows: Mapping[str, Sequence[StoredFact]] | None = None
+    ) -> tuple[list[FactChange], list[str]]:
+        """Merge another replica's snapshot by the rule in `state.snapshot`.
 
         rows: the archived facts of batches that are still in memory here. Returns what changed, and the batches
         that are dropped because the other replica dropped them.
         """
-        ahead = {Writer(a): head for a, head in base.heads.items() if head > self.heads.get(Writer(a), 0)}
-        facts = [*base.facts, *(fact for name in sorted(rows or {}) for fact in (rows or {})[name])]
-        known = {batch_of(fact.key) for fact in facts} | set(base.archived)
-        dropped = [name for name, b in self.batches.items() if name not in known and self._includes(b, base)]
-        self.compact(gone=dropped)
-        for opener, number in base.folded.items():
+        ahead = {Writer(a): head for a, head in snapshot.heads.items() if head > self.heads.get(Writer(a), 0)}
+        facts = [*snapshot.facts, *(fact for name in sorted(rows or {}) for fact in (rows or {})[name])]
+        known = {parse_batch_name(fact.key) for fact in facts} | set(snapshot.archived)
+        dropped = [name for name, b in self.batches.items() if name not in known and self._is_in_snapshot(b, snapshot)]
+        self.compact(expired=dropped)
+        for opener, number in snapshot.folded.items():
             self._compacted[Writer(opener)] = max(self._compacted.get(Writer(opener), 0), number)
-        changes = [change for fact in facts if (change := self._adopt_fact(fact, ahead)) is not None]
+        changes = [change for fact in facts if (change := self._merge_fact(fact, ahead)) is not None]
         self.heads.update(ahead)
-        self._chains.update({author: base.chains.get(str(author), b"") for author in ahead})
+        self._chains.update({author: snapshot.chains.get(str(author), b"") for author in ahead})
         self.floors, self._hash = dict(self.heads), None
         return changes, dropped
 
-    def _includes(self, batch: Batch, base: Base) -> bool:
-        """Returns True if the snapshot includes all parts of the batch that are here."""
+    def _is_in_snapshot(self, batch: TaskGroup, snapshot: Snapshot) -> bool:
+        """Return True if the snapshot includes all parts of the batch that are here."""
         return bool(batch.parts) and all(
-            self._late.get(place.key, self.floors.get(author, 0)) <= base.heads.get(str(author), 0)
-            for place in batch.parts.values()
-            if (author := model.author_in(place.key)) is not None
+            self._recent_parts.get(location.key, self.floors.get(author, 0)) <= snapshot.heads.get(str(author), 0)
+            for location in batch.parts.values()
+            if (author := model.parse_author(location.key)) is not None
         )
 
-    def _adopt_fact(self, fact: Kept, ahead: Mapping[Writer, int] | None) -> Change | None:
-        author = model.author_in(fact.key)
+    def _merge_fact(self, fact: StoredFact, ahead: Mapping[Writer, int] | None) -> FactChange | None:
+        author = model.parse_author(fact.key)
         if author is None or (ahead is not None and author not in ahead):
             return None
-        if fact.key in self._kept:
-            place = self._places.get(fact.key)
-            if place is None or place.seq >= fact.seq:
+        if fact.key in self._snapshot_values:
+            location = self._locations.get(fact.key)
+            if location is None or location.seq >= fact.seq:
                 return None
         try:
-            decoded = model.decode(fact.key, fact.value, self._check)
+            decoded = model.decode_fact(fact.key, fact.value, self._check)
             self._index.add(SegmentId(self.slot, author, 0), fact.key, decoded)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             return None
-        self._kept[fact.key] = fact.value
-        self._note_checked(fact.key, fact.value, decoded)
-        if fact.key[:1] in OVERWRITTEN:
-            self._place(fact.key, _Place(None, fact.client, fact.clock, fact.seq))
+        self._snapshot_values[fact.key] = fact.value
+        self._mark_validated(fact.key, fact.value, decoded)
+        if fact.key[:1] in MUTABLE_KINDS:
+            self._set_location(fact.key, _ValueLocation(None, fact.client, fact.clock, fact.seq))
         return fact.key, decoded
 
-    def unarchive(self, facts: Iterable[Kept]) -> list[Change]:
-        """Puts the facts of an archived batch back and returns what changed."""
-        changes: list[Change] = []
+    def restore_batch(self, facts: Iterable[StoredFact]) -> list[FactChange]:
+        """Put the facts of an archived batch back and returns what changed."""
+        changes: list[FactChange] = []
         for fact in facts:
-            place = self._places.get(fact.key)
-            if (place and place.seq >= fact.seq) or (fact.key in self._kept and place is None):
+            location = self._locations.get(fact.key)
+            if (location and location.seq >= fact.seq) or (fact.key in self._snapshot_values and location is None):
                 continue
-            if (change := self._adopt_fact(self._newest_value(fact), None)) is not None:
+            if (change := self._merge_fact(self._apply_overwrites(fact), None)) is not None:
                 changes.append(change)
                 if fact.key[0] == "b":
-                    self._late[fact.key] = _ANY
-            if place is not None:  # the author's next update may refer to the older value
-                self._entries[place.client, place.clock] = fact.key
+                    self._recent_parts[fact.key] = _UNKNOWN_SEQ
+            if location is not None:  # the author's next update may refer to the older value
+                self._keys_by_entry[location.client, location.clock] = fact.key
         return changes
 
-    def _newest_value(self, fact: Kept) -> Kept:
-        """The newest value of an archived fact: its author may have changed it since."""
-        while (found := self.unresolved.pop((fact.client, fact.clock), None)) is not None:
-            item, seq = found
-            fact = Kept(fact.key, item.value, fact.client, item.clock, seq)
+    def _apply_overwrites(self, fact: StoredFact) -> StoredFact:
+        """Return the newest value of an archived fact: its author may have changed it since."""
+        while (overwrite := self.unresolved.pop((fact.client, fact.clock), None)) is not None:
+            item, seq = overwrite
+            fact = StoredFact(fact.key, item.value, fact.client, item.clock, seq)
         return fact
 
     # ---- reading
@@ -396,8 +406,8 @@ class Ledger:
             self._hash = hashlib.blake2b(text.encode(), digest_size=8).digest()
         return self._hash
 
-    def content_hash(self) -> bytes:
-        """16 bytes over everything that each author ever wrote, compacted or not. For consistency checks
+    def hash_content(self) -> bytes:
+        """Hash everything that each author ever wrote, compacted or not, to 16 bytes. For consistency checks
         between replicas.
         """
         digest = hashlib.blake2b(digest_size=16)
@@ -405,43 +415,47 @@ class Ledger:
             digest.update(f"{author}:{self.heads[author]}".encode() + self._chains.get(author, b""))
         return digest.digest()
 
-    def facts(self) -> Iterable[Kept]:
-        """Every fact in memory, with its newest value."""
-        return (self._as_kept(key, value) for key, value in self._newest())
+    def iter_facts(self) -> Iterable[StoredFact]:
+        """Yield every fact in memory, with its newest value."""
+        return (self._to_stored_fact(key, value) for key, value in self._iter_current_facts())
 
-    def spec(self, batch: str, index: int) -> bytes:
-        """The canonical spec as submitted, or `facts.LOST`. Raises KeyError."""
+    def get_spec(self, batch: str, index: int) -> bytes:
+        """Return the canonical spec as submitted, or `facts.LOST_SPEC`. Raises KeyError."""
         for start in sorted(self.batches[batch].parts, reverse=True):
-            if start <= index < start + len(specs := self.specs(batch, start)):
+            if start <= index < start + len(specs := self.get_part_specs(batch, start)):
                 return specs[index - start]
         if index not in self.batches[batch].present:
             raise KeyError(index)
-        return model.LOST
+        return model.LOST_SPEC
 
-    def specs_at(self, batch: str, indices: Sequence[int]) -> list[bytes]:
-        """`spec` for many tasks."""
-        if self.batches[batch].parts.keys() == {0} and max(indices) < len(specs := self.specs(batch, 0)):
+    def get_specs(self, batch: str, indices: Sequence[int]) -> list[bytes]:
+        """Return the specs of many tasks; see `get_spec`."""
+        if self.batches[batch].parts.keys() == {0} and max(indices) < len(specs := self.get_part_specs(batch, 0)):
             return [specs[index] for index in indices]
-        return [self.spec(batch, index) for index in indices]
+        return [self.get_spec(batch, index) for index in indices]
 
-    def specs(self, batch: str, start: int) -> list[bytes]:
-        """The specs of the part that begins at `start`. The last part that was read stays decoded."""
-        place = self.batches[batch].parts[start]
-        key = place.key
-        found = self._parts.get(key)
-        if found is None:
-            holder = self._segments.get(place.segment)
-            value = (holder.document.get(key) if holder is not None else None) or self._kept[key]
-            found = specs_in(key, value, model.unchecked if self._checked.get(key) == hash(value) else self._check)
-            self._parts = {key: found}
-        return found
+    def get_part_specs(self, batch: str, start: int) -> list[bytes]:
+        """Return the specs of the part that begins at `start`. The last part that was read stays decoded."""
+        location = self.batches[batch].parts[start]
+        key = location.key
+        specs = self._spec_cache.get(key)
+        if specs is None:
+            stored_segment = self._segments.get(location.segment)
+            value = (stored_segment.document.get(key) if stored_segment is not None else None) or self._snapshot_values[
+                key
+            ]
+            specs = decode_specs(
+                key, value, model.skip_validation if self._validated.get(key) == hash(value) else self._check
+            )
+            self._spec_cache = {key: specs}
+        return specs
 
-    def drop_decoded(self) -> None:
-        """Frees the cached specs. Call it if they will not be needed soon."""
-        self._parts = {}
+    def clear_spec_cache(self) -> None:
+        """Free the cached specs. Call it if they will not be needed soon."""
+        self._spec_cache = {}
 
-    def claim(self) -> Token:
-        """The largest claim to be this slot's steward. `(0, "", 0)` if there is none."""
+    def get_claim(self) -> Token:
+        """Return the largest claim to be this slot's steward. `(0, "", 0)` if there is none."""
         return self._index.claim
 
 
@@ -453,8 +467,8 @@ def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int,
     `erased`: (task index, dead letter id).
     """
     try:
-        fact = model.decode(key, value)
-        if isinstance(fact, Letters):
+        fact = model.decode_fact(key, value)
+        if isinstance(fact, LetterList):
             index = int(key.split("|")[2])
             fact.letters[:] = [
                 replace(letter, record=None, reason="", position=None) if (index, letter.id) in erased else letter
@@ -464,6 +478,6 @@ def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int,
             for letter in fact.arguments.get("letters", ()):
                 if (fact.indices[0], letter["id"]) in erased:
                     letter["record"] = None
-    except (*UNREADABLE, KeyError, TypeError):
+    except (*DECODE_ERRORS, KeyError, TypeError):
         return value
-    return model.encode(fact)
+    return model.encode_fact(fact)

@@ -36,27 +36,27 @@ from state.commands import (
     Undelete,
     decode_command,
 )
-from state.entries import Batch, RunFacts, TaskFacts
+from state.entries import RunFacts, TaskFacts, TaskGroup
 from state.facts import (
     FIRST_RUN,
-    Collected,
+    CarriedState,
     CommandFact,
-    Ended,
+    EndedShard,
     Fields,
-    Letter,
-    Live,
-    Plan,
+    LetterFact,
     RunFact,
-    Summary,
+    RunPlan,
+    RunSummary,
+    ShardProgress,
     Totals,
-    united,
+    merge_fields,
 )
 
 TERMINAL = frozenset({"succeeded", "partial", "cancelled", "failed"})
 _FINALITY = {"running": 0, "failed": 1, "cancelled": 2, "partial": 3, "succeeded": 4}
 
 
-class Request(msgspec.Struct, frozen=True):
+class RunRequest(msgspec.Struct, frozen=True):
     """A run that a user asked for: by submitting, submitting again, retrying, or replaying dead letters.
 
     revision: the revision of the command; 0 for the first submit. The fields from `origin` on are those of the command.
@@ -73,7 +73,7 @@ class Request(msgspec.Struct, frozen=True):
     refreshes: int | None = None
 
 
-class Desired(msgspec.Struct, frozen=True, kw_only=True):
+class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """The state that the user wants for a task: the result of all commands."""
 
     revision: int = 0
@@ -94,7 +94,7 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     """The last generation that began because the user started the task over, and not because its spec changed."""
     rescheduled_ms: int = 0
     """When the schedule took effect, if a replacement of the spec changed it."""
-    requests: tuple[Request, ...] = ()
+    requests: tuple[RunRequest, ...] = ()
     cursor: Any = None
     cursor_revision: int = 0
     """The revision at which the user set `cursor`. The cursors and notes of earlier runs no longer count."""
@@ -103,14 +103,14 @@ class Desired(msgspec.Struct, frozen=True, kw_only=True):
     abandoned: frozenset[str] = frozenset()
     """The runs that are cancelled by name. Unlike a cancel of the task, this leaves its schedule in force."""
 
-    def cancelled(self, request: Request) -> bool:
+    def is_cancelled(self, request: RunRequest) -> bool:
         return request.revision <= self.cancelled_at
 
 
-NOTHING_DESIRED = Desired()
+DEFAULT_DESIRED = DesiredState()
 
 
-def _order(fact: CommandFact) -> tuple[int, int, str, bytes]:
+def _command_sort_key(fact: CommandFact) -> tuple[int, int, str, bytes]:
     """The last element decides only between commands of one kind in the same millisecond. It uses the encoded
     bytes, which are equal on all replicas. JSON could not encode every value that a hostile author might put
     into the arguments.
@@ -118,18 +118,18 @@ def _order(fact: CommandFact) -> tuple[int, int, str, bytes]:
     return (fact.revision, fact.at_ms, fact.kind, msgspec.msgpack.encode(fact))
 
 
-def desired(commands: Iterable[CommandFact]) -> Desired:
-    """Merges all commands of one task. Neither their order nor repetition matters."""
-    found = list(commands)
-    ordered = sorted(found, key=_order) if len(found) > 1 else found
+def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:
+    """Merge all commands of one task. Neither their order nor repetition matters."""
+    unordered = list(commands)
+    ordered = sorted(unordered, key=_command_sort_key) if len(unordered) > 1 else unordered
     if not ordered:
-        return NOTHING_DESIRED
+        return DEFAULT_DESIRED
     state: dict[str, Any] = {"cancelled_at": -1, "generation": 0}
-    requests: dict[str, Request] = {}
+    requests: dict[str, RunRequest] = {}
     for fact, before in zip(ordered, [None, *ordered], strict=False):
         if fact != before:
             _apply_command(state, requests, fact)
-    return Desired(
+    return DesiredState(
         revision=ordered[-1].revision,
         updated_ms=max(fact.at_ms for fact in ordered),
         requests=tuple(sorted(requests.values(), key=lambda request: (request.revision, request.run))),
@@ -137,8 +137,8 @@ def desired(commands: Iterable[CommandFact]) -> Desired:
     )
 
 
-def _apply_command(state: dict[str, Any], requests: dict[str, Request], fact: CommandFact) -> None:
-    """Change the fields of `Desired` in `state`, or add a request for a run."""
+def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact: CommandFact) -> None:
+    """Change the fields of `DesiredState` in `state`, or add a request for a run."""
     match command := decode_command(fact):
         case Pause():
             state["paused"], state["paused_by"] = True, fact.by
@@ -159,9 +159,9 @@ def _apply_command(state: dict[str, Any], requests: dict[str, Request], fact: Co
         case SetPriority():
             state["priority"] = command.priority
         case ChangeLimits():
-            state["limits"] = _changed(state.get("limits"), command.limits)
+            state["limits"] = _merge_overrides(state.get("limits"), command.limits)
         case ChangeRetryPolicy():
-            state["retry"] = _changed(state.get("retry"), command.retry)
+            state["retry"] = _merge_overrides(state.get("retry"), command.retry)
         case ReplaceSpec():
             _replace_spec(state, command, fact)
         case MarkNormal():
@@ -187,22 +187,22 @@ def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact
         state["rescheduled_ms"] = fact.at_ms
 
 
-def _changed(before: dict[str, Any] | None, changes: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Keys that `changes` does not name keep their earlier values. None undoes all changes."""
+def _merge_overrides(before: dict[str, Any] | None, changes: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Apply `changes`; keys that it does not name keep their earlier values. None undoes all changes."""
     return None if changes is None else {**(before or {}), **changes}
 
 
-def _add_request(requests: dict[str, Request], command: RunCommand, fact: CommandFact) -> None:
+def _add_request(requests: dict[str, RunRequest], command: RunCommand, fact: CommandFact) -> None:
     """Add the run, by the hash of its request's key: a repeat through another node is the same run."""
     key_hash = command.run.rpartition("-")[2]
     known = requests.get(key_hash)
     if known is None or (fact.revision, command.run) < (known.revision, known.run):
         fields = msgspec.structs.asdict(command)
-        requests[key_hash] = Request(revision=fact.revision, at_ms=fact.at_ms, kind=fact.kind, **fields)
+        requests[key_hash] = RunRequest(revision=fact.revision, at_ms=fact.at_ms, kind=fact.kind, **fields)
 
 
-def better_end(first: Ended, second: Ended) -> Ended:
-    """Picks the better of two outcomes of one shard: succeeded > cancelled > failed, then the larger token, then
+def pick_shard_outcome(first: EndedShard, second: EndedShard) -> EndedShard:
+    """Pick the better of two outcomes of one shard: succeeded > cancelled > failed, then the larger token, then
     the later one. After that the encoded bytes decide, so that all replicas agree.
     """
     return max(
@@ -212,13 +212,13 @@ def better_end(first: Ended, second: Ended) -> Ended:
     )
 
 
-def plan_of(run: RunFacts) -> Plan | None:
-    """The plan with the lowest token. None if there is no plan yet."""
+def pick_plan(run: RunFacts) -> RunPlan | None:
+    """Return the plan with the lowest token. None if there is no plan yet."""
     return min(run.plans.values(), key=lambda plan: plan.token, default=None)
 
 
-def run_fact(facts: Mapping[Any, RunFact] | Iterable[RunFact]) -> RunFact | None:
-    """The fact that determines the state of a run. None if no steward has started it."""
+def pick_run_fact(facts: Mapping[Any, RunFact] | Iterable[RunFact]) -> RunFact | None:
+    """Return the fact that determines the state of a run. None if no steward has started it."""
     if type(facts) is dict and len(facts) == 1:  # the usual case, called for each run that is kept
         only: RunFact
         (only,) = facts.values()
@@ -227,9 +227,9 @@ def run_fact(facts: Mapping[Any, RunFact] | Iterable[RunFact]) -> RunFact | None
     return max(values, key=lambda fact: (_FINALITY.get(fact.state, 0), fact.token, fact.finished_ms), default=None)
 
 
-def live_shards(run: RunFacts) -> dict[str, Live]:
-    """The shards that are still running, by key, each with the fact of the largest token."""
-    result: dict[str, Live] = {}
+def merge_live_shards(run: RunFacts) -> dict[str, ShardProgress]:
+    """Return the shards that are still running, by key, each with the fact of the largest token."""
+    result: dict[str, ShardProgress] = {}
     for author in sorted(run.live):
         for key, live in run.live[author].shards.items():
             known = result.get(key)
@@ -238,92 +238,98 @@ def live_shards(run: RunFacts) -> dict[str, Live]:
     return result
 
 
-def totals(run: RunFacts) -> Totals:
-    """Records and bytes of all shards, ended or running."""
+def sum_totals(run: RunFacts) -> Totals:
+    """Add up the records and bytes of all shards, ended or running."""
     total = Totals()
     for ended in run.ended.values():
-        total = total.plus(ended.totals)
-    for live in live_shards(run).values():
-        total = total.plus(live.totals)
+        total = total.add(ended.totals)
+    for live in merge_live_shards(run).values():
+        total = total.add(live.totals)
     return total
 
 
-def letters_of(task: TaskFacts, replay: str = "") -> list[tuple[str, Letter]]:
-    """`(run, letter)` of the dead letters that are still listed, sorted by run and id.
+def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, LetterFact]]:
+    """Return `(run, letter)` of the dead letters that are still listed, sorted by run and id.
 
     A dead letter that was replayed successfully leaves the list when the replay is published. replay: a run to treat
     as published.
     """
-    cleared = _cleared_letters(task, replay)
-    letters = sorted(task.letters().items())
+    cleared = _collect_cleared_ids(task, replay)
+    letters = sorted(task.collect_letters().items())
     latest = {i: name for (name, i), _ in letters}  # a retry finds them again
     return [(name, letter) for (name, i), letter in letters if i not in cleared and latest[i] == name]
 
 
-def listed_letter_ids(task: TaskFacts) -> set[str]:
-    """Return the ids of `letters_of`. This is much cheaper than listing the dead letters."""
+def collect_letter_ids(task: TaskFacts) -> set[str]:
+    """Return the ids of `list_dead_letters`. This is much cheaper than listing the dead letters."""
     stored = set[str]().union(*task.old_letters.values(), *(run.letters for run in task.runs.values()))
-    return stored - _cleared_letters(task, "") if stored else stored
+    return stored - _collect_cleared_ids(task, "") if stored else stored
 
 
-def _cleared_letters(task: TaskFacts, replay: str) -> set[str]:
-    runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _published(run))]
+def _collect_cleared_ids(task: TaskFacts, replay: str) -> set[str]:
+    runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _is_published(run))]
     return {i for run in runs for i in run.cleared} | task.erased
 
 
-def _published(run: RunFacts) -> bool:
-    fact = run_fact(run.facts)
+def _is_published(run: RunFacts) -> bool:
+    fact = pick_run_fact(run.facts)
     return fact is not None and fact.state in ("succeeded", "partial")
 
 
-def first_request(batch: Batch) -> Request:
-    """The run that was requested by submitting the batch."""
-    return Request(FIRST_RUN, 0, batch.created_ms, "run")
+def build_first_request(batch: TaskGroup) -> RunRequest:
+    """Return the run that was requested by submitting the batch."""
+    return RunRequest(FIRST_RUN, 0, batch.created_ms, "run")
 
 
-def fullest(task: TaskFacts) -> Summary | None:
-    """The summary that has counted the most runs."""
-    return max(task.summaries, key=lambda one: sum(one.states.values()), default=None)
+def pick_largest_summary(task: TaskFacts) -> RunSummary | None:
+    """Return the summary that has counted the most runs."""
+    return max(task.summaries, key=lambda summary: sum(summary.states.values()), default=None)
 
 
-def collected(task: TaskFacts, generation: int, revision: int = 0) -> list[Collected]:
-    """The state that this generation's runs have passed on since a revision, oldest first. For ranges see `covered`."""
-    found = [one for summary in task.summaries for one in summary.collected]
+def list_carried_state(task: TaskFacts, generation: int, revision: int = 0) -> list[CarriedState]:
+    """Return the state that this generation's runs carry forward since a revision, oldest first, without ranges."""
+    states = [carried for summary in task.summaries for carried in summary.collected]
     for name, run in task.runs.items():
-        if (fact := run_fact(run.facts)) is not None:
-            plan, new = (plan_of(run), fact.totals.fields) if fact.published else (None, {})
-            noted, published = plan.notes if plan else {}, (fact.origin or name) if fact.published else ""
-            found.append(Collected(name, fact.generation, fact.revision, fact.cursor, noted, new, [], published))
-    found = [one for one in found if one.generation == generation and one.revision >= revision]
-    return sorted(found, key=attrgetter("run"))
+        if (fact := pick_run_fact(run.facts)) is not None:
+            plan, new_fields = (pick_plan(run), fact.totals.fields) if fact.published else (None, {})
+            plan_notes, published = plan.notes if plan else {}, (fact.origin or name) if fact.published else ""
+            states.append(
+                CarriedState(name, fact.generation, fact.revision, fact.cursor, plan_notes, new_fields, [], published)
+            )
+    states = [carried for carried in states if carried.generation == generation and carried.revision >= revision]
+    return sorted(states, key=attrgetter("run"))
 
 
-def notes(task: TaskFacts, generation: int, revision: int = 0) -> dict[str, Any]:
-    """The notes in the plans of this generation's published runs since a revision. The latest note wins."""
-    return {name: note for one in collected(task, generation, revision) for name, note in one.notes.items()}
+def merge_source_state(task: TaskFacts, generation: int, revision: int = 0) -> dict[str, Any]:
+    """Merge the source state in the plans of this generation's published runs since a revision. The latest wins."""
+    return {
+        name: note for carried in list_carried_state(task, generation, revision) for name, note in carried.notes.items()
+    }
 
 
-def fields(task: TaskFacts, generation: int) -> Fields:
-    """All fields that the published runs of this generation have found."""
-    return functools.reduce(united, (one.fields for one in collected(task, generation)), {})
+def merge_seen_fields(task: TaskFacts, generation: int) -> Fields:
+    """Return all fields that the published runs of this generation have found."""
+    return functools.reduce(merge_fields, (carried.fields for carried in list_carried_state(task, generation)), {})
 
 
-def covered(task: TaskFacts, generation: int) -> list[tuple[str, tuple[Any, Any]]]:
-    """`(run, [from, to))` for every part of a range that a published run of this generation covers.
+def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tuple[Any, Any]]]:
+    """Return `(run, [from, to))` for every part of a range that a published run of this generation covers.
 
     Several shards may cover one part; then all must have succeeded. A part that a retry completed appears once.
     The parts of pruned runs have no run.
     """
-    found: dict[tuple[str, str], tuple[str, tuple[Any, Any]]] = {}
-    for old in (one for summary in task.summaries for one in summary.collected if one.generation == generation):
-        found.update({("", repr(part)): ("", part) for part in old.covered})
+    ranges: dict[tuple[str, str], tuple[str, tuple[Any, Any]]] = {}
+    for old in (
+        carried for summary in task.summaries for carried in summary.collected if carried.generation == generation
+    ):
+        ranges.update({("", repr(part)): ("", part) for part in old.covered})
     for name, run in sorted(task.runs.items()):
-        fact, plan = run_fact(run.facts), plan_of(run)
+        fact, plan = pick_run_fact(run.facts), pick_plan(run)
         if fact is None or plan is None or fact.generation != generation or not fact.published:
             continue
         done = {key for key, ended in run.ended.items() if ended.state == "succeeded"}
         missing = {repr(shard.covers) for shard in plan.shards if shard.key not in done}
         for shard in plan.shards:
             if shard.covers is not None and repr(shard.covers) not in missing:
-                found[fact.origin or name, repr(shard.covers)] = (name, shard.covers)
-    return [found[key] for key in sorted(found)]
+                ranges[fact.origin or name, repr(shard.covers)] = (name, shard.covers)
+    return [ranges[key] for key in sorted(ranges)]

@@ -2,7 +2,7 @@
 
 A repaired log has gaps, and records that were fetched again are at its end. An envelope that comes before an
 earlier one of its author is held back until that one arrives, from later in the log or from a replica. Envelopes that
-are still held back are safe on disk but not applied; `Loader.behind` lists them.
+are still held back are safe on disk but not applied; `LogReplayer.list_gaps` lists them.
 
 Invariant: the order of the records does not change the ledgers.
 """
@@ -12,12 +12,12 @@ from typing import Generic, NamedTuple, TypeVar
 
 from state import envelope
 
-Place = TypeVar("Place")
-Name = tuple[int, str, int]
+LocationT = TypeVar("LocationT")
+EnvelopeId = tuple[int, str, int]
 """`(slot, author, seq)` of an envelope."""
 
 
-class Behind(NamedTuple):
+class LogGap(NamedTuple):
     """`waiting` envelopes of an author are held back because the one before sequence `first` is missing."""
 
     slot: int
@@ -26,55 +26,57 @@ class Behind(NamedTuple):
     waiting: int
 
 
-class Loader(Generic[Place]):
-    """load: applies an envelope; returns None if an earlier one is missing (`Core.load`). keep: records where
+class LogReplayer(Generic[LocationT]):
+    """load: applies an envelope; returns None if an earlier one is missing (`Core.load_envelope`). keep: records where
     an applied envelope is stored.
     """
 
-    def __init__(self, load: Callable[[bytes], Name | None], keep: Callable[[Name, Place], None]) -> None:
+    def __init__(
+        self, load: Callable[[bytes], EnvelopeId | None], keep: Callable[[EnvelopeId, LocationT], None]
+    ) -> None:
         self._load, self._keep = load, keep
-        self._held: dict[tuple[int, str], dict[int, tuple[bytes, Place]]] = {}
+        self._deferred: dict[tuple[int, str], dict[int, tuple[bytes, LocationT]]] = {}
 
-    def record(self, data: bytes, place: Place) -> None:
-        """Applies one record of the log, or holds it back. Raises BadEnvelope."""
+    def replay_record(self, data: bytes, location: LocationT) -> None:
+        """Apply one record of the log, or holds it back. Raises BadEnvelope."""
         name = self._load(data)
         if name is None:
-            item = envelope.decode(data)
-            self._held.setdefault((item.slot, item.author), {})[item.seq] = (data, place)
+            item = envelope.decode_envelope(data)
+            self._deferred.setdefault((item.slot, item.author), {})[item.seq] = (data, location)
             return
-        self._keep(name, place)
-        self._apply_held(name)
+        self._keep(name, location)
+        self._apply_deferred(name)
 
-    def _apply_held(self, name: Name) -> None:
+    def _apply_deferred(self, name: EnvelopeId) -> None:
         slot, author, seq = name
-        held = self._held.get((slot, author), {})
-        while (found := held.pop(seq + 1, None)) is not None:
-            data, place = found
+        deferred = self._deferred.get((slot, author), {})
+        while (entry := deferred.pop(seq + 1, None)) is not None:
+            data, location = entry
             if self._load(data) is None:
                 break
             seq += 1
-            self._keep((slot, author, seq), place)
+            self._keep((slot, author, seq), location)
 
-    def released(self, names: list[Name]) -> list[bytes]:
-        """The envelopes, in order, that can be applied now that the named ones have arrived. For use after startup."""
-        found = []
-        for slot, author, seq in names if self._held else ():
-            held = self._held.get((slot, author), {})
+    def release_deferred(self, names: list[EnvelopeId]) -> list[bytes]:
+        """Return the deferred envelopes, in order, that can follow the named ones. For use after startup."""
+        ready = []
+        for slot, author, seq in names if self._deferred else ():
+            deferred = self._deferred.get((slot, author), {})
             following = seq + 1
-            while following in held:
-                found.append(held.pop(following)[0])
+            while following in deferred:
+                ready.append(deferred.pop(following)[0])
                 following += 1
-        return found
+        return ready
 
-    def held(self) -> list[Place]:
-        """The locations of the envelopes that are held back."""
-        return [place for held in self._held.values() for _, place in held.values()]
+    def list_deferred(self) -> list[LocationT]:
+        """Return the locations of the envelopes that are held back."""
+        return [location for deferred in self._deferred.values() for _, location in deferred.values()]
 
-    def behind(self, head: Callable[[int, str], int]) -> list[Behind]:
-        """The envelopes that are held back beyond `head(slot, author)`."""
+    def list_gaps(self, head: Callable[[int, str], int]) -> list[LogGap]:
+        """Return the envelopes that are held back beyond `head(slot, author)`."""
         waiting = []
-        for (slot, author), held in sorted(self._held.items()):
-            later = [seq for seq in held if seq > head(slot, author)]
+        for (slot, author), deferred in sorted(self._deferred.items()):
+            later = [seq for seq in deferred if seq > head(slot, author)]
             if later:
-                waiting.append(Behind(slot, author, min(later), len(later)))
+                waiting.append(LogGap(slot, author, min(later), len(later)))
         return waiting

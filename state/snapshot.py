@@ -1,12 +1,12 @@
-"""Defines the snapshot (`Base`): what is left of a ledger after compaction.
+"""Defines the snapshot: the state of a ledger after compaction.
 
-A snapshot covers all envelopes up to one head for each author. It holds the newest value of each key, except
-for finished batches: these are in the archive with all their facts. A replica that lacks envelopes from before
-the snapshot gets the snapshot and the archived batches instead (`Ledger.adopt`).
+A snapshot covers all envelopes up to one head for each author. It holds the newest value of each key, except for
+finished batches: these are in the archive with all their facts. A replica that lacks envelopes from before the snapshot
+gets the snapshot and the archived batches instead (`Ledger.merge_snapshot`).
 
-Merge rule. Every key has one author, so replicas are compared author by author. If the snapshot has a larger
-head for an author, its values replace ours; otherwise ours stay. A batch is dropped here if the snapshot had
-seen all its parts and no longer holds it: its retention has ended.
+Merge rule. Every key has one author, so replicas are compared author by author. If the snapshot has a larger head for
+an author, its values replace ours; otherwise ours stay. A batch is dropped here if the snapshot had seen all its parts
+and no longer holds it: its retention has ended.
 """
 
 from typing import Any
@@ -15,11 +15,11 @@ import msgspec
 
 VERSION = 1
 
-OVERWRITTEN = frozenset("rpqe")
+MUTABLE_KINDS = frozenset("rpqe")
 """Kinds of facts that their author may overwrite under the same key; see `facts`."""
 
 
-class Kept(msgspec.Struct, frozen=True, array_like=True):
+class StoredFact(msgspec.Struct, frozen=True, array_like=True):
     """One fact. The numbers are set only for kinds that may be overwritten.
 
     client, clock: the CRDT entry that holds the value.
@@ -33,7 +33,7 @@ class Kept(msgspec.Struct, frozen=True, array_like=True):
     seq: int = 0
 
 
-class Base(msgspec.Struct, frozen=True, array_like=True):
+class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     """A snapshot of one slot.
 
     heads: author -> last sequence.
@@ -47,34 +47,34 @@ class Base(msgspec.Struct, frozen=True, array_like=True):
     heads: dict[str, int]
     chains: dict[str, bytes]
     folded: dict[str, int]
-    facts: list[Kept]
+    facts: list[StoredFact]
     archived: list[str] = []
 
 
-class BadBase(ValueError):
+class BadSnapshot(ValueError):
     """The bytes are not a snapshot that this node can read. Nothing was changed."""
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Base)
+_decoder = msgspec.msgpack.Decoder(Snapshot)
 
 
-def encode(base: Base) -> bytes:
-    return _encoder.encode(base)
+def encode_snapshot(snapshot: Snapshot) -> bytes:
+    return _encoder.encode(snapshot)
 
 
-def decode(data: bytes) -> Base:
-    """Raises BadBase."""
+def decode_snapshot(data: bytes) -> Snapshot:
+    """Raise BadBase."""
     try:
-        base = _decoder.decode(data)
+        snapshot = _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadBase(f"not a snapshot: {error}") from None
-    if base.version != VERSION:
-        raise BadBase(f"snapshot version {base.version}; this node reads {VERSION}")
-    return base
+        raise BadSnapshot(f"not a snapshot: {error}") from None
+    if snapshot.version != VERSION:
+        raise BadSnapshot(f"snapshot version {snapshot.version}; this node reads {VERSION}")
+    return snapshot
 
 
-def batch_of(key: str) -> str | None:
-    """The batch that a fact is about. None for claims."""
+def parse_batch_name(key: str) -> str | None:
+    """Return the batch that a fact is about. None for claims."""
     parts: list[Any] = key.split("|", 2)
     return None if parts[0] == "e" or len(parts) < 2 else parts[1]

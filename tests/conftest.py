@@ -15,16 +15,16 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from node.tuning import freeze_loaded
-from tests.distribution import dealt
+from node.tuning import freeze_loaded_objects
+from tests.distribution import distribute_tests
 
 pytest_plugins = ["tests.servers"]
 
 settings.register_profile("here", deadline=None)  # how long an example takes is the machine's affair
 settings.load_profile("here")
 
-STATE = tempfile.TemporaryDirectory(prefix="collect-tests-")
-os.environ["XDG_STATE_HOME"] = STATE.name
+STATE_DIR = tempfile.TemporaryDirectory(prefix="collect-tests-")
+os.environ["XDG_STATE_HOME"] = STATE_DIR.name
 """Nodes and clients of the tests meet here, apart from those of the user."""
 REQUIRE_ALL = os.environ.get("REQUIRE_ALL", "") not in ("", "0")
 SCENARIOS = (
@@ -37,7 +37,7 @@ SCENARIOS = (
     "tests/sim/test_regions",
     "tests/sim/test_simulation.py",
 )
-PLACE = pytest.StashKey[int]()
+TEST_INDEX = pytest.StashKey[int]()
 
 
 @pytest.hookimpl(wrapper=True)
@@ -47,7 +47,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        freeze_loaded()
+        freeze_loaded_objects()
         gc.enable()
 
 
@@ -58,22 +58,22 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items[:] = dealt(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
-    for place, item in enumerate(items):
-        item.stash[PLACE] = place
+    items[:] = distribute_tests(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
+    for index, item in enumerate(items):
+        item.stash[TEST_INDEX] = index
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    _require(report)
+    _fail_if_skipped(report)
     return report
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
     report = yield
-    _require(report)
+    _fail_if_skipped(report)
     return report
 
 
@@ -89,11 +89,11 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
 @pytest.hookimpl(specname="pytest_runtest_teardown", trylast=True)
 def pytest_end_shared_fixtures(item: pytest.Item, nextitem: pytest.Item | None) -> None:
     """A process may take over earlier tests of the same folder. They must not get a node that later tests have used."""
-    if nextitem and nextitem.stash[PLACE] < item.stash[PLACE]:
+    if nextitem and nextitem.stash[TEST_INDEX] < item.stash[TEST_INDEX]:
         item.session._setupstate.teardown_exact(item.session)  # type: ignore[arg-type]  # the servers stay
 
 
-def _require(report: Any) -> None:
+def _fail_if_skipped(report: Any) -> None:
     if REQUIRE_ALL and report.outcome == "skipped" and not hasattr(report, "wasxfail"):
         reason = report.longrepr[2] if isinstance(report.longrepr, tuple) else str(report.longrepr)
         report.outcome = "failed"

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from collect_node import Client
-from tests.docs.blocks import DEPLOYING, commands
-from tests.scenarios.mesh import until
+from tests.docs.blocks import DEPLOY_README, read_commands
+from tests.scenarios.mesh import wait_until
 from tests.test_deploy import DEPLOY
 
 URLS = {"a": "http://127.0.0.1:8700", "b": "http://127.0.0.1:8710", "c": "http://127.0.0.1:8720"}
@@ -25,41 +25,41 @@ TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discar
 PROJECT = f"collect-test-{uuid.uuid4().hex[:8]}"
 COMPOSE = f"podman-compose --in-pod false -p {PROJECT} -f examples/deploy/compose.yaml"
 IMAGE = f"localhost:5000/{PROJECT}"
-LOCAL = {
+LOCAL_REPLACEMENTS = {
     "docker compose -f examples/deploy/compose.yaml": COMPOSE,
     "exec a": "exec -T a",
     "registry.example/collect-node": IMAGE,
     "podman push": "podman push --tls-verify=false",
 }
 """Parts of the commands in the README, and what replaces them on this host."""
-PAUSE = (
+BUILD_PAUSE_IMAGE = (
     f"podman build -t {IMAGE}-pause -f - examples/deploy <<END\nFROM {IMAGE}\nENTRYPOINT sleep infinity\nEND",
     f"podman push {IMAGE}-pause localhost:5000/pause",
 )
 """Makes the image that holds the namespaces of a pod. Kubernetes would download it."""
 
 
-def sh(line: str) -> str:
+def run_shell(line: str) -> str:
     return subprocess.check_output(line, shell=True, text=True).strip()
 
 
-async def do(line: str) -> str:
-    return await asyncio.to_thread(sh, line)
+async def run_shell_async(line: str) -> str:
+    return await asyncio.to_thread(run_shell, line)
 
 
-def _here(line: str) -> str:
-    for shown, local in LOCAL.items():
+def _localize_command(line: str) -> str:
+    for shown, local in LOCAL_REPLACEMENTS.items():
         line = line.replace(shown, local)
     return line
 
 
 @pytest.fixture(autouse=True)
 def _clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    sh(f"cd {DEPLOY.parents[1]} && git ls-files -z | xargs -0 cp --parents -t {tmp_path}")
+    run_shell(f"cd {DEPLOY.parents[1]} && git ls-files -z | xargs -0 cp --parents -t {tmp_path}")
     monkeypatch.chdir(tmp_path)
-    sh(f"sed -i 's/image: collect-node/image: {PROJECT}/' examples/deploy/compose.yaml")
+    run_shell(f"sed -i 's/image: collect-node/image: {PROJECT}/' examples/deploy/compose.yaml")
     if "BASE" in os.environ:
-        sh('sed -i "s|^ARG BASE=.*|ARG BASE=$BASE|" examples/deploy/Containerfile')
+        run_shell('sed -i "s|^ARG BASE=.*|ARG BASE=$BASE|" examples/deploy/Containerfile')
 
 
 @pytest.fixture
@@ -71,14 +71,16 @@ async def kubernetes(tmp_path: Path) -> AsyncIterator[Callable[[str], Awaitable[
 
     async def run(line: str) -> str:
         inside = "" if line.startswith("podman build") else f"nsenter --net --target {cluster.pid} "
-        return await do(f"KUBECONFIG={folder}/kubeconfig {inside}sh -ec {shlex.quote(_here(line))}")
+        return await run_shell_async(
+            f"KUBECONFIG={folder}/kubeconfig {inside}sh -ec {shlex.quote(_localize_command(line))}"
+        )
 
-    async def ready() -> bool:
+    async def is_ready() -> bool:
         assert cluster.returncode is None, "tests/kubernetes.sh has ended; it says why above"
         return (folder / "ready").exists()
 
     try:
-        await until(ready, f"Kubernetes; its logs are in {folder}", 180, 1)
+        await wait_until(is_ready, f"Kubernetes; its logs are in {folder}", 180, 1)
         yield run
     finally:
         if cluster.returncode is None:
@@ -89,44 +91,44 @@ async def kubernetes(tmp_path: Path) -> AsyncIterator[Callable[[str], Awaitable[
 async def test_kubernetes_starts_replaces_adds_and_removes_nodes(
     kubernetes: Callable[[str], Awaitable[str]],
 ) -> None:
-    build, push, key, apply, wait, ask = commands(DEPLOYING, "Kubernetes")
-    sh(f"sed -i 's|newTag: latest|newName: {IMAGE}|' examples/deploy/kubernetes/kustomization.yaml")
+    build, push, key, apply, wait, ask = read_commands(DEPLOY_README, "Kubernetes")
+    run_shell(f"sed -i 's|newTag: latest|newName: {IMAGE}|' examples/deploy/kubernetes/kustomization.yaml")
     collect = "kubectl exec -i collect-node-0 -- collect"
 
-    async def members(count: int) -> None:
-        async def seen() -> bool:
+    async def wait_for_members(count: int) -> None:
+        async def all_alive() -> bool:
             return (await kubernetes(ask)).count("alive") == count
 
         await kubernetes(wait)
-        await until(seen, f"{count} nodes", 180, 2)
+        await wait_until(all_alive, f"{count} nodes", 180, 2)
         await kubernetes(f"echo '{json.dumps(TASK)}' | {collect} submit - --wait")
 
-    for line in (build, push, key, *PAUSE, apply):
+    for line in (build, push, key, *BUILD_PAUSE_IMAGE, apply):
         await kubernetes(line)
-    await members(3)
+    await wait_for_members(3)
     assert await kubernetes(f"{collect} token api")
     await kubernetes("kubectl rollout restart statefulset collect-node")
-    await members(3)
+    await wait_for_members(3)
     await kubernetes("kubectl scale statefulset collect-node --replicas 4")
-    await members(4)
+    await wait_for_members(4)
     await kubernetes(f"{collect} drain collect-node-3; kubectl scale statefulset collect-node --replicas 3")
-    await members(3)
+    await wait_for_members(3)
     tasks = json.loads(await kubernetes(f"{collect} list -o json"))
     assert [task["state"] for task in tasks] == 4 * ["succeeded"]
 
 
 @pytest.fixture
 def containers() -> Iterator[None]:
-    *start, ask = map(_here, commands(DEPLOYING, "Containers on one host"))
+    *start, ask = map(_localize_command, read_commands(DEPLOY_README, "Containers on one host"))
     try:
-        sh(" && ".join(start))
-        sh(f"timeout 180 sh -c 'until {ask} | grep alive; do sleep 2; done'")
+        run_shell(" && ".join(start))
+        run_shell(f"timeout 180 sh -c 'until {ask} | grep alive; do sleep 2; done'")
         yield
     finally:
-        sh(f"{COMPOSE} down --volumes")
+        run_shell(f"{COMPOSE} down --volumes")
 
 
-async def _whole(token: str) -> bool:
+async def _all_see_three_nodes(token: str) -> bool:
     for url in URLS.values():
         async with Client([url], token) as client:
             if sum(node.state == "alive" and node.ready for node in (await client.get_cluster()).nodes) < 3:
@@ -134,34 +136,38 @@ async def _whole(token: str) -> bool:
     return True
 
 
-async def _load(client: Client, accepted: set[str]) -> None:
-    """Only the client's own attempts mend a refusal."""
+async def _submit_forever(client: Client, accepted: set[str]) -> None:
+    """Submit tasks without end. A refused request is retried only by the client itself."""
     while True:
         accepted.add((await client.submit_task(TASK)).id)
         await asyncio.sleep(0.1)
 
 
 @pytest.mark.usefixtures("containers")
-async def test_three_containers_bear_a_kill_and_a_new_image() -> None:
+async def test_three_containers_survive_a_kill_and_a_new_image() -> None:
     accepted = set[str]()
-    token = await until(lambda: do(f"podman exec {PROJECT}_a_1 collect token api || true"), "a token", 180, 2)
-    whole = partial(until, partial(_whole, token), "each node sees three", 180, 1)
+    token = await wait_until(
+        lambda: run_shell_async(f"podman exec {PROJECT}_a_1 collect token api || true"), "a token", 180, 2
+    )
+    whole = partial(wait_until, partial(_all_see_three_nodes, token), "each node sees three", 180, 1)
     await whole()
     async with Client([*URLS.values()], token) as client:
-        load = asyncio.create_task(_load(client, accepted))
-        await do(f"sleep 3; podman kill {PROJECT}_a_1; sleep 15; podman start {PROJECT}_a_1")
+        load = asyncio.create_task(_submit_forever(client, accepted))
+        await run_shell_async(f"sleep 3; podman kill {PROJECT}_a_1; sleep 15; podman start {PROJECT}_a_1")
         await whole()
-        await do(f"printf 'FROM {PROJECT}\\nENV RELEASE=2' | podman build -t {PROJECT} -f - examples/deploy/work")
+        await run_shell_async(
+            f"printf 'FROM {PROJECT}\\nENV RELEASE=2' | podman build -t {PROJECT} -f - examples/deploy/work"
+        )
         for name in URLS:
             container = f"{PROJECT}_{name}_1"
-            assert await do(f"podman stop {container} >&2; podman wait {container}") == "0"
-            await do(f"podman rm {container}; {COMPOSE} up --detach --no-build --no-recreate {name}")
-            assert await do(f"podman exec {container} printenv RELEASE") == "2"
+            assert await run_shell_async(f"podman stop {container} >&2; podman wait {container}") == "0"
+            await run_shell_async(f"podman rm {container}; {COMPOSE} up --detach --no-build --no-recreate {name}")
+            assert await run_shell_async(f"podman exec {container} printenv RELEASE") == "2"
             await whole()
         assert load.cancel(), load.exception()
 
         async def succeeded() -> bool:
             return accepted <= {task.id async for task in client.iter_tasks(state=["succeeded"])}
 
-        await until(succeeded, "all tasks succeed", 120, 1)
+        await wait_until(succeeded, "all tasks succeed", 120, 1)
     print(f"{len(accepted)} tasks were accepted and have succeeded")

@@ -1,9 +1,8 @@
-"""Which test runs where, so that no core waits: the tests are dealt to the processes of `pytest -n`.
+"""Distribute the tests among the workers of `pytest -n`, so that no core is idle.
 
-Scenarios run real nodes and mostly wait for them; worlds of the simulator only compute, at a lower priority. As the
-folders lie they would come one after the other: first the cores would wait, then all at once want to compute. So some
-processes begin with scenarios, the longest first, and the others with worlds; the many small tests come last
-everywhere, and who is done first takes over those of the others (`--dist worksteal`).
+Scenarios run real nodes and mostly wait for them. Simulations only compute, at a lower priority. In folder order, the
+cores would first be idle and then overloaded. So some workers begin with scenarios, the longest first, and the others
+with simulations. The many small tests come last, and `--dist worksteal` balances them.
 """
 
 from collections.abc import Callable, Sequence
@@ -12,9 +11,9 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-WAITING = "tests/scenarios/"
-COMPUTING = "tests/sim/test_simulation.py"
-LONGEST = (
+SCENARIO_PREFIX = "tests/scenarios/"
+SIMULATION_PREFIX = "tests/sim/test_simulation.py"
+LONGEST_MODULES = (
     "test_versions",
     "test_pause",
     "test_rolling",
@@ -26,14 +25,18 @@ LONGEST = (
 """Modules of scenarios of half a minute and more."""
 
 
-def dealt(tests: Sequence[T], workers: int, path_of: Callable[[T], str]) -> list[T]:
-    """All tests in the order in which `workers` processes get them: each an equal share of what is next to each other.
-    path_of gives a test's file or id, from the root. Fewer than three processes: the order stays."""
-    waiting = sorted((t for t in tests if path_of(t).startswith(WAITING)), key=lambda t: _rank(path_of(t)))
-    computing = [t for t in tests if path_of(t).startswith(COMPUTING)]
+def distribute_tests(tests: Sequence[T], workers: int, path_of: Callable[[T], str]) -> list[T]:
+    """Order the tests for `workers` processes, each of which takes an equal, contiguous share.
+
+    `path_of` returns a test's file or id, relative to the root. With fewer than three workers the order is kept.
+    """
+    waiting = sorted(
+        (t for t in tests if path_of(t).startswith(SCENARIO_PREFIX)), key=lambda t: _rank_by_duration(path_of(t))
+    )
+    computing = [t for t in tests if path_of(t).startswith(SIMULATION_PREFIX)]
     if workers < 3 or not waiting or not computing:
         return list(tests)
-    small = [t for t in tests if not path_of(t).startswith((WAITING, COMPUTING))]
+    small = [t for t in tests if not path_of(t).startswith((SCENARIO_PREFIX, SIMULATION_PREFIX))]
     with_worlds = workers * 2 // 5
     with_scenarios = workers - with_worlds
     shares = [waiting[i::with_scenarios] for i in range(with_scenarios)]
@@ -48,5 +51,5 @@ def dealt(tests: Sequence[T], workers: int, path_of: Callable[[T], str]) -> list
     return list(chain.from_iterable(shares))
 
 
-def _rank(path: str) -> int:
-    return next((number for number, name in enumerate(LONGEST) if name in path), len(LONGEST))
+def _rank_by_duration(path: str) -> int:
+    return next((number for number, name in enumerate(LONGEST_MODULES) if name in path), len(LONGEST_MODULES))

@@ -1,43 +1,44 @@
-"""Free ports on loopback, below those that the system gives to outgoing connections: whoever restarts finds its own
-again. They are given out in groups, and a group only once: its first port is held until this process ends, so neither
-this process nor a test beside it takes the others before they are used.
+"""Reserve free loopback ports below the ephemeral range, so that a restarted server gets its port back.
+
+Ports are given out in groups. The first port of a group stays bound until this process ends, so that no other test
+takes the rest of the group before it is used.
 """
 
 import contextlib
 import random
 import socket
 
-GROUP = 8
+GROUP_SIZE = 8
 FIRST, END = 20_000, 32_000
 
-_held: list[socket.socket] = []
+_guards: list[socket.socket] = []
 
 
-def free_ports(count: int) -> int:
-    """The first of so many free ports in a row, less than `GROUP`."""
-    assert count < GROUP
+def reserve_ports(count: int) -> int:
+    """Return the first of `count` consecutive free ports. `count` must be less than `GROUP_SIZE`."""
+    assert count < GROUP_SIZE
     while True:
-        first = random.SystemRandom().randrange(FIRST, END, GROUP)
-        guard = _bound(first)
+        first = random.SystemRandom().randrange(FIRST, END, GROUP_SIZE)
+        guard = _try_bind(first)
         if guard is None:
             continue
-        _held.append(guard)
-        if all(map(_free, range(first + 1, first + 1 + count))):
+        _guards.append(guard)
+        if all(map(_is_free, range(first + 1, first + 1 + count))):
             return first + 1
 
 
-def _free(port: int) -> bool:
-    tried = _bound(port)
+def _is_free(port: int) -> bool:
+    tried = _try_bind(port)
     if tried is not None:
         tried.close()
     return tried is not None
 
 
-def _bound(port: int) -> socket.socket | None:
-    """None: somebody else has it."""
-    made = socket.socket()
+def _try_bind(port: int) -> socket.socket | None:
+    """Return a socket bound to the port, or None if the port is in use."""
+    sock = socket.socket()
     with contextlib.suppress(OSError):
-        made.bind(("127.0.0.1", port))
-        return made
-    made.close()
+        sock.bind(("127.0.0.1", port))
+        return sock
+    sock.close()
     return None

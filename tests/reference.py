@@ -15,12 +15,12 @@ from typing import Any
 from unittest.mock import patch
 
 from collect_node.schema.spec import TaskFile
-from node.cli.app import build
+from node.cli.app import build_app
 from node.cli.node_flags import build_parser
-from node.config.config import example_text
+from node.config.config import read_example_config
 from node.services import SERVICES
 from plugins.option_decoding import build_schema
-from plugins.reference import Option, tables
+from plugins.reference import OptionDoc, describe_tables
 from plugins.registry import PluginInfo, Registry
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -36,54 +36,53 @@ EXPLAINED = (
 """Parts of the generated help that docs/commands.md says once: the title, how to choose a node, the output."""
 
 
-def generated(page: str) -> str:
-    """The text of a page with its generated parts made anew."""
-    return PART.sub(lambda part: f"{part[1]}\n{make(part['name']).strip()}\n\n{part[3]}", page)
+def regenerate_page(page: str) -> str:
+    return PART.sub(lambda part: f"{part[1]}\n{render_part(part['name']).strip()}\n\n{part[3]}", page)
 
 
-def make(name: str) -> str:
+def render_part(name: str) -> str:
     match name.split():
         case ["task"]:
-            return "\n\n".join(_tables(build_schema(TaskFile), ""))
+            return "\n\n".join(_render_option_tables(build_schema(TaskFile), ""))
         case ["commands"]:
-            return _commands()
+            return _render_commands()
         case ["node", "flags"]:
-            return _node_flags()
+            return _render_node_flags()
         case ["settings"]:
             rows = [(f"`{setting.key}`", setting.about) for kind in SERVICES for setting in kind.settings]
-            return _table(("key", "meaning"), sorted(rows))
+            return _render_table(("key", "meaning"), sorted(rows))
         case ["plugins"]:
-            return _plugins()
+            return _render_plugin_list()
         case [role, plugin]:
-            return _plugin(role, plugin)
+            return _render_plugin(role, plugin)
     raise ValueError(f"no part of the reference is called {name!r}")
 
 
 # ---- schemas
 
 
-def _tables(shape: dict[str, Any], name: str) -> Iterator[str]:
+def _render_option_tables(shape: dict[str, Any], name: str) -> Iterator[str]:
     """A table of the options of `shape`, then those of the tables in it. `name`: where it stands in a task."""
-    for path, meaning, options in tables(shape, name):
+    for path, meaning, options in describe_tables(shape, name):
         if path != name:
             yield f"### `[{path}]`\n\n{meaning}"
         for option in options:
             if not option.meaning:
                 raise LookupError(f"describe {option.key!r} with `about`, or in the docstring of its table")
-        rows = [(f"`{option.key}`", _kind(option), *option[2:5]) for option in options]
-        yield _table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
+        rows = [(f"`{option.key}`", _format_type(option), *option[2:5]) for option in options]
+        yield _render_table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
 
 
-def _kind(option: Option) -> str:
+def _format_type(option: OptionDoc) -> str:
     return f"[table](#{option.table.replace('.', '')})" if option.table else option.type
 
 
-def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def _render_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     lines = [head, ["---"] * len(head), *rows]
-    return "\n".join("| " + " | ".join(map(_cell, line)) + " |" for line in lines)
+    return "\n".join("| " + " | ".join(map(_format_cell, line)) + " |" for line in lines)
 
 
-def _cell(text: str) -> str:
+def _format_cell(text: str) -> str:
     """A line break would end the table."""
     return re.sub(r"\s*\n\s*", " ", text)
 
@@ -91,7 +90,7 @@ def _cell(text: str) -> str:
 # ---- plugins
 
 
-def plugins_of(*projects: Path) -> Registry:
+def load_project_plugins(*projects: Path) -> Registry:
     """The plugins that the pyproject.toml of each folder names."""
     registry = Registry()
     for project in projects:
@@ -105,25 +104,25 @@ def plugins_of(*projects: Path) -> Registry:
 
 
 @functools.cache
-def _infos() -> list[PluginInfo]:
-    return plugins_of(ROOT).describe()
+def _describe_plugins() -> list[PluginInfo]:
+    return load_project_plugins(ROOT).describe_all()
 
 
-def _plugins() -> str:
+def _render_plugin_list() -> str:
     rows = [
         (
-            f"[`{info.name}`]({_page(info)})",
+            f"[`{info.name}`]({_find_plugin_page(info)})",
             KINDS[info.kind],
-            _words(info.modes),
+            _format_names(info.modes),
             info.effect or "",
             info.description,
         )
-        for info in _infos()
+        for info in _describe_plugins()
     ]
-    return _table(("plugin", "is a", "modes", "each record", "does"), rows)
+    return _render_table(("plugin", "is a", "modes", "each record", "does"), rows)
 
 
-def _page(info: PluginInfo) -> str:
+def _find_plugin_page(info: PluginInfo) -> str:
     """The page that has the plugin's options."""
     mark = f"<!-- generated: {KINDS[info.kind]} {info.name} -->"
     for page in PAGES:
@@ -132,41 +131,41 @@ def _page(info: PluginInfo) -> str:
     raise LookupError(f"no page in docs/plugins has the line {mark}")
 
 
-def _plugin(role: str, name: str) -> str:
-    info = next(info for info in _infos() if (KINDS[info.kind], info.name) == (role, name))
-    modes = [f"Modes: {_words(info.modes)}."] if info.modes else []
-    return "\n\n".join([*modes, *_tables(info.options, role)])
+def _render_plugin(role: str, name: str) -> str:
+    info = next(info for info in _describe_plugins() if (KINDS[info.kind], info.name) == (role, name))
+    modes = [f"Modes: {_format_names(info.modes)}."] if info.modes else []
+    return "\n\n".join([*modes, *_render_option_tables(info.options, role)])
 
 
-def _words(names: Sequence[str]) -> str:
+def _format_names(names: Sequence[str]) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
 # ---- commands
 
 
-def _commands() -> str:
+def _render_commands() -> str:
     """The help of every command, without the options that the page explains for all."""
     with patch.object(sys, "argv", ["collect"]):  # cyclopts shows how the program was started
-        text = build([]).generate_docs()
+        text = build_app([]).generate_docs()
     for pattern in EXPLAINED:
         text = re.sub(pattern, "", text, flags=re.DOTALL)
     return text
 
 
-def _node_flags() -> str:
+def _render_node_flags() -> str:
     actions = build_parser()._actions
     rows = [
         (f"`{action.option_strings[-1]} {action.metavar or ''}".rstrip() + "`", action.help or "") for action in actions
     ]
-    return _table(("flag", "meaning"), rows)
+    return _render_table(("flag", "meaning"), rows)
 
 
 def main() -> None:
-    (ROOT / "node.example.toml").write_text(example_text(), encoding="utf-8")
+    (ROOT / "node.example.toml").write_text(read_example_config(), encoding="utf-8")
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
-        if (now := generated(text)) != text:
+        if (now := regenerate_page(text)) != text:
             page.write_text(now, encoding="utf-8")
             print(f"wrote {page.relative_to(ROOT)}")
 

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from node.backup.objects import new_keys
-from tests.docs.blocks import DEPLOYING, INSTALLING, blocks, commands
+from node.backup.objects import generate_keys
+from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.scenarios.load import Load
-from tests.scenarios.mesh import Mesh, Node, Place, cluster, finished, submit, until
-from tests.wheel import SOURCE, run
+from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
+from tests.wheel import SOURCE, run_command
 
 UNTAGGED = "06fa49cc"
 """Version 1.0.0."""
@@ -30,7 +30,7 @@ GROWING = {
     "name": "growing", "mode": "incremental", "incremental": {"field": "n"},
     "source": {"plugin": "jsonl", "path": "growing.jsonl"}, "sink": {"plugin": "jsonl", "path": "growing"},
 }  # fmt: skip
-TRUSTED = "/etc/ssl/certs/ca-certificates.crt"
+CA_BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
 FIRST_STEPS = """
 collect-node --version
 collect-node --no-mdns --http 127.0.0.1:0 --mesh 127.0.0.1:0 > node.log &
@@ -51,63 +51,66 @@ sudo -Hu collect /opt/collect-node/bin/collect submit /srv/collect/examples/weat
 """
 
 
-def wheel_of(source: Path, folder: Path) -> Path:
-    run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, cwd=source)
+def build_wheel(source: Path, folder: Path) -> Path:
+    run_command(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, cwd=source)
     return next(folder.glob("*.whl"))
 
 
-def installed(source: Path, folder: Path) -> Path:
+def install_wheel(source: Path, folder: Path) -> Path:
     """The `collect-node` of an environment with the wheel. It borrows the dependencies of this environment."""
-    run(sys.executable, "-m", "venv", "--without-pip", folder, cwd=source)
+    run_command(sys.executable, "-m", "venv", "--without-pip", folder, cwd=source)
     pip = (sys.executable, "-m", "pip", "--python", folder / "bin/python")
-    run(*pip, "install", "--no-deps", wheel_of(source, folder), cwd=folder)
+    run_command(*pip, "install", "--no-deps", build_wheel(source, folder), cwd=folder)
     (next(folder.glob("lib/*/site-packages")) / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
     return folder / "bin/collect-node"
 
 
-def previous(folder: Path) -> Path:
-    tags = run("git", "tag", "--merged", "HEAD^", "--sort=-version:refname", "--list", "v*", cwd=SOURCE).split()
+def unpack_previous_release(folder: Path) -> Path:
+    tags = run_command("git", "tag", "--merged", "HEAD^", "--sort=-version:refname", "--list", "v*", cwd=SOURCE).split()
     revision = os.environ.get("PREVIOUS") or next(iter(tags), UNTAGGED)
-    run("git", "archive", "--output", folder / "previous.zip", revision, cwd=SOURCE)
+    run_command("git", "archive", "--output", folder / "previous.zip", revision, cwd=SOURCE)
     shutil.unpack_archive(folder / "previous.zip", folder / "previous")
     return folder / "previous"
 
 
-async def collect(node: Node, line: str) -> str:
-    """With the command of the node's version."""
+async def run_collect(node: Node, line: str) -> str:
+    """Run `collect` in the same version as the node."""
     program = node.program.with_name("collect")
-    return await asyncio.to_thread(run, program, *line.split(), "--url", node.url, cwd=Path.cwd())
+    return await asyncio.to_thread(run_command, program, *line.split(), "--url", node.url, cwd=Path.cwd())
 
 
-async def grow(mesh: Mesh, rows: int) -> None:
+async def grow_source(mesh: Mesh, rows: int) -> None:
     """The source gets more rows, and the sink must then have each of them once."""
     lines = [f'{{"n":{n}}}' for n in range(rows)]
     (mesh.root / "growing.jsonl").write_text("\n".join([*lines, ""]))
-    await submit(mesh.nodes[0], GROWING)
+    await submit_task(mesh.nodes[0], GROWING)
 
-    async def published() -> bool:
-        found = [line for part in mesh.root.glob("growing/*.jsonl") for line in part.read_text().split()]
-        return sorted(found) == sorted(lines)
+    async def is_published() -> bool:
+        published_lines = [line for part in mesh.root.glob("growing/*.jsonl") for line in part.read_text().split()]
+        return sorted(published_lines) == sorted(lines)
 
-    await until(published, f"{rows} rows", 180, 0.5)
+    await wait_until(is_published, f"{rows} rows", 180, 0.5)
     for node in mesh.nodes:
-        assert (await finished(node, "growing")).state == "succeeded"
+        assert (await wait_for_end(node, "growing")).state == "succeeded"
 
 
-async def replace(mesh: Mesh, node: Node, program: Path) -> None:
-    node.send(signal.SIGTERM)
-    assert await node.ended() == 0
+async def replace_program(mesh: Mesh, node: Node, program: Path) -> None:
+    node.send_signal(signal.SIGTERM)
+    assert await node.wait_for_exit() == 0
     node.program = program
     await node.start()
-    await mesh.ready()
-    print({one.name: one.version for one in (await cluster(node)).nodes})
+    await mesh.wait_until_ready()
+    print({member.name: member.version for member in (await fetch_cluster(node)).nodes})
 
 
 async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One node after the other, under load, with an encrypted state and a backup. One node goes back on the way."""
-    old, new = installed(previous(tmp_path), tmp_path / "old"), installed(SOURCE, tmp_path / "new")
+    old, new = (
+        install_wheel(unpack_previous_release(tmp_path), tmp_path / "old"),
+        install_wheel(SOURCE, tmp_path / "new"),
+    )
     monkeypatch.chdir(tmp_path)
-    mesh, keys = Mesh(tmp_path, place=lambda _: Place(flags=())), new_keys()
+    mesh, keys = Mesh(tmp_path, place=lambda _: NodeSetup(flags=())), generate_keys()
     (tmp_path / "backup").mkdir()
     (tmp_path / "key").write_text(keys.identity)
     mesh.config.write_text(
@@ -117,16 +120,16 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     a, b, c = mesh.nodes
     a.program = b.program = c.program = old
     async with mesh:
-        await collect(a, "tenant create sales")
-        (tmp_path / "token").write_text(await collect(a, "access create anna --role admin --tenant sales"))
-        await grow(mesh, 5)
+        await run_collect(a, "tenant create sales")
+        (tmp_path / "token").write_text(await run_collect(a, "access create anna --role admin --tenant sales"))
+        await grow_source(mesh, 5)
         old_format = (a.data / "format").read_text().splitlines()[0]
         async with Load(mesh, random.Random(1), seconds=90, every=8, strict=True) as load:
             for step, (node, program) in enumerate([(a, new), (b, new), (b, old), (b, new), (c, new)], 1):
-                await replace(mesh, node, program)
-                await grow(mesh, 10 * step)
+                await replace_program(mesh, node, program)
+                await grow_source(mesh, 10 * step)
         await load.check()
-        assert {one.version for one in (await cluster(a)).nodes} == {VERSION}
+        assert {member.version for member in (await fetch_cluster(a)).nodes} == {VERSION}
         for line in (
             "list --token-file token",
             "verify",
@@ -134,12 +137,12 @@ async def test_upgrade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             "backup drill",
             "restore backup --identity key --plan",
         ):
-            print(await collect(a, line))
+            print(await run_collect(a, line))
         if (a.data / "format").read_text().splitlines()[0] != old_format:
             await a.kill()
             a.program = old
-            print(said := (await a.refused())[1])
-            assert f"start {VERSION} or later" in said
+            print(output := (await a.start_and_fail())[1])
+            assert f"start {VERSION} or later" in output
 
 
 @pytest.fixture(scope="module")
@@ -148,39 +151,39 @@ def debian(tmp_path_factory: pytest.TempPathFactory) -> Path:
     tree = tmp_path_factory.mktemp("install") / "debian"
     make = ["mmdebstrap", "--variant=minbase", "--include=pipx,sudo,systemd", "bookworm"]
     subprocess.run([*(["cp", "-a", os.environ["DEBIAN"]] if "DEBIAN" in os.environ else make), tree], check=True)
-    for name in (TRUSTED, "/etc/hosts"):  # it reaches the packages as this host does
+    for name in (CA_BUNDLE, "/etc/hosts"):  # it reaches the packages as this host does
         shutil.copy(name, f"{tree}{name}")
-    wheel_of(SOURCE, work := tree / "etc/skel/work")
-    run("cp", "--parents", *run("git", "ls-files", cwd=SOURCE).splitlines(), work, cwd=SOURCE)
+    build_wheel(SOURCE, work := tree / "etc/skel/work")
+    run_command("cp", "--parents", *run_command("git", "ls-files", cwd=SOURCE).splitlines(), work, cwd=SOURCE)
     (tree / "etc/sudoers.d/ada").write_text("ada ALL=NOPASSWD: ALL\n")
-    terminal(tree, "root", "useradd --create-home --shell /bin/bash ada")
+    run_in_terminal(tree, "root", "useradd --create-home --shell /bin/bash ada")
     return tree
 
 
-def terminal(debian: Path, user: str, *lines: str) -> str:
+def run_in_terminal(debian: Path, user: str, *lines: str) -> str:
     """What the lines print in a new terminal. Each must succeed."""
     inside = ["unshare", "--pid", "--kill-child", "--mount-proc", f"--root={debian}"]
-    script = "\n".join([f"set -ex; export PIP_CERT={TRUSTED}", *lines])
-    print(said := subprocess.check_output([*inside, "su", "-", user, "-c", script], text=True, timeout=1200))
-    return said
+    script = "\n".join([f"set -ex; export PIP_CERT={CA_BUNDLE}", *lines])
+    print(output := subprocess.check_output([*inside, "su", "-", user, "-c", script], text=True, timeout=1200))
+    return output
 
 
 def test_install_with_pipx(debian: Path) -> None:
-    terminal(debian, "ada", "cd work", *commands(INSTALLING[0]))
-    said = terminal(debian, "ada", "cd work", FIRST_STEPS)
-    assert VERSION in said
-    assert said.split()[-1] == "26115"
+    run_in_terminal(debian, "ada", "cd work", *read_commands(INSTALL_PAGES[0]))
+    output = run_in_terminal(debian, "ada", "cd work", FIRST_STEPS)
+    assert VERSION in output
+    assert output.split()[-1] == "26115"
 
 
 def test_install_from_a_clone_with_plugins(debian: Path) -> None:
-    lines = [line for page in INSTALLING[1:] for line in ("cd ~/work", *commands(page))]
-    assert "1 passed" in terminal(debian, "ada", "cd work", commands(SOURCE / "README.md")[0], *lines)
+    lines = [line for page in INSTALL_PAGES[1:] for line in ("cd ~/work", *read_commands(page))]
+    assert "1 passed" in run_in_terminal(debian, "ada", "cd work", read_commands(SOURCE / "README.md")[0], *lines)
 
 
 def test_install_under_systemd(debian: Path) -> None:
     """The tree boots in a network of its own. The unit joins a mesh, restarts, and runs a task."""
-    install, *start = blocks(DEPLOYING, "sh", "systemd")
-    terminal(debian, "root", "cd /etc/skel/work", install)
+    install, *start = read_blocks(DEPLOY_README, "sh", "systemd")
+    run_in_terminal(debian, "root", "cd /etc/skel/work", install)
     steps = ["exec > /said 2>&1; cd /mnt", FIRST_HOST, *start, UNDER_SYSTEMD]
     (debian / "steps").write_text("".join(steps).replace("cm1-…", "$TOKEN"))
     boot = [
@@ -192,6 +195,6 @@ def test_install_under_systemd(debian: Path) -> None:
         "--console=passive",
     ]
     subprocess.run(["timeout", "600", *boot, "-D", debian, 'systemd.run="/bin/sh -e /steps"'], check=False)
-    print(said := (debian / "said").read_text())
-    assert re.search(r"first +alive", said)
-    assert re.search(r"succeeded +100% +26,115 records", said)
+    print(output := (debian / "said").read_text())
+    assert re.search(r"first +alive", output)
+    assert re.search(r"succeeded +100% +26,115 records", output)

@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.ports import free_ports
+from tests.ports import reserve_ports
 
 if TYPE_CHECKING:
     from obstore.store import S3Store
 
 ROOT = Path(__file__).parents[1]
-STARTS = 120.0
+START_TIMEOUT = 120.0
 """Seconds that a server gets to answer. It takes a few, but this host may be busy."""
 SERVER_NAMES = frozenset(
     {"mariadb", "mongodb", "mysql", "mysql8", "pgbouncer", "postgresql", "rabbitmq", "redis", "s3"}
@@ -50,32 +50,32 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     _quick_test[:] = [] if item.get_closest_marker("slow") else [item.nodeid]
 
 
-def program(name: str, *folders: str) -> str:
+def find_program(name: str, *folders: str) -> str:
     """The path of a server program. Skips the test if there is none."""
     own = ROOT / ".venv-servers" / "bin"
     assert not _quick_test, f"{_quick_test[0]} needs the program {name}: add @pytest.mark.slow"
-    found = next(filter(None, (shutil.which(name, path=str(folder)) for folder in (own, *folders))), None)
-    return found or shutil.which(name) or pytest.skip(f"the program {name} is not installed")
+    path = next(filter(None, (shutil.which(name, path=str(folder)) for folder in (own, *folders))), None)
+    return path or shutil.which(name) or pytest.skip(f"the program {name} is not installed")
 
 
 @contextlib.contextmanager
-def running(
+def run_server(
     command: Sequence[str],
     folder: Path,
-    answers: Callable[[], object],
+    probe: Callable[[], object],
     environment: Mapping[str, str] | None = None,
     *,
     grace: float = 10.0,
 ) -> Iterator[None]:
-    """Run a server. `answers` raises an exception until it is ready. `grace`: seconds that it gets to shut down."""
+    """Run a server. `probe` raises an exception until it is ready. `grace`: seconds that it gets to shut down."""
     log = folder / "server.log"
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, cwd=folder, env=environment)
     try:
-        end = time.monotonic() + STARTS
+        end = time.monotonic() + START_TIMEOUT
         while True:
             try:
-                answers()
+                probe()
                 break
             except Exception:  # noqa: BLE001 -- each driver has its own
                 if process.poll() is not None or time.monotonic() > end:
@@ -102,11 +102,11 @@ def run_mongodb(folder: Path, *flags: str, port: int = 0, standalone: bool = Fal
     """
     from pymongo import MongoClient
 
-    port = port or free_ports(1)
+    port = port or reserve_ports(1)
     data = folder / "data"
     data.mkdir(exist_ok=True)
     command = [
-        program("mongod"),
+        find_program("mongod"),
         *(f"--dbpath={data}", f"--port={port}", "--bind_ip=127.0.0.1", "--nounixsocket"),
         *(() if standalone else ("--replSet=rs",)),
         *("--wiredTigerCacheSizeGB=0.25", "--setParameter=diagnosticDataCollectionEnabled=false"),
@@ -116,14 +116,14 @@ def run_mongodb(folder: Path, *flags: str, port: int = 0, standalone: bool = Fal
     url = f"mongodb://127.0.0.1:{port}"
     replica_set = {"_id": "rs", "members": [{"_id": 0, "host": f"127.0.0.1:{port}"}]}
 
-    def answers() -> None:
+    def probe() -> None:
         with MongoClient[dict[str, object]](url, directConnection=True, serverSelectionTimeoutMS=500) as client:
             hello = client.admin.command("hello")
             if hello.get("isreplicaset"):  # not initiated yet
                 client.admin.command("replSetInitiate", replica_set)
             assert hello["isWritablePrimary"]
 
-    with running(command, folder, answers):
+    with run_server(command, folder, probe):
         yield url
 
 
@@ -139,17 +139,17 @@ def mongodb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @contextlib.contextmanager
 def run_mariadb(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
     """Yields its URL without a database. The user root has no password. The binary log has whole rows."""
-    port = port or free_ports(1)
+    port = port or reserve_ports(1)
     data, sock = folder / "data", folder / "sock"
     if not data.exists():
-        install = [program("mariadb-install-db"), "--no-defaults", "--user=root", f"--datadir={data}"]
+        install = [find_program("mariadb-install-db"), "--no-defaults", "--user=root", f"--datadir={data}"]
         subprocess.run(
             [*install, "--auth-root-authentication-method=normal", "--skip-test-db"],
             check=True,
             capture_output=True,
         )
     command = [
-        program("mariadbd", "/usr/sbin"),
+        find_program("mariadbd", "/usr/sbin"),
         *("--no-defaults", "--user=root", f"--datadir={data}", f"--tmpdir={folder}", f"--socket={sock}"),
         *(f"--port={port}", "--bind-address=127.0.0.1", f"--pid-file={folder / 'pid'}"),
         *(
@@ -162,8 +162,8 @@ def run_mariadb(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
             *flags,
         ),
     ]
-    ping = [program("mariadb-admin"), "--no-defaults", f"--socket={sock}", "-uroot", "ping"]
-    with running(command, folder, lambda: subprocess.run(ping, check=True, capture_output=True)):
+    ping = [find_program("mariadb-admin"), "--no-defaults", f"--socket={sock}", "-uroot", "ping"]
+    with run_server(command, folder, lambda: subprocess.run(ping, check=True, capture_output=True)):
         yield f"mysql://root@127.0.0.1:{port}"
 
 
@@ -179,9 +179,9 @@ def mariadb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 @contextlib.contextmanager
 def run_mysql(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
     """MySQL 8. Yields its URL without a database. The user root has no password. The binary log has whole rows."""
-    port = port or free_ports(1)
+    port = port or reserve_ports(1)
     data = folder / "data"
-    server = [program("mysqld"), "--no-defaults", "--user=root", f"--datadir={data}", f"--tmpdir={folder}"]
+    server = [find_program("mysqld"), "--no-defaults", "--user=root", f"--datadir={data}", f"--tmpdir={folder}"]
     if b"MariaDB" in subprocess.run([server[0], "--version"], check=True, capture_output=True).stdout:
         pytest.skip("MySQL 8 is not installed: the program mysqld belongs to MariaDB")
     server += ["--innodb-buffer-pool-size=32M", "--innodb-redo-log-capacity=16M", "--innodb-doublewrite=OFF"]
@@ -194,11 +194,11 @@ def run_mysql(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
         *("--performance-schema=OFF", *flags),
     ]
 
-    def answers() -> None:
+    def probe() -> None:
         with socket.create_connection(("127.0.0.1", port), 1) as connection:
             assert connection.recv(1)
 
-    with running(command, folder, answers):
+    with run_server(command, folder, probe):
         yield f"mysql://root@127.0.0.1:{port}"
 
 
@@ -219,8 +219,8 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
 
     The server refuses to run as root, so `folder` must be one that the user postgres can reach.
     """
-    port = port or free_ports(1)
-    server, data = program("postgres", *map(str, POSTGRESQL)), folder / "data"
+    port = port or reserve_ports(1)
+    server, data = find_program("postgres", *map(str, POSTGRESQL)), folder / "data"
     user = []
     if os.geteuid() == 0:
         shutil.chown(folder, "postgres", "postgres")
@@ -237,7 +237,7 @@ def run_postgresql(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
         rules.write_text(f"host all locked 127.0.0.1/32 scram-sha-256\n{rules.read_text()}")
     command = [*user, server, "-D", str(data), "-p", str(port), "-k", str(folder), "-c", "fsync=off", *flags]
     ready = [str(Path(server).with_name("pg_isready")), "-h", "127.0.0.1", "-p", str(port)]
-    with running(command, folder, lambda: subprocess.run(ready, check=True, capture_output=True)):
+    with run_server(command, folder, lambda: subprocess.run(ready, check=True, capture_output=True)):
         yield f"postgresql://postgres@127.0.0.1:{port}"
 
 
@@ -250,7 +250,7 @@ def postgresql() -> Iterator[str]:
 @pytest.fixture(scope="session")
 def pgbouncer(postgresql: str) -> Iterator[str]:
     """PgBouncer in transaction mode, with three server connections for each database. Yields its URL."""
-    port, target = free_ports(1), postgresql.rpartition(":")[2]
+    port, target = reserve_ports(1), postgresql.rpartition(":")[2]
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         folder.chmod(0o755)
@@ -260,8 +260,8 @@ def pgbouncer(postgresql: str) -> Iterator[str]:
             "pool_mode = transaction\ndefault_pool_size = 3\nserver_round_robin = 1\n"
         )
         user = ["--user=postgres"] if os.geteuid() == 0 else []  # it refuses to run as root
-        command = [program("pgbouncer", "/usr/sbin"), *user, "pgbouncer.ini"]
-        with running(command, folder, lambda: socket.create_connection(("127.0.0.1", port), 1).close()):
+        command = [find_program("pgbouncer", "/usr/sbin"), *user, "pgbouncer.ini"]
+        with run_server(command, folder, lambda: socket.create_connection(("127.0.0.1", port), 1).close()):
             yield f"postgresql://postgres@127.0.0.1:{port}"
 
 
@@ -271,7 +271,7 @@ def pgbouncer(postgresql: str) -> Iterator[str]:
 @contextlib.contextmanager
 def run_rabbitmq(folder: Path, *, port: int = 0) -> Iterator[str]:
     """Yields its URL. The user guest has the password guest."""
-    port = port or free_ports(3)
+    port = port or reserve_ports(3)
     (folder / "enabled_plugins").write_text("[].")
     (folder / "rabbitmq.conf").write_text(
         f"listeners.tcp.1 = 127.0.0.1:{port}\nloopback_users = none\nlog.console = false\n"
@@ -293,17 +293,17 @@ def run_rabbitmq(folder: Path, *, port: int = 0) -> Iterator[str]:
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 2:2 +sbwt none",
         "RABBITMQ_SERVER_START_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
     }
-    names = [program("epmd"), "-port", str(port + 2), "-address", "127.0.0.1"]
-    server = program("rabbitmq-server", "/usr/lib/rabbitmq/bin")  # the wrapper in sbin changes the user
+    names = [find_program("epmd"), "-port", str(port + 2), "-address", "127.0.0.1"]
+    server = find_program("rabbitmq-server", "/usr/lib/rabbitmq/bin")  # the wrapper in sbin changes the user
 
-    def answers() -> None:
+    def probe() -> None:
         with socket.create_connection(("127.0.0.1", port), 1) as connection:
             connection.sendall(b"AMQP\x00\x00\x09\x01")
             assert connection.recv(1)
 
     with (
-        running(names, folder, lambda: socket.create_connection(("127.0.0.1", port + 2), 1).close()),
-        running([server], folder, answers, environment),
+        run_server(names, folder, lambda: socket.create_connection(("127.0.0.1", port + 2), 1).close()),
+        run_server([server], folder, probe, environment),
     ):
         yield f"amqp://guest@127.0.0.1:{port}"
 
@@ -323,14 +323,14 @@ def run_redis(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
     from redis import Redis
     from redis.exceptions import AuthenticationError
 
-    port = port or free_ports(1)
-    command = [program("redis-server"), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
+    port = port or reserve_ports(1)
+    command = [find_program("redis-server"), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder)]
 
-    def answers() -> None:
+    def probe() -> None:
         with Redis(port=port) as redis, contextlib.suppress(AuthenticationError):
             redis.ping()
 
-    with running([*command, "--save", "", "--appendonly", "no", *flags], folder, answers):
+    with run_server([*command, "--save", "", "--appendonly", "no", *flags], folder, probe):
         yield f"redis://127.0.0.1:{port}"
 
 
@@ -375,10 +375,10 @@ def run_s3(folder: Path) -> Iterator[str]:
 
     The access key me has the secret key secret, and may write too.
     """
-    port, grpc = free_ports(4), free_ports(4)
+    port, grpc = reserve_ports(4), reserve_ports(4)
     (folder / "s3.json").write_text(json.dumps({"identities": S3_USERS}))
     command = [
-        *(program("weed"), "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
+        *(find_program("weed"), "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"),
         *("-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-master.telemetry=false"),
         *("-master.raftHashicorp", "-master.electionTimeout=500ms", "-master.volumeSizeLimitMB=64"),
         *("-volume.preStopSeconds=0", "-volume.minFreeSpace=0"),
@@ -387,13 +387,13 @@ def run_s3(folder: Path) -> Iterator[str]:
     for offset, part in enumerate(("s3", "filer", "master", "volume")):
         command += [f"-{part}.port={port + offset}", f"-{part}.port.grpc={grpc + offset}"]
 
-    def answers() -> None:
+    def probe() -> None:
         """The first request creates the bucket. The second waits until writes work, which takes 20 seconds."""
         first = urllib.request.Request(f"http://127.0.0.1:{port + 1}/buckets/files/a", b"a", method="PUT")
         urllib.request.urlopen(first).close()
         open_bucket(f"http://127.0.0.1:{port}").put("a", b"a")
 
-    with running(command, folder, answers, {**os.environ, "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}, grace=0):
+    with run_server(command, folder, probe, {**os.environ, "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}, grace=0):
         yield f"http://127.0.0.1:{port}"
 
 

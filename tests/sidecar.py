@@ -47,7 +47,7 @@ CERTIFICATE = (
 )
 
 
-def rules(*, annotated: bool) -> list[str]:
+def build_iptables_rules(*, annotated: bool) -> list[str]:
     """`annotated`: leave out the ports that the manifest names."""
     pods = next(yaml.safe_load_all((DEPLOY / "kubernetes/nodes.yaml").read_text()))["spec"]["template"]
     ports = pods["metadata"]["annotations"]
@@ -66,19 +66,19 @@ def rules(*, annotated: bool) -> list[str]:
 class Pods(NetMesh):
     def __init__(self, folder: Path, *, annotated: bool) -> None:
         super().__init__(folder, "abc", profile="lan")
-        self._rules, self._proxies = rules(annotated=annotated), dict[str, subprocess.Popen[bytes]]()
+        self._rules, self._proxies = build_iptables_rules(annotated=annotated), dict[str, subprocess.Popen[bytes]]()
         (folder / "proxy.cfg").write_text(CONFIG)
         subprocess.run(CERTIFICATE, shell=True, cwd=folder, check=True, capture_output=True)
 
-    async def begin(self) -> None:
+    async def start_nodes(self) -> None:
         """The nodes start before their proxies, as they may in a pod."""
         self.net.__enter__()
         for node in self.nodes:
-            self._redirect(node)
-            await (node.start() if node is self.nodes[0] else self.start(node))
+            self._redirect_traffic(node)
+            await (node.start() if node is self.nodes[0] else self.start_node(node))
             self.restart_proxy(node)
 
-    def _redirect(self, node: Node) -> None:
+    def _redirect_traffic(self, node: Node) -> None:
         for rule in self._rules:
             subprocess.run([*node.place.wrap, "iptables", "-w", "-t", "nat", "-A", *rule.split()], check=True)
 
@@ -93,10 +93,10 @@ class Pods(NetMesh):
             proxy.kill()
             proxy.wait()
 
-    def end(self, *, failed: bool) -> None:
+    def destroy_nodes(self, *, failed: bool) -> None:
         for node in self.nodes:
             self._kill_proxy(node)
-        super().end(failed=failed)
+        super().destroy_nodes(failed=failed)
 
 
 @pytest.mark.parametrize("annotated", [True, False])
@@ -106,8 +106,8 @@ async def test_a_mesh_works_while_its_sidecars_are_killed(tmp_path: Path, annota
             for node in mesh.nodes:
                 await asyncio.sleep(5)
                 mesh.restart_proxy(node)
-                await mesh.ready()
-            async with mesh.nodes[0].client() as client, asyncio.timeout(60):
+                await mesh.wait_until_ready()
+            async with mesh.nodes[0].open_client() as client, asyncio.timeout(60):
                 assert (await anext(client.stream_events())).kind
         await load.check()
     proxied = set((tmp_path / "proxies.log").read_text().splitlines())

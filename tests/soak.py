@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 import psutil
 
-from tests.bench.rates import COLLECT, nodes
+from tests.bench.rates import COLLECT, run_nodes
 
-SETTLE = 8.0
+SETTLE_SECONDS = 8.0
 """Seconds after a round until the nodes are measured: longer than a quiet slot waits for its compaction."""
 
 
-class Point(NamedTuple):
+class Measurement(NamedTuple):
     """After so many tasks, the largest of the nodes: resident MB, MB of log, files of log, MB of archive."""
 
     tasks: int
@@ -32,42 +32,42 @@ class Point(NamedTuple):
     archive: float
 
 
-def measure(done: int, processes: Sequence[psutil.Process], folder: Path) -> Point:
+def measure_nodes(done: int, processes: Sequence[psutil.Process], folder: Path) -> Measurement:
     data = [folder / f"n{number}" for number in range(len(processes))]
-    logs = [list((one / "log").glob("*.log")) for one in data]
-    return Point(
+    logs = [list((data_dir / "log").glob("*.log")) for data_dir in data]
+    return Measurement(
         done,
         max(process.memory_info().rss for process in processes) / 1e6,
         max(sum(file.stat().st_size for file in files) for files in logs) / 1e6,
         max(map(len, logs)),
-        max(sum(file.stat().st_size for file in one.glob("archive.sqlite*")) for one in data) / 1e6,
+        max(sum(file.stat().st_size for file in data_dir.glob("archive.sqlite*")) for data_dir in data) / 1e6,
     )
 
 
-def soak(count: int, total: int, step: int) -> list[Point]:
-    points: list[Point] = []
-    with nodes(count, "local") as (urls, processes):
+def run_soak(count: int, total: int, step: int) -> list[Measurement]:
+    points: list[Measurement] = []
+    with run_nodes(count, "local") as (urls, processes):
         folder = Path(processes[0].cwd()).parent
         reach = [part for url in urls for part in ("--url", url)]
-        points.append(measure(0, processes, folder))
+        points.append(measure_nodes(0, processes, folder))
         for done in range(step, total + 1, step):
             command = [str(COLLECT), "bench", "tasks", "--tasks", str(step), "--seed", str(done)]
             command += ["--durability", str(min(2, count)), *reach]
             ran = subprocess.run(command, capture_output=True, text=True, check=False)
             if ran.returncode:
                 sys.exit(f"{ran.stdout}{ran.stderr}")
-            time.sleep(SETTLE)
-            points.append(measure(done, processes, folder))
-            print(row(points[-1]), flush=True)
+            time.sleep(SETTLE_SECONDS)
+            points.append(measure_nodes(done, processes, folder))
+            print(format_row(points[-1]), flush=True)
     return points
 
 
-def row(point: Point) -> str:
+def format_row(point: Measurement) -> str:
     disk = f"{point.log:>6.0f} MB | {point.files} | {point.archive:>5.0f} MB"
     return f"| {point.tasks:>9,} | {point.rss:>6.0f} MB | {disk} |"
 
 
-def plot(points: Sequence[Point]) -> str:
+def render_plot(points: Sequence[Measurement]) -> str:
     """An SVG of memory, log and archive in MB over tasks."""
     width, height, most = 720, 300, max(max(p.rss, p.log, p.archive) for p in points) * 1.1
     scale = (width - 80) / max(1, points[-1].tasks)
@@ -95,9 +95,9 @@ def main() -> None:
     parser.add_argument("--plot", type=Path)
     args = parser.parse_args()
     print("| tasks | memory | log | files | archive |\n|---|---|---|---|---|", flush=True)
-    points = soak(args.nodes, args.tasks, args.step)
+    points = run_soak(args.nodes, args.tasks, args.step)
     if args.plot:
-        args.plot.write_text(plot(points))
+        args.plot.write_text(render_plot(points))
 
 
 if __name__ == "__main__":

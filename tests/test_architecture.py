@@ -1,4 +1,4 @@
-"""The import rules of the design and the manners of the tree, read from the source."""
+"""Check the import rules and the conventions of the source tree."""
 
 import ast
 import functools
@@ -17,12 +17,12 @@ from collect_node.plugin import Sink, Source, Transform
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 EXAMPLE = ROOT / "examples" / "plugin"
-IMPURE = {
+IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "ctypes", "fcntl", "glob", "io", "logging", "multiprocessing", "os", "pathlib",
     "psutil", "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl", "structlog", "subprocess",
     "sys", "tempfile", "threading", "time", "urllib", "uuid", "uvloop", "zmq",
 }  # fmt: skip
-"""What reaches for the clock, the disk, the network, other threads or chance."""
+"""Modules that use the clock, the disk, the network, threads or randomness."""
 
 ROOMS = (
     "collect_node", "gossip", "sharding", "state", "plugins",
@@ -55,79 +55,81 @@ LAYERS = {
 """What a package may import besides the standard library. A name stands for all that is below it."""
 
 STDLIB = sys.stdlib_module_names
-NAMELESS = {"utils", "util", "helpers", "helper", "manager", "managers", "common", "misc"}
+VAGUE_FILE_NAMES = {"utils", "util", "helpers", "helper", "manager", "managers", "common", "misc"}
 
 
-def sources(folder: Path) -> list[Path]:
+def list_sources(folder: Path) -> list[Path]:
     return sorted(folder.rglob("*.py"))
 
 
 @functools.cache
-def imports(path: Path) -> list[tuple[str, str]]:
+def list_imports(path: Path) -> list[tuple[str, str]]:
     """(module, name) of every import, wherever it stands; name is empty for `import module`."""
-    return list(_imports(path))
+    return list(_parse_imports(path))
 
 
-def _imports(path: Path) -> Iterator[tuple[str, str]]:
-    for found in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-        if isinstance(found, ast.Import):
-            yield from ((alias.name, "") for alias in found.names)
-        elif isinstance(found, ast.ImportFrom):
-            assert found.level == 0, f"{path}: line {found.lineno}: a relative import"
-            yield from ((found.module or "", alias.name) for alias in found.names)
+def _parse_imports(path: Path) -> Iterator[tuple[str, str]]:
+    for statement in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        if isinstance(statement, ast.Import):
+            yield from ((alias.name, "") for alias in statement.names)
+        elif isinstance(statement, ast.ImportFrom):
+            assert statement.level == 0, f"{path}: line {statement.lineno}: a relative import"
+            yield from ((statement.module or "", alias.name) for alias in statement.names)
 
 
-def pure() -> list[Path]:
+def list_pure_sources() -> list[Path]:
     folders = (ROOT / "gossip", ROOT / "sharding", ROOT / "state", ROOT / "node" / "core")
-    return [path for folder in folders for path in sources(folder) if "storage" not in path.parts]
+    return [path for folder in folders for path in list_sources(folder) if "storage" not in path.parts]
 
 
-def dependencies() -> dict[str, set[str]]:
+def build_import_graph() -> dict[str, set[str]]:
     """Module -> the modules of this project that it imports."""
     modules = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
         for package in PACKAGES
-        for path in sources(ROOT / package)
+        for path in list_sources(ROOT / package)
     }
-    found: dict[str, set[str]] = {}
+    graph: dict[str, set[str]] = {}
     for module, path in modules.items():
-        wanted = {f"{m}.{name}" if f"{m}.{name}" in modules else m for m, name in imports(path)}
-        found[module] = (wanted & modules.keys()) - {module}
-    return found
+        wanted = {f"{m}.{name}" if f"{m}.{name}" in modules else m for m, name in list_imports(path)}
+        graph[module] = (wanted & modules.keys()) - {module}
+    return graph
 
 
-def room(module: str) -> str:
-    return max((name for name in ROOMS if below(module, (name,))), key=len)
+def find_room(module: str) -> str:
+    return max((name for name in ROOMS if is_below(module, (name,))), key=len)
 
 
-def folder(module: str) -> str:
+def find_folder(module: str) -> str:
     """Loose files of `node` are rooms of their own."""
     is_loose = module.count(".") == 1 and module.startswith("node.")
     return module if is_loose or (ROOT / module.replace(".", "/")).is_dir() else module.rpartition(".")[0]
 
 
-def below(module: str, allowed: tuple[str, ...]) -> bool:
+def is_below(module: str, allowed: tuple[str, ...]) -> bool:
     return any(module == name or module.startswith(f"{name}.") for name in allowed)
 
 
-def label(path: Path) -> str:
+def format_path(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-@pytest.mark.parametrize("path", pure(), ids=label)
+@pytest.mark.parametrize("path", list_pure_sources(), ids=format_path)
 def test_a_core_is_pure(path: Path) -> None:
     """No clock, disk, network, thread or chance of its own; `random.Random` is a type of what is handed in."""
-    reached = {module for module, _ in imports(path) if module.split(".")[0] in IMPURE}
-    reached |= {module for module, _ in imports(path) if below(module, ("node.clock", "node.files", "state.storage"))}
+    reached = {module for module, _ in list_imports(path) if module.split(".")[0] in IMPURE_MODULES}
+    reached |= {
+        module for module, _ in list_imports(path) if is_below(module, ("node.clock", "node.files", "state.storage"))
+    }
     assert not reached, f"imports {sorted(reached)}"
     tree = ast.parse(path.read_text(encoding="utf-8"))
     used = {name.attr for name in ast.walk(tree) if isinstance(name, ast.Attribute)
             and isinstance(name.value, ast.Name) and name.value.id == "random"}  # fmt: skip
-    used |= {name for module, name in imports(path) if module == "random" and name}
+    used |= {name for module, name in list_imports(path) if module == "random" and name}
     assert used <= {"Random"}, f"uses the chance of the process: random.{sorted(used)}"
-    made = [call.lineno for call in ast.walk(tree) if isinstance(call, ast.Call)
+    unseeded = [call.lineno for call in ast.walk(tree) if isinstance(call, ast.Call)
             and ast.unparse(call.func) in {"random.Random", "Random"} and not call.args]  # fmt: skip
-    assert not made, f"a Random without a seed in line {made}"
+    assert not unseeded, f"a Random without a seed in line {unseeded}"
     clocks = [n.lineno for n in ast.walk(tree) if isinstance(n, ast.Attribute) and n.attr in {"now", "utcnow", "today"}
               and ast.unparse(n.value) in {"datetime", "datetime.datetime", "date", "datetime.date"}]  # fmt: skip
     assert not clocks, f"reads the clock in line {clocks}"
@@ -136,66 +138,76 @@ def test_a_core_is_pure(path: Path) -> None:
 def test_rooms_import_only_what_stands_before_them() -> None:
     wrong = [
         f"{module} imports {other}"
-        for module, others in dependencies().items()
+        for module, others in build_import_graph().items()
         for other in others
         if module != "node" != other
-        if ROOMS.index(room(other)) > ROOMS.index(room(module))
+        if ROOMS.index(find_room(other)) > ROOMS.index(find_room(module))
     ]
     assert not wrong, "\n".join(sorted(wrong))
 
 
 def test_services_do_not_import_each_other() -> None:
     wrong = []
-    for module, others in dependencies().items():
-        if below(module, ("node.services",)) and module != "node.services":
+    for module, others in build_import_graph().items():
+        if is_below(module, ("node.services",)) and module != "node.services":
             own = ".".join(module.split(".")[:3])
             wrong += [
                 f"{module} imports {other}"
                 for other in others
-                if below(other, ("node.services",)) and not below(other, (own,))
+                if is_below(other, ("node.services",)) and not is_below(other, (own,))
             ]
     assert not wrong, "\n".join(sorted(wrong))
 
 
 def test_no_files_and_no_folders_import_each_other_in_a_circle() -> None:
-    files = dependencies()
+    files = build_import_graph()
     folders: dict[str, set[str]] = {}
     for module, others in files.items():
-        folders.setdefault(folder(module), set()).update({folder(other) for other in others} - {folder(module)})
+        folders.setdefault(find_folder(module), set()).update(
+            {find_folder(other) for other in others} - {find_folder(module)}
+        )
     for graph in (files, folders):
         graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names the circle
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_layers(package: str) -> None:
+def test_a_package_imports_only_what_its_layer_allows(package: str) -> None:
     wrong = []
-    for path in sources(ROOT / package):
-        for module, name in imports(path):
+    for path in list_sources(ROOT / package):
+        for module, name in list_imports(path):
             whole = f"{module}.{name}" if name else module
-            if module.split(".")[0] in STDLIB or below(module, LAYERS[package]) or below(whole, LAYERS[package]):
+            if module.split(".")[0] in STDLIB or is_below(module, LAYERS[package]) or is_below(whole, LAYERS[package]):
                 continue
-            wrong.append(f"{label(path)} imports {whole}")
+            wrong.append(f"{format_path(path)} imports {whole}")
     assert not wrong, "\n".join(wrong)
 
 
 def test_only_the_document_knows_the_crdt_library() -> None:
-    users = [label(p) for package in PACKAGES for p in sources(ROOT / package)
-             if any(below(module, ("pycrdt",)) for module, _ in imports(p))]  # fmt: skip
+    users = [format_path(p) for package in PACKAGES for p in list_sources(ROOT / package)
+             if any(is_below(module, ("pycrdt",)) for module, _ in list_imports(p))]  # fmt: skip
     assert users == ["state/document.py"]
 
 
 def test_the_tui_speaks_http_only() -> None:
     """The node does not import it. A command starts it as a process of its own."""
-    users = {label(p) for p in sources(ROOT / "node") if any(below(module, ("tui",)) for module, _ in imports(p))}
+    users = {
+        format_path(p)
+        for p in list_sources(ROOT / "node")
+        if any(is_below(module, ("tui",)) for module, _ in list_imports(p))
+    }
     assert not users
 
 
 def test_the_plugin_example_needs_the_api_only() -> None:
     """A third party's package builds on `collect_node.plugin` alone."""
     known = ("collect_node.plugin", "collect_example", "plugins.starter", "msgspec", "pytest")
-    for path in sources(EXAMPLE) + sources(ROOT / "plugins" / "starter"):
-        wrong = [f"{m}.{n}" for m, n in imports(path) if m.split(".")[0] not in STDLIB and not below(f"{m}.{n}", known)]
-        assert not wrong, f"{label(path)} imports {wrong}"
+    for path in list_sources(EXAMPLE) + list_sources(ROOT / "plugins" / "starter"):
+        wrong = [
+            f"{m}.{n}"
+            for m, n in list_imports(path)
+            if m.split(".")[0] not in STDLIB and not is_below(f"{m}.{n}", known)
+        ]
+        assert not wrong, f"{format_path(path)} imports {wrong}"
 
 
 def test_no_member_of_a_plugin_is_looked_up_by_name() -> None:
@@ -204,9 +216,9 @@ def test_no_member_of_a_plugin_is_looked_up_by_name() -> None:
         dir(object)
     ) | {"find_ignored"}
     wrong = [
-        f"{label(path)}:{call.lineno}"
+        f"{format_path(path)}:{call.lineno}"
         for package in ("collect_node", "node", "plugins")
-        for path in sources(ROOT / package)
+        for path in list_sources(ROOT / package)
         for call in ast.walk(ast.parse(path.read_bytes()))
         if isinstance(call, ast.Call) and ast.unparse(call.func) in ("getattr", "hasattr", "setattr")
         if ast.unparse(call.args[1]).strip("'") in members
@@ -216,8 +228,8 @@ def test_no_member_of_a_plugin_is_looked_up_by_name() -> None:
 
 
 def test_the_node_knows_no_internals_of_file_sinks() -> None:
-    modules = {module for path in sources(ROOT / "node") for module, _ in imports(path)}
-    assert not [module for module in modules if below(module, ("plugins.files.writing",))]
+    modules = {module for path in list_sources(ROOT / "node") for module, _ in list_imports(path)}
+    assert not [module for module in modules if is_below(module, ("plugins.files.writing",))]
 
 
 def test_importing_the_contract_loads_only_msgspec() -> None:
@@ -229,8 +241,8 @@ def test_importing_the_contract_loads_only_msgspec() -> None:
 
 @pytest.mark.parametrize("folder", [*PACKAGES, "tests", "examples"])
 def test_files_are_named_after_what_they_hold(folder: str) -> None:
-    for path in sources(ROOT / folder):
-        assert path.stem not in NAMELESS, f"{label(path)}: name it after what it holds"
+    for path in list_sources(ROOT / folder):
+        assert path.stem not in VAGUE_FILE_NAMES, f"{format_path(path)}: name it after what it holds"
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -241,23 +253,23 @@ def test_packages_are_typed(package: str) -> None:
 @pytest.mark.parametrize("folder", [*PACKAGES, "tests"])
 def test_every_folder_is_a_package(folder: str) -> None:
     """Without `__init__.py` two tests of one name shadow each other."""
-    for path in sources(ROOT / folder):
-        assert (path.parent / "__init__.py").is_file(), f"{label(path.parent)} has no __init__.py"
+    for path in list_sources(ROOT / folder):
+        assert (path.parent / "__init__.py").is_file(), f"{format_path(path.parent)} has no __init__.py"
 
 
 def test_no_star_imports() -> None:
     for folder in (*PACKAGES, "tests", "examples"):
-        for path in sources(ROOT / folder):
-            assert all(name != "*" for _, name in imports(path)), label(path)
+        for path in list_sources(ROOT / folder):
+            assert all(name != "*" for _, name in list_imports(path)), format_path(path)
 
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_field_hides_the_type_of_another(package: str) -> None:
     """Python 3.14 reads annotations after the class is made. Beside a field `bytes`, the type `bytes` is that field."""
-    for path in sources(ROOT / package):
-        for made in (each for each in ast.parse(path.read_bytes()).body if isinstance(each, ast.ClassDef)):
-            fields = [each for each in made.body if isinstance(each, ast.AnnAssign)]
+    for path in list_sources(ROOT / package):
+        for class_def in (each for each in ast.parse(path.read_bytes()).body if isinstance(each, ast.ClassDef)):
+            fields = [each for each in class_def.body if isinstance(each, ast.AnnAssign)]
             names = {ast.unparse(each.target) for each in fields}
-            names |= {each.name for each in made.body if isinstance(each, ast.FunctionDef)}
+            names |= {each.name for each in class_def.body if isinstance(each, ast.FunctionDef)}
             used = {n.id for each in fields for n in ast.walk(each.annotation) if isinstance(n, ast.Name)}
-            assert not names & used, f"{label(path)}: {made.name}"
+            assert not names & used, f"{format_path(path)}: {class_def.name}"

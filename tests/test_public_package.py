@@ -63,7 +63,7 @@ def test_the_small_wheel_needs_the_same_versions_as_the_full_one() -> None:
 @pytest.mark.processes
 def test_commands_and_workers_ignore_foreign_packages(tmp_path: Path) -> None:
     """This is the editable install. `python -m tests.wheel` does the same with an installed wheel."""
-    wheel.collect(Path(sys.executable).parent, tmp_path)
+    wheel.check_collection(Path(sys.executable).parent, tmp_path)
 
 
 def test_the_launcher_leaves_the_search_path_alone(tmp_path: Path) -> None:

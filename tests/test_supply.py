@@ -18,20 +18,20 @@ DECLARED = {
 }
 
 
-def pinned(lock: str) -> dict[str, tuple[Requirement, list[str]]]:
+def read_pins(lock: str) -> dict[str, tuple[Requirement, list[str]]]:
     """Name -> the requirement and its hashes."""
     text = (ROOT / lock).read_text().replace("\\\n", " ")
-    found: dict[str, tuple[Requirement, list[str]]] = {}
+    pins: dict[str, tuple[Requirement, list[str]]] = {}
     for line in text.splitlines():
         requirement = Requirement(line.partition(" --hash")[0])
-        found[canonicalize_name(requirement.name)] = (
+        pins[canonicalize_name(requirement.name)] = (
             requirement,
             re.findall(r"--hash=sha256:([0-9a-f]{64})", line),
         )
-    return found
+    return pins
 
 
-def version_of(requirement: Requirement) -> str:
+def get_pinned_version(requirement: Requirement) -> str:
     (pin,) = requirement.specifier
     assert pin.operator == "==", requirement
     return pin.version
@@ -39,24 +39,26 @@ def version_of(requirement: Requirement) -> str:
 
 @pytest.mark.parametrize("lock", LOCKS)
 def test_all_that_is_declared_is_pinned_with_hashes(lock: str) -> None:
-    held = pinned(lock)
+    held = read_pins(lock)
     for text in DECLARED[lock]:
         wanted = Requirement(text)
         name = canonicalize_name(wanted.name)
         assert name in held, f"{lock} lacks {name}; `make lock` adds it"
-        assert wanted.specifier.contains(version_of(held[name][0])), f"{lock}: {held[name][0]} is not {text}"
+        assert wanted.specifier.contains(get_pinned_version(held[name][0])), f"{lock}: {held[name][0]} is not {text}"
     assert all(hashes for _, hashes in held.values())
 
 
 def test_both_locks_pin_the_same_versions() -> None:
-    served, developed = map(pinned, LOCKS)
+    served, developed = map(read_pins, LOCKS)
     assert {name: served[name][0].specifier for name in served} == {
         name: developed[name][0].specifier for name in served
     }
 
 
 def test_what_is_installed_is_what_is_pinned() -> None:
-    here: dict[str, str] = {canonicalize_name(one.name): one.version for one in metadata.distributions()}
-    for name, (pin, _) in pinned("requirements-dev.lock").items():
-        if (pin.marker is None or pin.marker.evaluate()) and here.get(name) != version_of(pin):
-            pytest.skip(f"not installed by make: {name} is {here.get(name)}, not {version_of(pin)}")
+    here: dict[str, str] = {
+        canonicalize_name(distribution.name): distribution.version for distribution in metadata.distributions()
+    }
+    for name, (pin, _) in read_pins("requirements-dev.lock").items():
+        if (pin.marker is None or pin.marker.evaluate()) and here.get(name) != get_pinned_version(pin):
+            pytest.skip(f"not installed by make: {name} is {here.get(name)}, not {get_pinned_version(pin)}")

@@ -35,21 +35,21 @@ asyncio.run(main())
 """
 
 
-def say(text: str) -> None:
+def print_status(text: str) -> None:
     print(f"wheel: {text}", flush=True)
 
 
-def bare() -> dict[str, str]:
-    """The environment without what would lead Python or the commands elsewhere."""
+def clean_environment() -> dict[str, str]:
+    """Return the environment without the variables that redirect Python or the commands."""
     return {k: v for k, v in os.environ.items() if not k.startswith(("PYTHON", "VIRTUAL_ENV", "COLLECT_"))}
 
 
-def run(*command: str | Path, cwd: Path, **variables: str) -> str:
+def run_command(*command: str | Path, cwd: Path, **variables: str) -> str:
     """Standard output of a command that has to succeed within five minutes."""
     done = subprocess.run(
         [str(part) for part in command],
         cwd=cwd,
-        env=bare() | variables,
+        env=clean_environment() | variables,
         capture_output=True,
         text=True,
         timeout=300,
@@ -59,8 +59,8 @@ def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     return done.stdout
 
 
-def build(folder: Path) -> Path:
-    run(
+def build_and_check_wheel(folder: Path) -> Path:
+    run_command(
         sys.executable,
         "-m",
         "build",
@@ -77,42 +77,42 @@ def build(folder: Path) -> Path:
     tops = {name.split("/")[0] for name in names if ".dist-info" not in name}
     assert tops == PACKAGES, f"the wheel holds {sorted(tops)}, not {sorted(PACKAGES)}"
     assert all(f"{package}/py.typed" in names for package in PACKAGES), "a py.typed is not in the wheel"
-    run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder / "again", SOURCE, cwd=folder)
+    run_command(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder / "again", SOURCE, cwd=folder)
     again = folder / "again" / wheel.name  # from the packed sources: another folder, other times of the files
     assert again.read_bytes() == wheel.read_bytes(), "a second build gives other bytes"
-    say(f"{wheel.name}: {len(names)} files, {wheel.stat().st_size:,} bytes")
+    print_status(f"{wheel.name}: {len(names)} files, {wheel.stat().st_size:,} bytes")
     return wheel
 
 
 def build_small(folder: Path, full: Path) -> Path:
     """Build `collect-node-client`. It must have exactly the files of `collect_node` in the full wheel."""
     build = ("-m", "build", "--wheel", "--no-isolation", "--outdir", folder)
-    run(sys.executable, *build, SOURCE / "collect_node", cwd=folder)
+    run_command(sys.executable, *build, SOURCE / "collect_node", cwd=folder)
     (wheel,) = folder.glob("*.whl")
     with zipfile.ZipFile(wheel) as small_archive, zipfile.ZipFile(full) as full_archive:
         names = {name for name in small_archive.namelist() if ".dist-info" not in name}
         expected = {name for name in full_archive.namelist() if name.startswith("collect_node/")}
     assert names == expected, f"the wheels differ in {sorted(names ^ expected)}"
     assert wheel.name.split("-")[1] == full.name.split("-")[1], "the wheels have different versions"
-    say(f"{wheel.name}: {len(names)} files, {wheel.stat().st_size:,} bytes")
+    print_status(f"{wheel.name}: {len(names)} files, {wheel.stat().st_size:,} bytes")
     return wheel
 
 
-def install(wheel: Path, folder: Path) -> Path:
-    """The folder with the commands."""
-    run(sys.executable, "-m", "venv", folder / "venv", cwd=folder)
+def install_in_venv(wheel: Path, folder: Path) -> Path:
+    """Install the wheel in a new virtual environment, and return its `bin` folder."""
+    run_command(sys.executable, "-m", "venv", folder / "venv", cwd=folder)
     commands = folder / "venv" / "bin"
-    run(commands / "python", "-m", "pip", "install", "-q", "--no-compile", wheel, cwd=folder)
+    run_command(commands / "python", "-m", "pip", "install", "-q", "--no-compile", wheel, cwd=folder)
     return commands
 
 
 def check_commands(commands: Path, work: Path) -> None:
-    text = run(commands / "collect", "--help", cwd=work)
+    text = run_command(commands / "collect", "--help", cwd=work)
     assert "submit" in text, text
     assert "watch" in text, text
-    version = run(commands / "collect-node", "--version", cwd=work).strip()
+    version = run_command(commands / "collect-node", "--version", cwd=work).strip()
     assert re.search(r"\d+\.\d+\.\d+$", version), f"--version said {version!r}"
-    say(f"collect --help; collect-node --version: {version}")
+    print_status(f"collect --help; collect-node --version: {version}")
 
 
 def write_user_code(folder: Path) -> None:
@@ -126,7 +126,7 @@ def write_user_code(folder: Path) -> None:
     (metadata / "entry_points.txt").write_text("[collect_node.transforms]\nown = own:Own\n")
 
 
-def collect(commands: Path, work: Path, client_python: Path | None = None) -> None:
+def check_collection(commands: Path, work: Path, client_python: Path | None = None) -> None:
     """Run a task on a node, with a user's code in the current folder and on PYTHONPATH."""
     write_user_code(work)
     user = {"PYTHONPATH": str(work)}
@@ -139,14 +139,14 @@ def collect(commands: Path, work: Path, client_python: Path | None = None) -> No
     with log.open("wb") as out:
         node = subprocess.Popen(
             [str(commands / "collect-node"), *flags, "--profile", "local", "--no-mdns"],
-            cwd=work, env=bare() | user, stdout=out, stderr=out,
+            cwd=work, env=clean_environment() | user, stdout=out, stderr=out,
         )  # fmt: skip
     try:
-        url = address(node, log)
-        run(commands / "collect", "submit", "--wait", "--url", url, "task.json", cwd=work, **user)
-        assert "1/1 nodes" in run(commands / "collect", "top", "--once", "--url", url, cwd=work, **user)
+        url = wait_for_address(node, log)
+        run_command(commands / "collect", "submit", "--wait", "--url", url, "task.json", cwd=work, **user)
+        assert "1/1 nodes" in run_command(commands / "collect", "top", "--once", "--url", url, cwd=work, **user)
         if client_python:
-            assert run(client_python, "-I", "-c", USE_CLIENT, url, cwd=work) == "succeeded\n"
+            assert run_command(client_python, "-I", "-c", USE_CLIENT, url, cwd=work) == "succeeded\n"
         for path, part in (("/", "/page/app.js"), ("/page/app.js", "import")):
             with urlopen(url + path) as page:
                 assert part in page.read().decode(), f"{path} of the web page is not as in the source"
@@ -160,14 +160,14 @@ def collect(commands: Path, work: Path, client_python: Path | None = None) -> No
     got = sorted(int(json.loads(line)["id"]) for line in lines)
     assert got == list(range(ROWS)), f"{len(got)} rows published, {ROWS} are in the source"
     assert "word" not in lines[0], "the user's transform did not run"
-    say(f"{ROWS} rows collected by the installed node, which then stopped in order")
+    print_status(f"{ROWS} rows collected by the installed node, which then stopped in order")
 
 
-def address(node: "subprocess.Popen[bytes]", log: Path) -> str:
+def wait_for_address(node: "subprocess.Popen[bytes]", log: Path) -> str:
     end = time.monotonic() + 30
     while time.monotonic() < end and node.poll() is None:
-        if found := re.search(r"^http +(\S+)$", log.read_text(errors="replace"), re.MULTILINE):
-            return found[1]
+        if match := re.search(r"^http +(\S+)$", log.read_text(errors="replace"), re.MULTILINE):
+            return match[1]
         time.sleep(0.05)
     raise AssertionError(f"the node did not start:\n{log.read_text(errors='replace')}")
 
@@ -178,16 +178,16 @@ def main() -> int:
         work = folder / "elsewhere"
         work.mkdir()
         try:
-            full = build(folder)
-            commands = install(full, folder)
+            full = build_and_check_wheel(folder)
+            commands = install_in_venv(full, folder)
             (small := folder / "small").mkdir()
-            client_python = install(build_small(small, full), small) / "python"
+            client_python = install_in_venv(build_small(small, full), small) / "python"
             check_commands(commands, work)
-            collect(commands, work, client_python)
+            check_collection(commands, work, client_python)
         except AssertionError as error:
-            say(f"FAILED: {error}")
+            print_status(f"FAILED: {error}")
             return 1
-    say("good")
+    print_status("good")
     return 0
 
 

@@ -14,16 +14,16 @@ import msgspec
 from rich.console import Console, RenderableType
 from rich.live import Live
 
-from tui.frame import frame
-from tui.keys import Quit, press
-from tui.view import Control, Looking, tab
-from tui.watcher import Mesh, Watcher, watchers
+from tui.frame import render_frame
+from tui.keys import Quit, handle_key
+from tui.view import ControlCommand, UiState, build_tab
+from tui.watcher import Mesh, MeshWatcher, open_watchers
 
-INTERVAL = 0.5
+REFRESH_INTERVAL = 0.5
 """Seconds between fetches, and between redraws when no key is pressed."""
-GLANCE = 2.0
+SUMMARY_INTERVAL = 2.0
 """Seconds between fetches for the meshes that are not on the screen."""
-NAMES = {
+KEY_NAMES = {
     "\x1b[A": "up",
     "\x1bOA": "up",
     "\x1b[B": "down",
@@ -46,150 +46,155 @@ NAMES = {
 _KEY = re.compile(r"\x1b(?:\[\[?|O)[0-9;]*[A-Za-z~]|.", re.DOTALL)
 
 
-async def once(meshes: Sequence[Mesh], console: Console) -> int:
+async def print_once(meshes: Sequence[Mesh], console: Console) -> int:
     """Print one frame of each mesh. Returns 4 if a mesh does not answer."""
-    async with watchers(meshes) as found:
-        looking = Looking(meshes=len(found))
-        for watcher in found:
-            await watcher.refresh(looking, rows=100)
-        for index, watcher in enumerate(found):
+    async with open_watchers(meshes) as mesh_watchers:
+        ui = UiState(meshes=len(mesh_watchers))
+        for watcher in mesh_watchers:
+            await watcher.refresh_snapshot(ui, rows=100)
+        for index, watcher in enumerate(mesh_watchers):
             if watcher.snapshot.fetched is None:
-                sys.stderr.write(f"{_named(watcher, found)}{watcher.snapshot.trouble}\n")
+                sys.stderr.write(f"{_format_mesh_prefix(watcher, mesh_watchers)}{watcher.snapshot.trouble}\n")
             else:
-                at = msgspec.structs.replace(looking, mesh=index)
-                console.print(_frame(found, at, max(24, console.height)))
-        return 4 if any(watcher.snapshot.fetched is None for watcher in found) else 0
+                selected = msgspec.structs.replace(ui, mesh=index)
+                console.print(_render_screen(mesh_watchers, selected, max(24, console.height)))
+        return 4 if any(watcher.snapshot.fetched is None for watcher in mesh_watchers) else 0
 
 
-async def live(meshes: Sequence[Mesh], console: Console, *, readonly: bool) -> int:
+async def run_live_view(meshes: Sequence[Mesh], console: Console, *, readonly: bool) -> int:
     """Run until q is pressed. Returns 4 if no mesh answers at the start."""
-    async with watchers(meshes) as found:
-        await asyncio.gather(*[watcher.glance() for watcher in found])
-        if all(watcher.snapshot.fetched is None for watcher in found):
-            for watcher in found:
-                sys.stderr.write(f"{_named(watcher, found)}{watcher.snapshot.trouble}\n")
+    async with open_watchers(meshes) as mesh_watchers:
+        await asyncio.gather(*[watcher.refresh_summary() for watcher in mesh_watchers])
+        if all(watcher.snapshot.fetched is None for watcher in mesh_watchers):
+            for watcher in mesh_watchers:
+                sys.stderr.write(f"{_format_mesh_prefix(watcher, mesh_watchers)}{watcher.snapshot.trouble}\n")
             return 4
-        with keyboard() as read, Live(console=console, screen=True, auto_refresh=False) as screen:
-            await App(found, screen, Looking(readonly=readonly, meshes=len(found))).run(read)
+        with open_keyboard() as read, Live(console=console, screen=True, auto_refresh=False) as screen:
+            await TopApp(mesh_watchers, screen, UiState(readonly=readonly, meshes=len(mesh_watchers))).run(read)
     return 0
 
 
-def _named(watcher: Watcher, found: Sequence[Watcher]) -> str:
-    return f"{watcher.name}: " if len(found) > 1 else ""
+def _format_mesh_prefix(watcher: MeshWatcher, mesh_watchers: Sequence[MeshWatcher]) -> str:
+    return f"{watcher.name}: " if len(mesh_watchers) > 1 else ""
 
 
-def _frame(found: Sequence[Watcher], looking: Looking, height: int) -> RenderableType:
+def _render_screen(mesh_watchers: Sequence[MeshWatcher], ui: UiState, height: int) -> RenderableType:
     now = monotonic()
-    several = [
-        tab(index + 1, watcher.name, watcher.snapshot, now, here=index == looking.mesh)
-        for index, watcher in enumerate(found)
-        if len(found) > 1
+    mesh_tabs = [
+        build_tab(index + 1, watcher.name, watcher.snapshot, now, active=index == ui.mesh)
+        for index, watcher in enumerate(mesh_watchers)
+        if len(mesh_watchers) > 1
     ]
-    return frame(found[looking.mesh].snapshot, looking, now, height, several)
+    return render_frame(mesh_watchers[ui.mesh].snapshot, ui, now, height, mesh_tabs)
 
 
-class App:
+class TopApp:
     """The state of the screen, and its background work: fetching, events, and pending control requests."""
 
-    def __init__(self, watchers: Sequence[Watcher], screen: Live, looking: Looking) -> None:
+    def __init__(self, watchers: Sequence[MeshWatcher], screen: Live, ui: UiState) -> None:
         self.watchers = watchers
         self.screen = screen
-        self.looking = looking
+        self.ui = ui
         self.done = asyncio.Event()
         self.controls: set[asyncio.Task[None]] = set()
         self.wake = asyncio.Event()
 
     @property
-    def watcher(self) -> Watcher:
+    def watcher(self) -> MeshWatcher:
         """The watcher of the mesh on the screen."""
-        return self.watchers[self.looking.mesh]
+        return self.watchers[self.ui.mesh]
 
     async def run(self, read: Callable[[], list[str] | None]) -> None:
         loop = asyncio.get_running_loop()
-        loop.add_reader(sys.stdin.fileno(), self.pressed, read)
-        loops = [self.fetch(), self.glance(), self.paint(), *[watcher.follow() for watcher in self.watchers]]
-        beside = [asyncio.create_task(loop) for loop in loops]
+        loop.add_reader(sys.stdin.fileno(), self.handle_keys, read)
+        loops = [
+            self.refresh_forever(),
+            self.refresh_summaries(),
+            self.redraw_forever(),
+            *[watcher.follow_events() for watcher in self.watchers],
+        ]
+        background = [asyncio.create_task(loop) for loop in loops]
         stop = asyncio.create_task(self.done.wait())
         try:
-            ended, _ = await asyncio.wait([*beside, stop], return_when=asyncio.FIRST_COMPLETED)
+            ended, _ = await asyncio.wait([*background, stop], return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
                 task.result()
         finally:
             loop.remove_reader(sys.stdin.fileno())
-            for task in [*beside, stop, *self.controls]:
+            for task in [*background, stop, *self.controls]:
                 task.cancel()
-            await asyncio.gather(*beside, stop, *self.controls, return_exceptions=True)
+            await asyncio.gather(*background, stop, *self.controls, return_exceptions=True)
 
-    async def fetch(self) -> None:
+    async def refresh_forever(self) -> None:
         """Fetch repeatedly, for at most a quarter of the time, because listing many tasks is costly for the nodes."""
         while True:
-            began = monotonic()
+            started = monotonic()
             self.wake.clear()
-            await self.watcher.refresh(self.looking, rows=self.screen.console.height * 2)
+            await self.watcher.refresh_snapshot(self.ui, rows=self.screen.console.height * 2)
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.wake.wait(), max(INTERVAL, 3 * (monotonic() - began)))
+                await asyncio.wait_for(self.wake.wait(), max(REFRESH_INTERVAL, 3 * (monotonic() - started)))
 
-    async def glance(self) -> None:
+    async def refresh_summaries(self) -> None:
         """Fetch the summaries of the meshes that are not on the screen."""
         while True:
-            here = self.watcher
-            await asyncio.gather(*[one.glance() for one in self.watchers if one is not here])
-            await asyncio.sleep(GLANCE)
+            shown = self.watcher
+            await asyncio.gather(*[other.refresh_summary() for other in self.watchers if other is not shown])
+            await asyncio.sleep(SUMMARY_INTERVAL)
 
-    async def paint(self) -> None:
+    async def redraw_forever(self) -> None:
         while True:
-            self.draw()
-            await asyncio.sleep(INTERVAL)
+            self.draw_screen()
+            await asyncio.sleep(REFRESH_INTERVAL)
 
-    def draw(self) -> None:
-        self.screen.update(_frame(self.watchers, self.looking, self.screen.console.height), refresh=True)
+    def draw_screen(self) -> None:
+        self.screen.update(_render_screen(self.watchers, self.ui, self.screen.console.height), refresh=True)
 
-    def pressed(self, read: Callable[[], list[str] | None]) -> None:
+    def handle_keys(self, read: Callable[[], list[str] | None]) -> None:
         names = read()
         if names is None:
             self.done.set()
         for key in names or ():
-            before, watcher = self.looking, self.watcher
-            self.looking, wish = press(before, key, watcher.snapshot)
-            if _asked(before) != _asked(self.looking):
+            before, watcher = self.ui, self.watcher
+            self.ui, command = handle_key(before, key, watcher.snapshot)
+            if _get_query_state(before) != _get_query_state(self.ui):
                 self.wake.set()
-            match wish:
+            match command:
                 case Quit():
                     self.done.set()
-                case Control():
-                    task = asyncio.create_task(self.control(watcher, wish))
+                case ControlCommand():
+                    task = asyncio.create_task(self.send_control(watcher, command))
                     self.controls.add(task)
                     task.add_done_callback(self.controls.discard)
-        self.draw()
+        self.draw_screen()
 
-    async def control(self, watcher: Watcher, wish: Control) -> None:
-        message = await watcher.control(wish.action, *wish.refs)
-        self.looking = msgspec.structs.replace(self.looking, message=message)
+    async def send_control(self, watcher: MeshWatcher, command: ControlCommand) -> None:
+        message = await watcher.control_tasks(command.action, *command.refs)
+        self.ui = msgspec.structs.replace(self.ui, message=message)
         self.wake.set()
-        self.draw()
+        self.draw_screen()
 
 
-def _asked(looking: Looking) -> tuple[object, ...]:
-    """What the nodes are asked for."""
+def _get_query_state(ui: UiState) -> tuple[object, ...]:
+    """Return the parts of the UI state that decide what is fetched."""
     return (
-        looking.mesh,
-        looking.place,
-        looking.ref,
-        looking.filter,
-        looking.sort,
-        looking.tenant,
-        looking.page,
+        ui.mesh,
+        ui.screen,
+        ui.ref,
+        ui.filter,
+        ui.sort,
+        ui.tenant,
+        ui.page,
     )
 
 
-def keys(data: bytes) -> list[str]:
-    """The keys in one read. Unknown sequences are left out."""
-    found = [NAMES.get(part, part) for part in _KEY.findall(data.decode(errors="ignore"))]
-    return [key for key in found if (len(key) > 1 and key.isalpha()) or (len(key) == 1 and key.isprintable())]
+def parse_keys(data: bytes) -> list[str]:
+    """Return the keys in one read. Unknown sequences are left out."""
+    names = [KEY_NAMES.get(part, part) for part in _KEY.findall(data.decode(errors="ignore"))]
+    return [key for key in names if (len(key) > 1 and key.isalpha()) or (len(key) == 1 and key.isprintable())]
 
 
 @contextmanager
-def keyboard() -> Iterator[Callable[[], list[str] | None]]:
+def open_keyboard() -> Iterator[Callable[[], list[str] | None]]:
     """Inside the block, keys arrive immediately and without echo. Yields a function that returns the pressed keys, or
     None once the terminal is gone.
     """
@@ -197,6 +202,6 @@ def keyboard() -> Iterator[Callable[[], list[str] | None]]:
     before = termios.tcgetattr(fd)
     try:
         tty.setcbreak(fd)
-        yield lambda: keys(data) if (data := os.read(fd, 256)) else None
+        yield lambda: parse_keys(data) if (data := os.read(fd, 256)) else None
     finally:
         termios.tcsetattr(fd, termios.TCSADRAIN, before)

@@ -11,133 +11,148 @@ from collect_node.schema.cluster import Node
 from collect_node.schema.tasks import Task
 from tui import view
 from tui.panels import (
-    FRAME,
-    bar,
-    bottom,
-    events,
-    header,
-    help_page,
-    members,
-    plain,
-    shards,
-    state,
-    tabs,
-    tasks,
+    BORDER_LINES,
+    render_bar,
+    render_events,
+    render_header,
+    render_help,
+    render_members,
+    render_plain,
+    render_shards,
+    render_state,
+    render_status_line,
+    render_tabs,
+    render_tasks,
 )
-from tui.view import Looking, Snapshot, Tab
+from tui.view import Snapshot, Tab, UiState
 
-SMALL = 20
+SMALL_SCREEN_LINES = 20
 """With at most this many lines for tasks and events, the events panel is hidden."""
 
 
-def frame(snapshot: Snapshot, looking: Looking, now: float, height: int, several: Sequence[Tab] = ()) -> RenderableType:
-    """`height`: the terminal's lines, which are never exceeded. `several`: the tabs, if several meshes are watched."""
-    if several:
-        return Group(tabs(several), frame(snapshot, looking, now, height - 1))
-    top = view.header(snapshot, now)
-    room = height - 3 - min(3, len(top.warnings)) - 1
-    if looking.help:
-        return Group(header(top), help_page(), bottom(looking, snapshot))
-    places = {"cluster": _cluster, "nodes": _nodes, "node": _node, "task": _task}
-    body = (_page if looking.page else places[looking.place])(snapshot, looking, room)
-    return Group(header(top), *body, bottom(looking, snapshot))
+def render_frame(
+    snapshot: Snapshot, ui: UiState, now: float, height: int, mesh_tabs: Sequence[Tab] = ()
+) -> RenderableType:
+    """Render the screen within `height` lines. `mesh_tabs`: the tabs, if several meshes are watched."""
+    if mesh_tabs:
+        return Group(render_tabs(mesh_tabs), render_frame(snapshot, ui, now, height - 1))
+    top = view.build_header(snapshot, now)
+    lines_left = height - 3 - min(3, len(top.warnings)) - 1
+    if ui.help:
+        return Group(render_header(top), render_help(), render_status_line(ui, snapshot))
+    renderers = {"cluster": _render_cluster, "nodes": _render_nodes, "node": _render_node, "task": _render_task}
+    body = (_render_page if ui.page else renderers[ui.screen])(snapshot, ui, lines_left)
+    return Group(render_header(top), *body, render_status_line(ui, snapshot))
 
 
-def _cluster(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
-    known = view.members(snapshot)
-    lines = max(1, min(len(known), room // 3 - FRAME))
-    yield members(known, height=lines, cursor=_mark(looking, "members", len(known)))
-    room -= lines + FRAME
-    below = min(6, room // 3) + 2 if room > SMALL else 0
-    rows = view.tasks(snapshot, looking)
-    yield tasks(
+def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    member_rows = view.build_member_rows(snapshot)
+    lines = max(1, min(len(member_rows), lines_left // 3 - BORDER_LINES))
+    yield render_members(member_rows, height=lines, cursor=_clamp_cursor(ui, "members", len(member_rows)))
+    lines_left -= lines + BORDER_LINES
+    below = min(6, lines_left // 3) + 2 if lines_left > SMALL_SCREEN_LINES else 0
+    rows = view.build_task_rows(snapshot, ui)
+    yield render_tasks(
         rows,
-        height=max(1, room - below - FRAME),
-        cursor=_mark(looking, "tasks", len(rows)),
-        title=view.title(snapshot, len(rows)),
-        marks=looking.marks,
+        height=max(1, lines_left - below - BORDER_LINES),
+        cursor=_clamp_cursor(ui, "tasks", len(rows)),
+        title=view.format_list_title(snapshot, len(rows)),
+        marks=ui.marks,
     )
     if below:
-        yield events(snapshot.events, height=below - 2)
+        yield render_events(snapshot.events, height=below - 2)
 
 
-def _nodes(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
-    known = view.members(snapshot)
-    yield members(known, height=max(1, room - FRAME), cursor=_mark(looking, "members", len(known)))
-
-
-def _page(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
-    """Long lines are wrapped, because errors end with their remedy."""
-    assert looking.page is not None
-    name, ref = looking.page
-    shown = view.lines(snapshot, looking.page)[looking.scroll :][:room]
-    title = plain(f"{name}  {view.named(snapshot, [ref])}".strip())
-    yield Panel(Text("\n").join(map(plain, shown)), title=title, title_align="left", height=room, border_style="cyan")
-
-
-def _mark(looking: Looking, focus: str, rows: int) -> int | None:
-    return min(looking.cursor, max(0, rows - 1)) if looking.focus == focus else None
-
-
-def _node(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
-    node = next((node for node in snapshot.nodes if node.id == looking.ref), None)
-    if node is None:
-        yield Text(f"node {looking.ref} is not in the mesh any more", style="yellow")
-        return
-    yield _node_facts(node)
-    rows = view.tasks(snapshot, looking)
-    height = max(1, room - 9 - FRAME)
-    yield tasks(
-        rows,
-        height=height,
-        cursor=_mark(looking, "tasks", len(rows)),
-        title="tasks stewarded here",
-        marks=looking.marks,
+def _render_nodes(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    member_rows = view.build_member_rows(snapshot)
+    yield render_members(
+        member_rows, height=max(1, lines_left - BORDER_LINES), cursor=_clamp_cursor(ui, "members", len(member_rows))
     )
 
 
-def _node_facts(node: Node) -> Panel:
+def _render_page(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    """Long lines are wrapped, because errors end with their remedy."""
+    assert ui.page is not None
+    name, ref = ui.page
+    visible = view.get_page_lines(snapshot, ui.page)[ui.scroll :][:lines_left]
+    title = render_plain(f"{name}  {view.describe_tasks(snapshot, [ref])}".strip())
+    yield Panel(
+        Text("\n").join(map(render_plain, visible)),
+        title=title,
+        title_align="left",
+        height=lines_left,
+        border_style="cyan",
+    )
+
+
+def _clamp_cursor(ui: UiState, focus: str, rows: int) -> int | None:
+    return min(ui.cursor, max(0, rows - 1)) if ui.focus == focus else None
+
+
+def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    node = next((node for node in snapshot.nodes if node.id == ui.ref), None)
+    if node is None:
+        yield Text(f"node {ui.ref} is not in the mesh any more", style="yellow")
+        return
+    yield _render_node_details(node)
+    rows = view.build_task_rows(snapshot, ui)
+    height = max(1, lines_left - 9 - BORDER_LINES)
+    yield render_tasks(
+        rows,
+        height=height,
+        cursor=_clamp_cursor(ui, "tasks", len(rows)),
+        title="tasks stewarded here",
+        marks=ui.marks,
+    )
+
+
+def _render_node_details(node: Node) -> Panel:
     facts = {
         "id": node.id,
-        "state": state(node.state),
+        "state": render_state(node.state),
         "addresses": "  ".join(f"{k} {v}" for k, v in sorted(node.addresses.items())),
-        "slots": f"{view.number(node.slots)}   version {node.version}   boot {node.boot}",
-        "cpu": bar(node.load.get("cpu")),
+        "slots": f"{view.format_number(node.slots)}   version {node.version}   boot {node.boot}",
+        "cpu": render_bar(node.load.get("cpu")),
         "plugins": " ".join(sorted({name.rpartition(":")[2] for name in node.plugins})),
         "note": node.reason or "-",
     }
-    return _facts(node.name, facts)
+    return _render_details(node.name, facts)
 
 
-def _facts(title: str, facts: Mapping[str, object]) -> Panel:
-    """A panel with one line per fact."""
+def _render_details(title: str, facts: Mapping[str, object]) -> Panel:
+    """Render a panel with one line per detail."""
     table = Table.grid(Column(no_wrap=True), Column(no_wrap=True, ratio=1), padding=(0, 3), expand=True)
     for name, value in facts.items():
-        table.add_row(name, value if isinstance(value, Text) else plain(str(value)))
-    return Panel(table, title=plain(title), title_align="left")
+        table.add_row(name, value if isinstance(value, Text) else render_plain(str(value)))
+    return Panel(table, title=render_plain(title), title_align="left")
 
 
-def _task(snapshot: Snapshot, looking: Looking, room: int) -> Iterable[RenderableType]:
+def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
     task = snapshot.task
-    if task is None or task.id != looking.ref:
-        yield Text(f"{looking.ref}: asking…", style="bright_black")
+    if task is None or task.id != ui.ref:
+        yield Text(f"{ui.ref}: asking…", style="bright_black")
         return
-    facts = _task_facts(task, snapshot)
-    yield _facts(f"{task.name or ''}  {task.id}".strip(), facts)
-    rows = view.shards(snapshot)
-    cursor = min(looking.cursor, max(0, len(rows) - 1))
-    yield shards(rows, task.run.shards if task.run else {}, height=max(1, room - len(facts) - 2 - FRAME), cursor=cursor)
+    facts = _collect_task_details(task, snapshot)
+    yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
+    rows = view.build_shard_rows(snapshot)
+    cursor = min(ui.cursor, max(0, len(rows) - 1))
+    yield render_shards(
+        rows,
+        task.run.shards if task.run else {},
+        height=max(1, lines_left - len(facts) - 2 - BORDER_LINES),
+        cursor=cursor,
+    )
 
 
-def _task_facts(task: Task, snapshot: Snapshot) -> dict[str, object]:
+def _collect_task_details(task: Task, snapshot: Snapshot) -> dict[str, object]:
     names = snapshot.node_names
-    row = view.task_row(task, names)
-    lag = "" if task.lag_s is None else f"   lag {view.duration(task.lag_s)}"
+    row = view.build_task_row(task, names)
+    lag = "" if task.lag_s is None else f"   lag {view.format_duration(task.lag_s)}"
     return {
-        "state": state(row.state),
-        "progress": bar(row.progress, 40),
+        "state": render_state(row.state),
+        "progress": render_bar(row.progress, 40),
         "records": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
-        **view.expected(task),
+        **view.describe_forecast(task),
         "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}",
         "note": row.note or "-",
     }

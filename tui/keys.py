@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from tui import view
-from tui.pages import OF_MESH
-from tui.view import Control, Looking, Page, Snapshot
+from tui.pages import MESH_PAGES
+from tui.view import ControlCommand, Snapshot, TextPage, UiState
 
-VIEWS = ("tasks", "nodes", "events", *OF_MESH)
+VIEWS = ("tasks", "nodes", "events", *MESH_PAGES)
 SETTINGS = ("priority", "rate")
 HELP = (
     ("↑ ↓ j k", "move; also PgUp PgDn, and Home End or g G"),
@@ -30,176 +30,170 @@ PAGES = {"w": "why", "e": "errors", "l": "log", "y": "spec"}
 ACTIONS = {"p": "pause", "c": "cancel", "n": "run", "d": "delete"}
 STEPS = {"up": -1, "down": 1, "pageup": -10, "pagedown": 10, "home": -(10**9), "end": 10**9}
 """Rows by which a key moves the cursor, which stays within the list."""
-ENDED = frozenset({"failed", "partial", "cancelled"})
+RETRYABLE_STATES = frozenset({"failed", "partial", "cancelled"})
 
 
 class Quit(NamedTuple):
     """The user wants to quit."""
 
 
-def press(looking: Looking, key: str, snapshot: Snapshot) -> tuple[Looking, Quit | Control | None]:
+def handle_key(ui: UiState, key: str, snapshot: Snapshot) -> tuple[UiState, Quit | ControlCommand | None]:
     """`key`: one character, or the name of a key as in `tui.app`. Keys without a meaning do nothing."""
-    looking = replace(looking, message="")
-    if looking.asking is not None:
-        return _confirm(looking, key)
-    if looking.typing is not None:
-        return _type(looking, looking.typing, key), None
-    if looking.command is not None:
-        return _command(looking, looking.command, key, snapshot), None
-    if looking.help:
-        return replace(looking, help=False), None
-    return (looking, Quit()) if key == "q" else (_obey(looking, ALIASES.get(key, key), snapshot), None)
+    ui = replace(ui, message="")
+    if ui.unconfirmed is not None:
+        return _handle_confirmation(ui, key)
+    if ui.typing is not None:
+        return _handle_filter_key(ui, ui.typing, key), None
+    if ui.command is not None:
+        return _handle_command_key(ui, ui.command, key, snapshot), None
+    if ui.help:
+        return replace(ui, help=False), None
+    return (ui, Quit()) if key == "q" else (_handle_normal_key(ui, ALIASES.get(key, key), snapshot), None)
 
 
-def _obey(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
+def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     if key in (*ACTIONS, "r", "+", "-"):
-        return _ask(looking, _action(looking, key, snapshot), snapshot)
+        return _request_confirmation(ui, _choose_action(ui, key, snapshot), snapshot)
     if key in PAGES:
-        ref = selected_task(looking, snapshot)
-        return (
-            replace(looking, page=Page(PAGES[key], ref), scroll=0)
-            if ref
-            else replace(looking, message="no task selected")
-        )
-    if looking.page is not None and key not in (":", "t", "?"):
-        last = len(view.lines(snapshot, looking.page)) - 1
-        scroll = max(0, min(last, looking.scroll + STEPS.get(key, 0)))
-        return replace(looking, scroll=scroll, page=None if key == "esc" else looking.page)
+        ref = get_selected_task(ui, snapshot)
+        return replace(ui, page=TextPage(PAGES[key], ref), scroll=0) if ref else replace(ui, message="no task selected")
+    if ui.page is not None and key not in (":", "t", "?"):
+        last = len(view.get_page_lines(snapshot, ui.page)) - 1
+        scroll = max(0, min(last, ui.scroll + STEPS.get(key, 0)))
+        return replace(ui, scroll=scroll, page=None if key == "esc" else ui.page)
     if key in (" ", "*"):
-        return _mark(looking, key, snapshot)
-    return _move(looking, key, snapshot)
+        return _toggle_marks(ui, key, snapshot)
+    return _handle_navigation(ui, key, snapshot)
 
 
-def selected_task(looking: Looking, snapshot: Snapshot) -> str | None:
-    """The id of the task under the cursor, or of the open task."""
-    if looking.page is not None:
-        return looking.page.ref or None
-    if looking.place == "task":
-        return looking.ref
-    rows = view.tasks(snapshot, looking)
-    if looking.focus == "members":
+def get_selected_task(ui: UiState, snapshot: Snapshot) -> str | None:
+    """Return the id of the task under the cursor, or of the open task."""
+    if ui.page is not None:
+        return ui.page.ref or None
+    if ui.screen == "task":
+        return ui.ref
+    rows = view.build_task_rows(snapshot, ui)
+    if ui.focus == "members":
         return None
-    return rows[min(looking.cursor, len(rows) - 1)].id if rows else None
+    return rows[min(ui.cursor, len(rows) - 1)].id if rows else None
 
 
-def _confirm(looking: Looking, key: str) -> tuple[Looking, Control | None]:
-    assert looking.asking is not None
-    action = looking.asking.action
+def _handle_confirmation(ui: UiState, key: str) -> tuple[UiState, ControlCommand | None]:
+    assert ui.unconfirmed is not None
+    action = ui.unconfirmed.action
     if key not in ("y", "Y"):
-        return replace(looking, asking=None, message=f"did not {'set ' * ('=' in action)}{action}"), None
-    return replace(looking, asking=None, marks=frozenset(), message=f"{action}…"), looking.asking
+        return replace(ui, unconfirmed=None, message=f"did not {'set ' * ('=' in action)}{action}"), None
+    return replace(ui, unconfirmed=None, marks=frozenset(), message=f"{action}…"), ui.unconfirmed
 
 
-def _edited(typed: str, key: str) -> str:
+def _edit_text(typed: str, key: str) -> str:
     if key == "backspace":
         return typed[:-1]
     return typed + key if len(key) == 1 and key.isprintable() else typed
 
 
-def _type(looking: Looking, typed: str, key: str) -> Looking:
-    typed = "" if key == "esc" else _edited(typed, key)
-    return replace(looking, filter=typed, typing=None if key in ("enter", "esc") else typed, cursor=0)
+def _handle_filter_key(ui: UiState, typed: str, key: str) -> UiState:
+    typed = "" if key == "esc" else _edit_text(typed, key)
+    return replace(ui, filter=typed, typing=None if key in ("enter", "esc") else typed, cursor=0)
 
 
-def _command(looking: Looking, typed: str, key: str, snapshot: Snapshot) -> Looking:
+def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -> UiState:
     """A prefix of a view's name is enough."""
     if key != "enter":
-        return replace(looking, command=None if key == "esc" else _edited(typed, key))
-    looking, (word, _, value) = replace(looking, command=None), typed.strip().partition(" ")
+        return replace(ui, command=None if key == "esc" else _edit_text(typed, key))
+    ui, (word, _, value) = replace(ui, command=None), typed.strip().partition(" ")
     if word in SETTINGS and value:
-        return _ask(looking, f"{word}={value.strip()}", snapshot)
-    start = replace(looking, place="cluster", ref="", focus="tasks", cursor=0, page=None, scroll=0)
+        return _request_confirmation(ui, f"{word}={value.strip()}", snapshot)
+    start = replace(ui, screen="cluster", ref="", focus="tasks", cursor=0, page=None, scroll=0)
     if word == "tenant":
         return replace(start, tenant=value.strip() or None)
     name = next((name for name in VIEWS if name.startswith(word)), None)
     if name is None:
-        return replace(looking, message=f"try {' '.join(VIEWS)}, rate 50/s, priority 9")
-    places = {"tasks": start, "nodes": replace(start, place="nodes", focus="members")}
-    return places.get(name, replace(start, page=Page(name)))
+        return replace(ui, message=f"try {' '.join(VIEWS)}, rate 50/s, priority 9")
+    places = {"tasks": start, "nodes": replace(start, screen="nodes", focus="members")}
+    return places.get(name, replace(start, page=TextPage(name)))
 
 
-def _mark(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
-    ref = selected_task(looking, snapshot)
-    if ref is None or looking.place == "task":
-        return looking
+def _toggle_marks(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
+    ref = get_selected_task(ui, snapshot)
+    if ref is None or ui.screen == "task":
+        return ui
     if key == "*":
-        return replace(looking, marks=frozenset(row.id for row in view.tasks(snapshot, looking)))
-    return _move(replace(looking, marks=looking.marks ^ {ref}), "down", snapshot)
+        return replace(ui, marks=frozenset(row.id for row in view.build_task_rows(snapshot, ui)))
+    return _handle_navigation(replace(ui, marks=ui.marks ^ {ref}), "down", snapshot)
 
 
-def _chosen(looking: Looking, snapshot: Snapshot) -> tuple[str, ...]:
-    """Marks count only where they are visible."""
-    if looking.marks and looking.page is None and looking.place in ("cluster", "node"):
-        return tuple(sorted(looking.marks))
-    ref = selected_task(looking, snapshot)
+def _get_target_tasks(ui: UiState, snapshot: Snapshot) -> tuple[str, ...]:
+    """Return the marked tasks if the marks are visible, or else the selected task."""
+    if ui.marks and ui.page is None and ui.screen in ("cluster", "node"):
+        return tuple(sorted(ui.marks))
+    ref = get_selected_task(ui, snapshot)
     return (ref,) if ref else ()
 
 
-def _action(looking: Looking, key: str, snapshot: Snapshot) -> str:
-    refs = _chosen(looking, snapshot)
+def _choose_action(ui: UiState, key: str, snapshot: Snapshot) -> str:
+    refs = _get_target_tasks(ui, snapshot)
     tasks = [task for task in (*snapshot.tasks, snapshot.task) if task and task.id in refs]
     if key in ("+", "-"):
         priority = max((task.priority for task in tasks), default=5) + int(f"{key}1")
         return f"priority={max(0, min(9, priority))}"
-    return ACTIONS.get(key, "retry" if any(task.state in ENDED for task in tasks) else "resume")
+    return ACTIONS.get(key, "retry" if any(task.state in RETRYABLE_STATES for task in tasks) else "resume")
 
 
-def _ask(looking: Looking, action: str, snapshot: Snapshot) -> Looking:
-    if looking.readonly:
-        return replace(looking, message="read only: started with --readonly")
-    refs = _chosen(looking, snapshot)
-    return replace(looking, asking=Control(action, refs)) if refs else replace(looking, message="no task selected")
+def _request_confirmation(ui: UiState, action: str, snapshot: Snapshot) -> UiState:
+    if ui.readonly:
+        return replace(ui, message="read only: started with --readonly")
+    refs = _get_target_tasks(ui, snapshot)
+    return replace(ui, unconfirmed=ControlCommand(action, refs)) if refs else replace(ui, message="no task selected")
 
 
-def _move(looking: Looking, key: str, snapshot: Snapshot) -> Looking:
+def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     if key in STEPS:
-        last = max(0, _rows(looking, snapshot) - 1)
-        return replace(looking, cursor=max(0, min(last, min(looking.cursor, last) + STEPS[key])))
+        last = max(0, _count_rows(ui, snapshot) - 1)
+        return replace(ui, cursor=max(0, min(last, min(ui.cursor, last) + STEPS[key])))
     if key == "enter":
-        return _enter(looking, snapshot)
-    if key == "tab" and looking.place == "cluster":
-        return replace(looking, focus="members" if looking.focus == "tasks" else "tasks", cursor=0)
+        return _open_selection(ui, snapshot)
+    if key == "tab" and ui.screen == "cluster":
+        return replace(ui, focus="members" if ui.focus == "tasks" else "tasks", cursor=0)
     if key == "esc":
-        return _back(looking)
-    if key in "123456789"[: looking.meshes] and looking.meshes > 1:
-        return replace(looking, mesh=int(key) - 1, marks=frozenset(), place="cluster", ref="", focus="tasks", cursor=0)
-    next_sort = view.SORTS[(view.SORTS.index(looking.sort) + 1) % len(view.SORTS)]
+        return _go_back(ui)
+    if key in "123456789"[: ui.meshes] and ui.meshes > 1:
+        return replace(ui, mesh=int(key) - 1, marks=frozenset(), screen="cluster", ref="", focus="tasks", cursor=0)
+    next_sort = view.SORTS[(view.SORTS.index(ui.sort) + 1) % len(view.SORTS)]
     changes: dict[str, dict[str, Any]] = {
-        "/": {"typing": looking.filter},
+        "/": {"typing": ui.filter},
         "s": {"sort": next_sort},
         "?": {"help": True},
         ":": {"command": ""},
         "t": {"command": "rate "},
     }
-    return replace(looking, **changes.get(key, {}))
+    return replace(ui, **changes.get(key, {}))
 
 
-def _back(looking: Looking) -> Looking:
+def _go_back(ui: UiState) -> UiState:
     """Return to the list. In the list, remove the marks, and then the filter."""
-    if looking.place != "cluster":
-        return replace(looking, place="cluster", ref="", focus="tasks", cursor=looking.cursor_before, cursor_before=0)
-    return (
-        replace(looking, marks=frozenset()) if looking.marks else replace(looking, filter="", focus="tasks", cursor=0)
-    )
+    if ui.screen != "cluster":
+        return replace(ui, screen="cluster", ref="", focus="tasks", cursor=ui.cursor_before, cursor_before=0)
+    return replace(ui, marks=frozenset()) if ui.marks else replace(ui, filter="", focus="tasks", cursor=0)
 
 
-def _rows(looking: Looking, snapshot: Snapshot) -> int:
-    if looking.place == "task":
+def _count_rows(ui: UiState, snapshot: Snapshot) -> int:
+    if ui.screen == "task":
         return len(snapshot.shards)
-    if looking.focus == "members":
-        return len(view.members(snapshot))
-    return len(view.tasks(snapshot, looking))
+    if ui.focus == "members":
+        return len(view.build_member_rows(snapshot))
+    return len(view.build_task_rows(snapshot, ui))
 
 
-def _enter(looking: Looking, snapshot: Snapshot) -> Looking:
-    if looking.focus == "members":
-        rows = view.members(snapshot)
+def _open_selection(ui: UiState, snapshot: Snapshot) -> UiState:
+    if ui.focus == "members":
+        rows = view.build_member_rows(snapshot)
         if rows:
-            ref = rows[min(looking.cursor, len(rows) - 1)].id
-            return replace(looking, place="node", ref=ref, focus="tasks", cursor=0)
-        return looking
-    ref = selected_task(looking, snapshot) or ""
-    if looking.place == "task" or not ref:
-        return looking
-    before = looking.cursor if looking.place == "cluster" else 0
-    return replace(looking, place="task", ref=ref, cursor=0, cursor_before=before)
+            ref = rows[min(ui.cursor, len(rows) - 1)].id
+            return replace(ui, screen="node", ref=ref, focus="tasks", cursor=0)
+        return ui
+    ref = get_selected_task(ui, snapshot) or ""
+    if ui.screen == "task" or not ref:
+        return ui
+    before = ui.cursor if ui.screen == "cluster" else 0
+    return replace(ui, screen="task", ref=ref, cursor=0, cursor_before=before)

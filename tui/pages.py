@@ -7,41 +7,43 @@ import msgspec
 from collect_node import Client
 
 
-async def _why(client: Client, ref: str) -> list[str]:
+async def _fetch_reasons(client: Client, ref: str) -> list[str]:
     return (await client.explain_task(ref)).reasons
 
 
-async def _errors(client: Client, ref: str) -> list[str]:
+async def _fetch_errors(client: Client, ref: str) -> list[str]:
     return (await client.explain_task(ref)).errors
 
 
-async def _log(client: Client, ref: str) -> list[str]:
-    """What happened to the task, the newest first."""
+async def _fetch_log(client: Client, ref: str) -> list[str]:
+    """Fetch the events of the task, newest first."""
     lines = [f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.list_errors(ref)]
     entries = await client.get_task_log(ref)
     return sorted([*lines, *(f"{entry.at}  {entry.text}" for entry in entries)], reverse=True)
 
 
-async def _spec(client: Client, ref: str) -> list[str]:
+async def _fetch_spec(client: Client, ref: str) -> list[str]:
     return msgspec.json.format(msgspec.json.encode((await client.get_task(ref)).spec)).decode().splitlines()
 
 
-async def _failures(client: Client, _: str) -> list[str]:
+async def _fetch_failures(client: Client, _: str) -> list[str]:
     groups = (await client.summarize_failures()).groups
     return [f"{len(group.tasks):>5,}  {group.cause}  [{' '.join(list(group.tasks.values())[:3])}]" for group in groups]
 
 
-async def _doctor(client: Client, _: str) -> list[str]:
-    found = await client.diagnose_nodes()
-    return [f"{each.state:<8} {each.check:<13} {'; '.join(filter(None, (each.what, each.remedy)))}" for each in found]
+async def _fetch_diagnoses(client: Client, _: str) -> list[str]:
+    diagnoses = await client.diagnose_nodes()
+    return [
+        f"{each.state:<8} {each.check:<13} {'; '.join(filter(None, (each.what, each.remedy)))}" for each in diagnoses
+    ]
 
 
-async def _alerts(client: Client, _: str) -> list[str]:
-    found = await client.list_alerts()
-    return [f"{each.id}  {'silenced' if each.silenced else each.state:<8}  {each.summary}" for each in found]
+async def _fetch_alerts(client: Client, _: str) -> list[str]:
+    alerts = await client.list_alerts()
+    return [f"{each.id}  {'silenced' if each.silenced else each.state:<8}  {each.summary}" for each in alerts]
 
 
-async def _tenants(client: Client, _: str) -> list[str]:
+async def _fetch_tenants(client: Client, _: str) -> list[str]:
     lines = []
     for tenant in await client.list_tenants():
         lines.append(f"{tenant.name}  weight {tenant.policy.weight:g}  {tenant.held or ''}")
@@ -51,6 +53,16 @@ async def _tenants(client: Client, _: str) -> list[str]:
     return lines
 
 
-Page = Callable[[Client, str], Awaitable[list[str]]]
-OF_TASK: dict[str, Page] = {"why": _why, "errors": _errors, "log": _log, "spec": _spec}
-OF_MESH: dict[str, Page] = {"failures": _failures, "alerts": _alerts, "tenants": _tenants, "doctor": _doctor}
+PageFetcher = Callable[[Client, str], Awaitable[list[str]]]
+TASK_PAGES: dict[str, PageFetcher] = {
+    "why": _fetch_reasons,
+    "errors": _fetch_errors,
+    "log": _fetch_log,
+    "spec": _fetch_spec,
+}
+MESH_PAGES: dict[str, PageFetcher] = {
+    "failures": _fetch_failures,
+    "alerts": _fetch_alerts,
+    "tenants": _fetch_tenants,
+    "doctor": _fetch_diagnoses,
+}

@@ -16,7 +16,18 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from tui.keys import HELP
-from tui.view import Header, Looking, MemberRow, ShardRow, Snapshot, Tab, TaskRow, counts, named, window
+from tui.view import (
+    Header,
+    MemberRow,
+    ShardRow,
+    Snapshot,
+    Tab,
+    TaskRow,
+    UiState,
+    describe_tasks,
+    find_visible_rows,
+    format_counts,
+)
 
 COLOURS = {
     "alive": "green",
@@ -35,53 +46,54 @@ COLOURS = {
     "cancelled": "bright_black",
 }
 
-FRAME = 3
+BORDER_LINES = 3
 """Lines that a list needs in addition to its rows: two borders and the column names."""
-SHORTEST = 10
+MIN_TEXT_WIDTH = 10
 """Minimum width of a truncated name or note, in characters."""
-WIDE = 120
-"""The terminal width from which the columns in `SPARE` are shown."""
-SPARE = frozenset({"region", "memory", "slots", "queued", "mode", "pr", "steward", "attempt", "position"})
-NUMBERS = frozenset({"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"})
+WIDE_SCREEN = 120
+"""The terminal width from which the columns in `OPTIONAL_COLUMNS` are shown."""
+OPTIONAL_COLUMNS = frozenset({"region", "memory", "slots", "queued", "mode", "pr", "steward", "attempt", "position"})
+NUMERIC_COLUMNS = frozenset(
+    {"memory", "slots", "running", "queued", "records/s", "pr", "records", "rate", "eta", "attempt"}
+)
 
 
-def state(word: str) -> Text:
+def render_state(word: str) -> Text:
     return Text(word, style=COLOURS.get(word, ""))
 
 
-def plain(text: str) -> Text:
-    """Untrusted text, without markup or control characters that the terminal would interpret."""
+def render_plain(text: str) -> Text:
+    """Render untrusted text, without markup or control characters that the terminal would interpret."""
     return Text("".join(c if c.isprintable() else "·" for c in text))
 
 
-def bar(share: float | None, width: int = 16) -> Text:
-    """A bar of `width` cells with the percentage; empty for None."""
+def render_bar(share: float | None, width: int = 16) -> Text:
+    """Render a bar of `width` cells with the percentage; empty for None."""
     if share is None:
         return Text("-", style="bright_black")
     full = round(max(0.0, min(1.0, share)) * width)
     return Text.assemble(("━" * full, "green"), ("─" * (width - full), "bright_black"), f" {share:4.0%}")
 
 
-def tabs(several: Sequence[Tab]) -> RenderableType:
-    """The tabs, on one line."""
+def render_tabs(mesh_tabs: Sequence[Tab]) -> RenderableType:
     line = Text("  ", no_wrap=True, overflow="ellipsis").join(
-        Text.assemble(plain(f" {one.title} "), style=_style(one)) for one in several
+        Text.assemble(render_plain(f" {mesh_tab.title} "), style=_choose_tab_style(mesh_tab)) for mesh_tab in mesh_tabs
     )
     line.no_wrap, line.overflow = True, "ellipsis"
     return line
 
 
-def _style(one: Tab) -> str:
-    return f"{'bold red' if one.sick else 'bold green'}{' reverse' if one.here else ''}"
+def _choose_tab_style(mesh_tab: Tab) -> str:
+    return f"{'bold red' if mesh_tab.unhealthy else 'bold green'}{' reverse' if mesh_tab.active else ''}"
 
 
-def header(row: Header) -> RenderableType:
+def render_header(row: Header) -> RenderableType:
     line = Table.grid(expand=True, padding=(0, 2))
     for _ in range(5):
         line.add_column(no_wrap=True)
     line.add_column(justify="right", no_wrap=True, ratio=1)
     line.add_row(
-        Text(row.health, style="bold red" if row.sick else "bold green"),
+        Text(row.health, style="bold red" if row.unhealthy else "bold green"),
         f"{row.tasks_per_s} tasks/s",
         f"{row.records_per_s} records/s",
         f"backlog {row.backlog}",
@@ -93,7 +105,7 @@ def header(row: Header) -> RenderableType:
     lines: list[RenderableType] = [line, second]
     lines.append(Text(row.states or " ", no_wrap=True))
     for warning in row.warnings[:3]:
-        text = plain("! " + warning)
+        text = render_plain("! " + warning)
         text.stylize("yellow")
         text.no_wrap = True
         lines.append(text)
@@ -115,119 +127,139 @@ class Listing:
     height: int
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        widths = self._widths(options.max_width)
+        widths = self._compute_widths(options.max_width)
         table = Table(box=None, pad_edge=False, header_style="bold")
-        for at, width in widths.items():
-            justify: JustifyMethod = "right" if self.columns[at] in NUMBERS else "left"
-            table.add_column(self.columns[at], justify=justify, no_wrap=True, width=width)
+        for position, width in widths.items():
+            justify: JustifyMethod = "right" if self.columns[position] in NUMERIC_COLUMNS else "left"
+            table.add_column(self.columns[position], justify=justify, no_wrap=True, width=width)
         for index, cells in self.rows:
-            shown = (cells[at] if at else _shortened(cells[0], widths[0]) for at in widths)
-            table.add_row(*shown, style="reverse" if index == self.cursor else "")
+            visible = (cells[position] if position else _shorten_middle(cells[0], widths[0]) for position in widths)
+            table.add_row(*visible, style="reverse" if index == self.cursor else "")
         note = Text.assemble(*(cells[-1] for index, cells in self.rows if index == self.cursor))
         note.truncate(options.max_width - 6, overflow="ellipsis")
         yield Panel(
-            table, title=plain(self.title), title_align="left", subtitle=note, subtitle_align="left",
-            border_style="" if self.cursor is None else "cyan", height=self.height + FRAME,
+            table, title=render_plain(self.title), title_align="left", subtitle=note, subtitle_align="left",
+            border_style="" if self.cursor is None else "cyan", height=self.height + BORDER_LINES,
         )  # fmt: skip
 
-    def _widths(self, screen: int) -> dict[int, int]:
-        """Column -> its width. Long names give way, so that states and numbers stay whole."""
+    def _compute_widths(self, screen: int) -> dict[int, int]:
+        """Map each column to its width. Long names are shortened, so that states and numbers stay whole."""
         widths = {
-            at: max([len(name), *(len(cells[at]) for _, cells in self.rows)])
-            for at, name in enumerate(self.columns)
-            if name and (screen >= WIDE or name not in SPARE)
+            position: max([len(name), *(len(cells[position]) for _, cells in self.rows)])
+            for position, name in enumerate(self.columns)
+            if name and (screen >= WIDE_SCREEN or name not in OPTIONAL_COLUMNS)
         }
         left = screen - 2 - sum(width + 2 for width in widths.values())
-        widths[0] = min(widths[0], max(SHORTEST, widths[0] + left))
-        return widths | ({len(self.columns) - 1: left - 2} if left > SHORTEST else {})
+        widths[0] = min(widths[0], max(MIN_TEXT_WIDTH, widths[0] + left))
+        return widths | ({len(self.columns) - 1: left - 2} if left > MIN_TEXT_WIDTH else {})
 
 
-def _shortened(name: Text | str, width: int) -> Text | str:
+def _shorten_middle(name: Text | str, width: int) -> Text | str:
     """Shorten a name by cutting out its middle, because ids differ at their ends."""
     return name if len(name) <= width else Text.assemble(name[: (width - 1) // 2], "…", name[-(width // 2) :])
 
 
-def members(rows: Sequence[MemberRow], *, height: int, cursor: int | None) -> Listing:
+def render_members(rows: Sequence[MemberRow], *, height: int, cursor: int | None) -> Listing:
     columns = ("name", "state", "region", "cpu", "memory", "slots", "running", "queued", "records/s", "")
-    shown = [(at, _member(rows[at])) for at in window(len(rows), cursor or 0, height)]
-    return Listing(columns, shown, height=height, cursor=cursor, title=f"members  {counts(row.state for row in rows)}")
+    visible = [
+        (position, _render_member_cells(rows[position]))
+        for position in find_visible_rows(len(rows), cursor or 0, height)
+    ]
+    return Listing(
+        columns, visible, height=height, cursor=cursor, title=f"members  {format_counts(row.state for row in rows)}"
+    )
 
 
-def _member(row: MemberRow) -> list[Text | str]:
+def _render_member_cells(row: MemberRow) -> list[Text | str]:
     load = (row.memory, row.slots, row.running, row.queued, row.rate)
-    return [plain(row.name), state(row.state), plain(row.region), bar(row.cpu, 8), *load, plain(row.note)]
+    return [
+        render_plain(row.name),
+        render_state(row.state),
+        render_plain(row.region),
+        render_bar(row.cpu, 8),
+        *load,
+        render_plain(row.note),
+    ]
 
 
-def tasks(rows: Sequence[TaskRow], *, height: int, cursor: int | None, title: str, marks: frozenset[str]) -> Listing:
+def render_tasks(
+    rows: Sequence[TaskRow], *, height: int, cursor: int | None, title: str, marks: frozenset[str]
+) -> Listing:
     columns = ("task", "state", "mode", "pr", "progress", "records", "rate", "eta", "steward", "")
-    shown = [(at, _task(rows[at], marks)) for at in window(len(rows), cursor or 0, height)]
-    return Listing(columns, shown, height=height, cursor=cursor, title=title)
+    visible = [
+        (position, _render_task_cells(rows[position], marks))
+        for position in find_visible_rows(len(rows), cursor or 0, height)
+    ]
+    return Listing(columns, visible, height=height, cursor=cursor, title=title)
 
 
-def _task(row: TaskRow, marks: frozenset[str]) -> list[Text | str]:
+def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> list[Text | str]:
     facts = (
         row.mode,
         row.priority,
-        state(row.trouble) if row.trouble else bar(row.progress, 8),
+        render_state(row.trouble) if row.trouble else render_bar(row.progress, 8),
         row.records,
         row.rate,
         row.eta,
     )
-    name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), plain(row.name))
-    return [name, state(row.state), *facts, plain(row.steward), plain(row.note)]
+    name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), render_plain(row.name))
+    return [name, render_state(row.state), *facts, render_plain(row.steward), render_plain(row.note)]
 
 
-def shards(rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int) -> Listing:
+def render_shards(rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int) -> Listing:
     """`states`: the counts over all shards. `rows` may hold only the first shards."""
     columns = ("shard", "state", "node", "attempt", "from .. to", "position", "records", "")
-    shown = [(at, _shard(rows[at])) for at in window(len(rows), cursor, height)]
+    visible = [
+        (position, _render_shard_cells(rows[position])) for position in find_visible_rows(len(rows), cursor, height)
+    ]
     title = "  ".join(["shards", *(f"{count:,} {name}" for name, count in states.items())])
-    return Listing(columns, shown, height=height, cursor=cursor, title=title)
+    return Listing(columns, visible, height=height, cursor=cursor, title=title)
 
 
-def _shard(row: ShardRow) -> list[Text | str]:
-    place = (plain(row.node), row.attempt, plain(row.span), plain(row.position))
-    return [plain(row.id), state(row.state), *place, row.records, plain(row.error)]
+def _render_shard_cells(row: ShardRow) -> list[Text | str]:
+    details = (render_plain(row.node), row.attempt, render_plain(row.span), render_plain(row.position))
+    return [render_plain(row.id), render_state(row.state), *details, row.records, render_plain(row.error)]
 
 
-def events(lines: Sequence[str], *, height: int) -> Panel:
-    shown = (
-        Text("\n").join(plain(line) for line in lines[-height:]) if lines else Text("none yet", style="bright_black")
+def render_events(lines: Sequence[str], *, height: int) -> Panel:
+    visible = (
+        Text("\n").join(render_plain(line) for line in lines[-height:])
+        if lines
+        else Text("none yet", style="bright_black")
     )
-    shown.no_wrap = True
-    shown.overflow = "ellipsis"
-    return Panel(shown, title="events", title_align="left", height=height + 2)
+    visible.no_wrap = True
+    visible.overflow = "ellipsis"
+    return Panel(visible, title="events", title_align="left", height=height + 2)
 
 
-def help_page() -> Panel:
+def render_help() -> Panel:
     table = Table.grid(padding=(0, 3))
     for key, text in HELP:
         table.add_row(Text(key, style="bold cyan"), text)
     return Panel(table, title="keys", title_align="left")
 
 
-def bottom(looking: Looking, snapshot: Snapshot) -> Text:
-    """The bottom line."""
-    line = plain(_bottom(looking, snapshot))
-    line.no_wrap, line.overflow, line.style = True, "ellipsis", "bold yellow" if looking.asking else ""
+def render_status_line(ui: UiState, snapshot: Snapshot) -> Text:
+    line = render_plain(_format_status_line(ui, snapshot))
+    line.no_wrap, line.overflow, line.style = True, "ellipsis", "bold yellow" if ui.unconfirmed else ""
     return line
 
 
-def _bottom(looking: Looking, snapshot: Snapshot) -> str:
-    """A question, what is being typed, a message, or the keys; in this order."""
-    if looking.asking is not None:
-        action, refs = looking.asking
+def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
+    """Return the first that applies: a question, the text being typed, a message, or the keys."""
+    if ui.unconfirmed is not None:
+        action, refs = ui.unconfirmed
         what = f"set {action} for" if "=" in action else action
-        return f"{what} {named(snapshot, refs)}?  y: yes, any other key: no"
-    if looking.typing is not None:
-        return f"/{looking.typing}▏"
-    if looking.command is not None:
-        return f":{looking.command}▏"
+        return f"{what} {describe_tasks(snapshot, refs)}?  y: yes, any other key: no"
+    if ui.typing is not None:
+        return f"/{ui.typing}▏"
+    if ui.command is not None:
+        return f":{ui.command}▏"
     chosen = {
-        "sort": looking.sort,
-        "filter": looking.filter,
-        "tenant": looking.tenant,
-        "marked": len(looking.marks),
+        "sort": ui.sort,
+        "filter": ui.filter,
+        "tenant": ui.tenant,
+        "marked": len(ui.marks),
     }
-    parts = ["Esc back"] if looking.page else [f"{name}: {value}" for name, value in chosen.items() if value]
-    return looking.message or "   ".join([*parts, "? help", "q quit", "w why", "/ filter", ": views"])
+    parts = ["Esc back"] if ui.page else [f"{name}: {value}" for name, value in chosen.items() if value]
+    return ui.message or "   ".join([*parts, "? help", "q quit", "w why", "/ filter", ": views"])

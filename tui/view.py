@@ -10,22 +10,22 @@ import msgspec
 from collect_node.schema.cluster import Cluster, Node
 from collect_node.schema.tasks import NO_NODE, TASK_STATES, ForecastRange, Shard, Task
 
-Place = Literal["cluster", "nodes", "node", "task"]
+Screen = Literal["cluster", "nodes", "node", "task"]
 SORTS = ("state", "name", "rate", "progress", "priority")
-RANKS = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
+STATE_ORDER = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
 """The order by state."""
-HISTORY = 48
+HISTORY_LENGTH = 48
 SPARKS = " ▁▂▃▄▅▆▇█"
 
 
-class Page(NamedTuple):
+class TextPage(NamedTuple):
     """A view of `tui.pages`, or "events". `ref`: the task that it is about."""
 
     name: str
     ref: str = ""
 
 
-class Control(NamedTuple):
+class ControlCommand(NamedTuple):
     """Do `action` to the tasks with these ids: pause, resume, retry, cancel, run, delete, priority=N or rate=N."""
 
     action: str
@@ -49,7 +49,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     fetched: float | None = None
     url: str = ""
     trouble: str | None = None
-    page: Page | None = None
+    page: TextPage | None = None
     lines: tuple[str, ...] = ()
     unsorted: bool = False
 
@@ -62,15 +62,15 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         return {node.id: node.name for node in self.nodes}
 
 
-class Looking(msgspec.Struct, frozen=True, kw_only=True):
+class UiState(msgspec.Struct, frozen=True, kw_only=True):
     """What the user looks at. `ref`: the node or task drilled into; `focus`: the list that arrows move in.
 
     `typing`: the filter as it is being typed, None when it is not. `command`: the same for what follows `:`.
-    `asking`: what the user must confirm. `page`: covers the place; `scroll` is its first line. `marks`: ids of tasks.
-    `mesh`: which of the `meshes` is shown. `cursor_before`: the row of the list to which Esc returns.
+    `unconfirmed`: what the user must confirm. `page`: covers the place; `scroll` is its first line. `marks`: ids of
+    tasks. `mesh`: which of the `meshes` is shown. `cursor_before`: the row of the list to which Esc returns.
     """
 
-    place: Place = "cluster"
+    screen: Screen = "cluster"
     ref: str = ""
     focus: Literal["members", "tasks"] = "tasks"
     cursor: int = 0
@@ -79,9 +79,9 @@ class Looking(msgspec.Struct, frozen=True, kw_only=True):
     typing: str | None = None
     sort: str = "state"
     help: bool = False
-    asking: Control | None = None
+    unconfirmed: ControlCommand | None = None
     command: str | None = None
-    page: Page | None = None
+    page: TextPage | None = None
     scroll: int = 0
     marks: frozenset[str] = frozenset()
     tenant: str | None = None
@@ -92,16 +92,16 @@ class Looking(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tab(NamedTuple):
-    """A short status of one of several meshes. `here`: this mesh is on the screen."""
+    """A short status of one of several meshes. `active`: this mesh is on the screen."""
 
     title: str
-    sick: bool
-    here: bool
+    unhealthy: bool
+    active: bool
 
 
 class Header(NamedTuple):
     health: str
-    sick: bool
+    unhealthy: bool
     tasks_per_s: str
     records_per_s: str
     backlog: str
@@ -156,21 +156,21 @@ class ShardRow(NamedTuple):
     error: str
 
 
-def header(snapshot: Snapshot, now: float) -> Header:
-    """The top lines; without any answer yet it says so."""
+def build_header(snapshot: Snapshot, now: float) -> Header:
+    """Build the top lines. Before the first response, they say so."""
     cluster, nodes = snapshot.cluster, snapshot.nodes
     age = None if snapshot.fetched is None else max(0.0, now - snapshot.fetched)
     alive = sum(node.state == "alive" for node in nodes)
-    sick = cluster is None or alive < sum(node.state != "left" for node in nodes) or not all_ready(nodes)
+    unhealthy = cluster is None or alive < sum(node.state != "left" for node in nodes) or not are_all_ready(nodes)
     verdict = f", {cluster.health.state}" if cluster and cluster.health and cluster.health.state != "good" else ""
     return Header(
         health=f"{alive}/{len(nodes)} nodes{verdict}" if cluster else "no answer yet",
-        sick=sick or bool(verdict),
-        tasks_per_s=number(cluster.tasks_per_s if cluster else 0),
-        records_per_s=number(cluster.records_per_s if cluster else 0),
-        backlog=number(cluster.backlog if cluster else 0),
-        eta=_drained(cluster),
-        spark=sparkline(snapshot.history),
+        unhealthy=unhealthy or bool(verdict),
+        tasks_per_s=format_number(cluster.tasks_per_s if cluster else 0),
+        records_per_s=format_number(cluster.records_per_s if cluster else 0),
+        backlog=format_number(cluster.backlog if cluster else 0),
+        eta=_format_backlog_eta(cluster),
+        spark=format_sparkline(snapshot.history),
         states="  ".join(f"{cluster.tasks[s]:,} {s}" for s in TASK_STATES if cluster.tasks.get(s)) if cluster else "",
         source=snapshot.url,
         age="" if age is None else f"{age:.0f} s ago",
@@ -179,29 +179,29 @@ def header(snapshot: Snapshot, now: float) -> Header:
     )
 
 
-def tab(number: int, name: str, snapshot: Snapshot, now: float, *, here: bool) -> Tab:
+def build_tab(number: int, name: str, snapshot: Snapshot, now: float, *, active: bool) -> Tab:
     """`number`: the key that selects the mesh."""
-    row = header(snapshot, now)
+    row = build_header(snapshot, now)
     warned = f", {len(row.warnings)} warnings" if row.warnings else ""
-    return Tab(f"{number} {name}: {row.health}{warned}", row.sick or row.stale, here)
+    return Tab(f"{number} {name}: {row.health}{warned}", row.unhealthy or row.stale, active)
 
 
-def all_ready(nodes: Iterable[Node]) -> bool:
+def are_all_ready(nodes: Iterable[Node]) -> bool:
     return all(node.ready for node in nodes if node.state == "alive")
 
 
-def _drained(cluster: Cluster | None) -> str:
+def _format_backlog_eta(cluster: Cluster | None) -> str:
     if cluster is None or not cluster.backlog or cluster.tasks_per_s <= 0:
         return "-"
-    return duration(cluster.backlog / cluster.tasks_per_s)
+    return format_duration(cluster.backlog / cluster.tasks_per_s)
 
 
-def members(snapshot: Snapshot) -> list[MemberRow]:
-    """Every member, by name."""
-    return [_member(node) for node in sorted(snapshot.nodes, key=lambda node: (node.name, node.id))]
+def build_member_rows(snapshot: Snapshot) -> list[MemberRow]:
+    """Return a row for every member, sorted by name."""
+    return [_build_member_row(node) for node in sorted(snapshot.nodes, key=lambda node: (node.name, node.id))]
 
 
-def _drain(node: Node) -> str | None:
+def _describe_drain(node: Node) -> str | None:
     if not node.draining:
         return None
     if node.drain is None:
@@ -210,10 +210,10 @@ def _drain(node: Node) -> str | None:
     return "drained" if node.drain.done else left
 
 
-def _member(node: Node) -> MemberRow:
+def _build_member_row(node: Node) -> MemberRow:
     load = node.load
     notes = [
-        _drain(node),
+        _describe_drain(node),
         "paused" if node.paused else None,
         None if node.ready else "not ready",
         node.reason,
@@ -223,59 +223,59 @@ def _member(node: Node) -> MemberRow:
         name=node.name,
         state=node.state,
         region=f"{node.region}/{node.zone}" if node.zone else node.region,
-        slots=number(node.slots),
+        slots=format_number(node.slots),
         cpu=min(1.0, max(0.0, load["cpu"])) if "cpu" in load else None,
         memory=f"{load['rss'] / 2**20:,.0f} MB" if "rss" in load else "-",
-        running=number(load.get("running")),
-        queued=number(load.get("queued")),
-        rate=number(load.get("records_per_s", 0)),
+        running=format_number(load.get("running")),
+        queued=format_number(load.get("queued")),
+        rate=format_number(load.get("records_per_s", 0)),
         note=", ".join(filter(None, notes)),
     )
 
 
-def tasks(snapshot: Snapshot, looking: Looking) -> list[TaskRow]:
-    """The tasks that match the filter (any part of id, name, tenant, state, steward), in the wanted order."""
-    wanted = looking.filter.lower().split()
+def build_task_rows(snapshot: Snapshot, ui: UiState) -> list[TaskRow]:
+    """Return the sorted rows of the tasks that match the filter in their id, name, tenant, state or steward."""
+    wanted = ui.filter.lower().split()
     names = snapshot.node_names
-    found = [
+    matching = [
         task
         for task in snapshot.tasks
-        if all(any(word in text for text in _texts(task, names)) for word in wanted)
-        and (looking.place != "node" or task.steward == looking.ref)
+        if all(any(word in text for text in _list_searchable_texts(task, names)) for word in wanted)
+        and (ui.screen != "node" or task.steward == ui.ref)
     ]
-    return [task_row(task, names) for task in sorted(found, key=lambda task: _order(task, looking.sort))]
+    return [build_task_row(task, names) for task in sorted(matching, key=lambda task: _make_sort_key(task, ui.sort))]
 
 
-def title(snapshot: Snapshot, shown: int) -> str:
-    """How many tasks the list has, and how many the mesh has."""
+def format_list_title(snapshot: Snapshot, shown: int) -> str:
+    """Say how many tasks the list has, and how many the mesh has."""
     total = sum(snapshot.cluster.tasks.values()) if snapshot.cluster else 0
     partly = "  too many to sort them all: add a filter" if snapshot.unsorted else ""
     return f"tasks  {shown:,} of {max(shown, total):,}{partly}"
 
 
-def named(snapshot: Snapshot, refs: Sequence[str]) -> str:
-    """The name of one task, or the number of several."""
+def describe_tasks(snapshot: Snapshot, refs: Sequence[str]) -> str:
+    """Return the name of one task, or the number of several."""
     names = {task.id: task.name for task in snapshot.tasks}
     return names.get(refs[0]) or refs[0] if len(refs) == 1 else f"{len(refs):,} tasks"
 
 
-def lines(snapshot: Snapshot, page: Page) -> tuple[str, ...]:
+def get_page_lines(snapshot: Snapshot, page: TextPage) -> tuple[str, ...]:
     if page.name == "events":
         return snapshot.events[::-1] or ("none yet",)
     return (snapshot.lines or ("none",)) if snapshot.page == page else ("asking…",)
 
 
-def _texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
+def _list_searchable_texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
     steward = names.get(task.steward or "", task.steward or "")
     states = f"{task.state} failed" if _is_failing(task) else task.state
     return (task.id.lower(), (task.name or "").lower(), task.tenant.lower(), states, steward.lower())
 
 
-def _order(task: Task, sort: str) -> Any:
+def _make_sort_key(task: Task, sort: str) -> Any:
     """Return the sort key. Equal tasks stay in the order of the nodes, so rows keep their places when more arrive."""
     run = task.run
     return {
-        "state": [("failed" if _is_failing(task) else task.state) not in states for states in RANKS],
+        "state": [("failed" if _is_failing(task) else task.state) not in states for states in STATE_ORDER],
         "name": task.name or task.id,
         "rate": -((run.rate if run else 0) or 0),
         "progress": -((run.progress if run else 0) or 0),
@@ -283,7 +283,7 @@ def _order(task: Task, sort: str) -> Any:
     }[sort]
 
 
-def task_row(task: Task, names: dict[str, str]) -> TaskRow:
+def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
     run = task.run
     letters = f"dead letters: {task.dead_letters:,}" if task.dead_letters else ""
     return TaskRow(
@@ -293,16 +293,16 @@ def task_row(task: Task, names: dict[str, str]) -> TaskRow:
         mode=task.mode,
         priority=str(task.priority),
         progress=run.progress if run else None,
-        records=number(run.records.written) if run else "-",
-        rate=f"{number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-",
-        eta=duration(run.eta_s) if run and run.eta_s is not None else "-",
+        records=format_number(run.records.written) if run else "-",
+        rate=f"{format_number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-",
+        eta=format_duration(run.eta_s) if run and run.eta_s is not None else "-",
         steward=names.get(task.steward or "", task.steward or "-"),
-        note="; ".join(filter(None, (letters, _remark(task) or task.reason or (run.error if run else None)))),
-        trouble=_trouble(task),
+        note="; ".join(filter(None, (letters, _format_remark(task) or task.reason or (run.error if run else None)))),
+        trouble=_classify_trouble(task),
     )
 
 
-def _trouble(task: Task) -> str:
+def _classify_trouble(task: Task) -> str:
     if _is_failing(task):
         return "failed"
     if (task.reason or "").startswith(NO_NODE):
@@ -317,27 +317,30 @@ def _is_failing(task: Task) -> bool:
     return task.next_run_at is not None and task.last_run == "failed"
 
 
-def _remark(task: Task) -> str:
+def _format_remark(task: Task) -> str:
     if task.late_s:
-        return "; ".join(filter(None, (f"late by {duration(task.late_s)}", task.reason)))
+        return "; ".join(filter(None, (f"late by {format_duration(task.late_s)}", task.reason)))
     return "; ".join(anomaly.text for anomaly in task.run.anomalies) if task.run else ""
 
 
-def expected(task: Task) -> dict[str, str]:
-    """What earlier runs predict, keyed by label."""
+def describe_forecast(task: Task) -> dict[str, str]:
+    """Return what earlier runs predict, keyed by label."""
 
-    def band(of: ForecastRange, text: Callable[[float], str]) -> str:
-        low, high = text(of.low), text(of.high)
-        return low if low == high else f"{text(of.expected)} ({low} to {high})"
+    def format_band(band: ForecastRange, text: Callable[[float], str]) -> str:
+        low, high = text(band.low), text(band.high)
+        return low if low == high else f"{text(band.expected)} ({low} to {high})"
 
     if (forecast := task.forecast) is None:
         return {}
-    found = {"expected": f"{band(forecast.records, number)} records in {band(forecast.seconds, duration)}"}
-    return found | ({"ends in": band(forecast.ends_in, duration)} if forecast.ends_in else {})
+    details = {
+        "expected": f"{format_band(forecast.records, format_number)} records "
+        f"in {format_band(forecast.seconds, format_duration)}"
+    }
+    return details | ({"ends in": format_band(forecast.ends_in, format_duration)} if forecast.ends_in else {})
 
 
-def shards(snapshot: Snapshot) -> list[ShardRow]:
-    """The shards of the open task, unfinished ones first."""
+def build_shard_rows(snapshot: Snapshot) -> list[ShardRow]:
+    """Return a row for each shard of the open task, unfinished ones first."""
     names = snapshot.node_names
     order = {state: rank for rank, state in enumerate(("running", "leased", "failed", "pending"))}
     ranked = sorted(snapshot.shards, key=lambda shard: (order.get(shard.state, 9), shard.id))
@@ -347,35 +350,35 @@ def shards(snapshot: Snapshot) -> list[ShardRow]:
             state=shard.state,
             node=names.get(shard.node or "", shard.node or "-"),
             attempt=str(shard.attempt),
-            span=f"{short(shard.from_)} .. {short(shard.to)}",
-            position=short(shard.position),
-            records=number(shard.records.written),
+            span=f"{format_position(shard.from_)} .. {format_position(shard.to)}",
+            position=format_position(shard.position),
+            records=format_number(shard.records.written),
             error=shard.error or "",
         )
         for shard in ranked
     ]
 
 
-def counts(items: Iterable[str]) -> str:
-    """`3 running  1 failed`, in order of first appearance."""
+def format_counts(items: Iterable[str]) -> str:
+    """Count the items as in `3 running  1 failed`, in order of first appearance."""
     return "  ".join(f"{count:,} {state}" for state, count in Counter(items).items())
 
 
-def window(total: int, cursor: int, height: int) -> range:
-    """The rows to draw: `height` of `total`, such that the cursor is among them."""
+def find_visible_rows(total: int, cursor: int, height: int) -> range:
+    """Choose `height` of `total` rows to draw, such that the cursor is among them."""
     start = max(0, min(cursor - height // 2, total - height))
     return range(start, min(total, start + height))
 
 
-def sparkline(values: Sequence[float], width: int = HISTORY) -> str:
-    """The last `width` values as blocks, the highest of them full."""
+def format_sparkline(values: Sequence[float], width: int = HISTORY_LENGTH) -> str:
+    """Draw the last `width` values as blocks, the highest of them full."""
     last = list(values)[-width:]
     top = max(last, default=0)
     return "".join(SPARKS[round(value / top * 8) if top > 0 else 0] for value in last)
 
 
-def number(value: float | None) -> str:
-    """`1,234`, `12.3k` above 100,000, `4.56M`; "-" for None."""
+def format_number(value: float | None) -> str:
+    """Format as `1,234`, as `123.4k` from 100,000, or as `4.56M`. None becomes "-"."""
     if value is None:
         return "-"
     for limit, unit in ((1e9, "G"), (1e6, "M")):
@@ -386,12 +389,12 @@ def number(value: float | None) -> str:
     return f"{value:,.0f}" if value >= 10 or value == int(value) else f"{value:.1f}"
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     return f"{seconds / 86_400:.1f} d" if seconds >= 86_400 else str(timedelta(seconds=round(seconds)))
 
 
-def short(value: Any, width: int = 24) -> str:
-    """A position or bound as text of at most `width` characters; "-" for None."""
+def format_position(value: Any, width: int = 24) -> str:
+    """Format a position or bound as text of at most `width` characters; "-" for None."""
     if value is None:
         return "-"
     text = value if isinstance(value, str) else msgspec.json.encode(value).decode()

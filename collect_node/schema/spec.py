@@ -17,7 +17,7 @@ Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 
 
 def _amount(title: str, about: str, pattern: str, **more: float) -> Meta:
-    """Describes text in this form, or a number."""
+    """Describe text in this form, or a number."""
     schema = {"type": ["string", "number"], "pattern": pattern, "minimum": 0, **more}
     return Meta(title=title, description=about, extra_json_schema=schema)
 

@@ -10,12 +10,12 @@ from aiohttp.typedefs import Handler, Middleware
 
 from collect_node.schema.tasks import Problem
 from node.api.connections import CONNECTIONS, ConnectionLimits
-from node.api.context import CONTEXT, Context, get_request_id
+from node.api.context import CONTEXT, ApiContext, get_request_id
 from node.api.openapi import OpenApiRoutes
 from node.api.response import ENCODER, PROBLEM
 from node.api.route import ROUTES, Route
 from node.api.sessions import SESSIONS, Sessions
-from node.problems import Refused, problem
+from node.problems import Refused, build_problem
 
 log = logging.getLogger(__name__)
 
@@ -26,17 +26,19 @@ Guard = Callable[[web.Request], Awaitable[None]]
 """Raises Refused to reject a request."""
 
 
-Witness = Callable[[web.Request, web.StreamResponse], None]
-"""Called with each request and its answer."""
+ResponseHook = Callable[[web.Request, web.StreamResponse], None]
+"""Called with each request and its response."""
 
 
-def problem_middleware(limits: ConnectionLimits, guards: Sequence[Guard], witnesses: Sequence[Witness]) -> Middleware:
+def build_middleware(
+    limits: ConnectionLimits, guards: Sequence[Guard], response_hooks: Sequence[ResponseHook]
+) -> Middleware:
     """Build the only middleware. It runs the guards, turns errors into problems, and calls the witnesses."""
 
     @web.middleware
-    async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def handle_request(request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = request.protocol
-        limits.busy.add(connection)
+        limits.mark_busy.add(connection)
         try:
             for guard in guards:
                 await guard(request)
@@ -44,22 +46,24 @@ def problem_middleware(limits: ConnectionLimits, guards: Sequence[Guard], witnes
         except Exception as error:  # noqa: BLE001 -- `_answer_error` logs what is unexpected
             response = _answer_error(request, error)
         finally:
-            limits.busy.discard(connection)
-        for witness in witnesses:
-            witness(request, response)
+            limits.mark_busy.discard(connection)
+        for hook in response_hooks:
+            hook(request, response)
         return response
 
-    return answer
+    return handle_request
 
 
 def _answer_error(request: web.Request, error: Exception) -> web.StreamResponse:
     match error:
         case Refused():
-            return problem_answer(request, error.problem, retry_after=error.retry_after)
+            return build_problem_response(request, error.problem, retry_after=error.retry_after)
         case web.HTTPException():
-            return _http_answer(request, error)
+            return _convert_http_error(request, error)
         case ConnectionError() | web.RequestPayloadError():
-            return problem_answer(request, problem(400, "broken-body", "the body is incomplete or wrongly encoded"))
+            return build_problem_response(
+                request, build_problem(400, "broken-body", "the body is incomplete or wrongly encoded")
+            )
         case _:
             log.error(
                 "request %s failed: %s %s",
@@ -68,31 +72,33 @@ def _answer_error(request: web.Request, error: Exception) -> web.StreamResponse:
                 request.path,
                 exc_info=error,
             )
-            return problem_answer(request, problem(500, "internal", "the node failed; its log has the request id"))
+            return build_problem_response(
+                request, build_problem(500, "internal", "the node failed; its log has the request id")
+            )
 
 
-def problem_answer(request: web.Request, told: Problem, *, retry_after: float | None = None) -> web.Response:
-    """The problem as an answer, with the request's id. `retry_after`: seconds, rounded up."""
+def build_problem_response(request: web.Request, details: Problem, *, retry_after: float | None = None) -> web.Response:
+    """Build the response for a problem, with the request's id. `retry_after`: seconds, rounded up."""
     headers = {} if retry_after is None else {"Retry-After": str(max(1, -int(-retry_after // 1)))}
-    if told.status == 401:
+    if details.status == 401:
         headers["WWW-Authenticate"] = "Bearer"
-    body = ENCODER.encode(msgspec.structs.replace(told, request_id=get_request_id(request)))
-    return web.Response(body=body, status=told.status, content_type=PROBLEM, headers=headers)
+    body = ENCODER.encode(msgspec.structs.replace(details, request_id=get_request_id(request)))
+    return web.Response(body=body, status=details.status, content_type=PROBLEM, headers=headers)
 
 
-def _http_answer(request: web.Request, error: web.HTTPException) -> web.StreamResponse:
+def _convert_http_error(request: web.Request, error: web.HTTPException) -> web.StreamResponse:
     """Convert aiohttp's own refusals. OPTIONS on a known path is answered, without any cross-origin permission."""
     allow = error.headers.get("Allow")
     if isinstance(error, web.HTTPMethodNotAllowed) and request.method == "OPTIONS":
         return web.Response(status=204, headers={"Allow": ", ".join(sorted(error.allowed_methods))})
-    told = problem(error.status, _KINDS.get(error.status, "http"), _detail(request, error))
-    answer = problem_answer(request, told)
+    details = build_problem(error.status, _KINDS.get(error.status, "http"), _describe_http_error(request, error))
+    response = build_problem_response(request, details)
     if allow:
-        answer.headers["Allow"] = allow
-    return answer
+        response.headers["Allow"] = allow
+    return response
 
 
-def _detail(request: web.Request, error: web.HTTPException) -> str:
+def _describe_http_error(request: web.Request, error: web.HTTPException) -> str:
     match error:
         case web.HTTPNotFound():
             return f"there is nothing at {request.path[:200]}; /openapi.json lists what there is"
@@ -114,16 +120,16 @@ def create_app(
     node_id: str,
     version: str,
     guards: Sequence[Guard] = (),
-    witnesses: Sequence[Witness] = (),
+    response_hooks: Sequence[ResponseHook] = (),
 ) -> web.Application:
-    """Build the application from these routes. `guards`: may refuse any request. `witnesses`: see each answer.
+    """Build the application from these routes. `guards`: may refuse any request. `response_hooks`: see each answer.
 
     Raises ValueError if two routes have the same method and path.
     """
     ordered = OpenApiRoutes(routes, version).routes
-    doubles = [at for at, count in Counter((r.method, r.path) for r in ordered).items() if count > 1]
-    if doubles:
-        raise ValueError(f"two operations share {' '.join(doubles[0])}")
+    duplicates = [endpoint for endpoint, count in Counter((r.method, r.path) for r in ordered).items() if count > 1]
+    if duplicates:
+        raise ValueError(f"two operations share {' '.join(duplicates[0])}")
     limits = ConnectionLimits()
     common_headers = {
         "Server": "collect-node",  # aiohttp's default reveals its version
@@ -137,10 +143,10 @@ def create_app(
         headers["X-Request-Id"] = get_request_id(request)
         headers.setdefault("Cache-Control", "no-store")
 
-    app = web.Application(middlewares=[problem_middleware(limits, guards, witnesses)], client_max_size=MAX_BODY)
-    app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = Context(node_id=node_id), limits, Sessions()
+    app = web.Application(middlewares=[build_middleware(limits, guards, response_hooks)], client_max_size=MAX_BODY)
+    app[CONTEXT], app[CONNECTIONS], app[SESSIONS] = ApiContext(node_id=node_id), limits, Sessions()
     app.on_response_prepare.append(add_headers)
-    app.on_shutdown.append(_close)
+    app.on_shutdown.append(_on_shutdown)
     app[ROUTES] = {
         app.router.add_route(method, route.path, route.answer_request): route
         for route in ordered
@@ -149,5 +155,5 @@ def create_app(
     return app
 
 
-async def _close(app: web.Application) -> None:
+async def _on_shutdown(app: web.Application) -> None:
     app[CONTEXT].closing.set()

@@ -20,22 +20,22 @@ from aiohttp import web
 
 from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.access import ROLES
-from node.address import host_of
-from node.api.access import TokenBearers, require_role, require_scope
+from node.address import parse_host
+from node.api.access import TokenClients, require_role, require_scope
 from node.api.context import CALLER, Caller
-from node.api.route import route_of
+from node.api.route import get_route
 from node.api.sessions import SESSIONS
-from node.clock import boottime
-from node.problems import Refused, refuse
+from node.clock import read_boottime
+from node.problems import Refused, build_refusal
 from node.security.keys import ClusterKey
 from state.storage.durable import replace_file
 
-FILE = "api.token"
-EVERY = 2.0
+TOKEN_FILE = "api.token"  # noqa: S105 -- a file name
+REFRESH_INTERVAL = 2.0
 """Seconds between two checks of the token's source."""
-TELL_EVERY = 10.0
+WARNING_INTERVAL = 10.0
 """Seconds between two log lines about wrong tokens."""
-OWNER = Caller(FILE, ROLES[-1])
+OWNER = Caller(TOKEN_FILE, ROLES[-1])
 """The identity of a client that sends the API token."""
 _TOKEN = re.compile(r"[\x21-\x7e]{16,}")
 
@@ -53,60 +53,60 @@ class ApiToken:
     """
 
     def __init__(
-        self, data_dir: Path, given: Path | None, key: Callable[[], ClusterKey], bearers: TokenBearers
+        self, data_dir: Path, given: Path | None, key: Callable[[], ClusterKey], bearers: TokenClients
     ) -> None:
-        self.path = given or data_dir / FILE
-        self._given, self._key, self._bearers = given, key, bearers
+        self.path = given or data_dir / TOKEN_FILE
+        self._token_file, self._key, self._bearers = given, key, bearers
         self._value = ""
-        self._tell_at = 0.0
-        self._refresh()
+        self._next_warning_at = 0.0
+        self._reload_token()
 
-    def _refresh(self) -> None:
-        if self._given is not None:
-            self._value = read_token(self._given)
+    def _reload_token(self) -> None:
+        if self._token_file is not None:
+            self._value = read_token(self._token_file)
             return
-        value = token_of(self._key())
+        value = derive_api_token(self._key())
         if value != self._value:
             replace_file(self.path, f"{value}\n".encode())
             self._value = value
 
-    async def follow(self) -> None:
+    async def reload_forever(self) -> None:
         """Look for a new token for as long as the node runs. If it cannot be read or written, the old one stays."""
         while True:
-            await asyncio.sleep(EVERY)
+            await asyncio.sleep(REFRESH_INTERVAL)
             try:
-                self._refresh()
+                self._reload_token()
             except (ExposureError, OSError) as error:
                 log.warning("the API keeps its old token: %s", error)
 
-    async def check(self, request: web.Request) -> None:
+    async def authorize_request(self, request: web.Request) -> None:
         """Refuse a request unless it has a valid token with a sufficient role."""
-        self._bearers.release(request)
+        self._bearers.forget_connection(request)
         header = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
         if hmac.compare_digest(header, f"Bearer {self._value}".encode()):  # a shortcut: the owner may do everything
             request[CALLER] = OWNER
             return
-        route = route_of(request)
+        route = get_route(request)
         try:
-            request[CALLER] = self._caller(request)
+            request[CALLER] = self._identify_caller(request)
         except Refused:
             if route is not None and route.open:
                 return
-            self._tell(request)
+            self._log_wrong_token(request)
             raise
         if route is not None and not route.open:
             require_scope(request, route)
             require_role(request[CALLER], route)
 
-    def _caller(self, request: web.Request) -> Caller:
-        """Raises Refused 401."""
-        scheme, _, given = request.app[SESSIONS].authorization(request).partition(" ")
+    def _identify_caller(self, request: web.Request) -> Caller:
+        """Raise Refused 401."""
+        scheme, _, given = request.app[SESSIONS].get_authorization(request).partition(" ")
         text = given.strip() if scheme.lower() == "bearer" else ""
         if hmac.compare_digest(text.encode("utf-8", "surrogateescape"), self._value.encode()):
             return OWNER
-        caller = self._bearers.caller(request, text)
+        caller = self._bearers.identify_caller(request, text)
         if caller is None:
-            raise refuse(
+            raise build_refusal(
                 401,
                 "unauthorized",
                 "this node needs its token: send Authorization: Bearer TOKEN. The token is in the file api.token of "
@@ -114,20 +114,20 @@ class ApiToken:
             )
         return caller
 
-    def _tell(self, request: web.Request) -> None:
-        if request.headers.get("Authorization") and boottime() >= self._tell_at:
-            self._tell_at = boottime() + TELL_EVERY
+    def _log_wrong_token(self, request: web.Request) -> None:
+        if request.headers.get("Authorization") and read_boottime() >= self._next_warning_at:
+            self._next_warning_at = read_boottime() + WARNING_INTERVAL
             log.warning("a client at %s sent a wrong token", request.remote)
 
 
-def token_of(key: ClusterKey) -> str:
-    """The API token of a mesh. It does not reveal the key."""
+def derive_api_token(key: ClusterKey) -> str:
+    """Derive the API token of a mesh. It does not reveal the key."""
     return hashlib.blake2b(key.secret, digest_size=24, person=b"api-token").hexdigest()
 
 
 def check_exposure(bind: str, *, tls: bool, insecure: bool) -> None:
     """Raise ExposureError unless HTTP may be served at `bind` ("host:port")."""
-    if not (is_loopback(host_of(bind)) or tls or insecure):
+    if not (is_loopback(parse_host(bind)) or tls or insecure):
         raise ExposureError(
             f"http.bind = {bind!r} can be reached from other hosts, and the token would travel unencrypted: set "
             "http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
@@ -135,7 +135,7 @@ def check_exposure(bind: str, *, tls: bool, insecure: bool) -> None:
 
 
 def read_token(path: Path) -> str:
-    """The token in a file of one line. Raises ExposureError if it is not fit for a header or is easy to guess."""
+    """Read the token from a file of one line. Raises ExposureError if it is unfit for a header or easy to guess."""
     try:
         text = path.read_text("ascii").strip()
     except OSError as error:

@@ -7,13 +7,13 @@ from pathlib import Path
 
 log = logging.getLogger(__name__)
 
-EVERY = 5.0
+RELOAD_INTERVAL = 5.0
 """Seconds between two checks of the files."""
 
 
-Stamp = tuple[int, int, int]
+FileStamp = tuple[int, int, int]
 """Device, inode, time of the last change (ns) of a file. Links are followed: a renewal may replace a link."""
-GONE: Stamp = (0, 0, 0)
+MISSING_FILE: FileStamp = (0, 0, 0)
 
 
 class TlsError(ValueError):
@@ -28,19 +28,19 @@ class Certificate:
 
     def __init__(self, cert: Path, key: Path) -> None:
         self._cert, self._key = cert, key
-        self._seen = self._stamp()
+        self._seen = self._read_stamps()
         self.context = self._newest = load_tls(cert, key)
-        self.context.sni_callback = self._hand_over
+        self.context.sni_callback = self._use_newest_context
 
-    async def follow(self) -> None:
+    async def reload_forever(self) -> None:
         """Watch the files for as long as the node runs."""
         while True:
-            await asyncio.sleep(EVERY)
-            self.check()
+            await asyncio.sleep(RELOAD_INTERVAL)
+            self.reload_if_changed()
 
-    def check(self) -> None:
+    def reload_if_changed(self) -> None:
         """Reload the files if they have changed. If the new pair is unusable, keep the old one."""
-        stamp = self._stamp()
+        stamp = self._read_stamps()
         if stamp == self._seen:
             return
         self._seen = stamp
@@ -51,17 +51,17 @@ class Certificate:
         else:
             log.info("new connections to the API use the renewed certificate %s", self._cert)
 
-    def _hand_over(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
+    def _use_newest_context(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         connection.context = self._newest
 
-    def _stamp(self) -> tuple[Stamp, Stamp]:
-        return _stamp(self._cert), _stamp(self._key)
+    def _read_stamps(self) -> tuple[FileStamp, FileStamp]:
+        return _read_stamp(self._cert), _read_stamp(self._key)
 
 
 def load_tls(cert: Path, key: Path) -> ssl.SSLContext:
-    """A server context with this chain and key (PEM), TLS 1.2 or later. Raises TlsError."""
+    """Create a server context with this chain and key (PEM), TLS 1.2 or later. Raises TlsError."""
     for name, path in (("http.tls_cert", cert), ("http.tls_key", key)):
-        if _stamp(path) == GONE:
+        if _read_stamp(path) == MISSING_FILE:
             raise TlsError(f"{name}: there is no file {str(path)!r}")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -72,11 +72,11 @@ def load_tls(cert: Path, key: Path) -> ssl.SSLContext:
     return context
 
 
-def _stamp(path: Path) -> Stamp:
+def _read_stamp(path: Path) -> FileStamp:
     try:
         stat = path.stat()
     except OSError:
-        return GONE
+        return MISSING_FILE
     return stat.st_dev, stat.st_ino, stat.st_mtime_ns
 
 

@@ -2,7 +2,7 @@
 
 A silent connection costs its sender nothing. So the server turns nobody away. When it is full, a new connection
 replaces the oldest idle connection, or else the oldest of all. A TLS connection counts once its handshake is
-complete. Until then it costs one open file, for at most `server.HANDSHAKE` seconds.
+complete. Until then it costs one open file, for at most `server.HANDSHAKE_TIMEOUT` seconds.
 """
 
 import asyncio
@@ -11,66 +11,68 @@ from collections.abc import Iterator
 
 from aiohttp import web
 
-from node.problems import Refused, refuse
+from node.problems import Refused, build_refusal
 
-FREE = 64 * 1024
-"""Bytes of each body that do not count against `ROOM`. This is the size of the largest task."""
-ROOM = 128 * 1024 * 1024
+FREE_BODY_BYTES = 64 * 1024
+"""Bytes of each body that do not count against `MAX_BUFFERED_BYTES`. This is the size of the largest task."""
+MAX_BUFFERED_BYTES = 128 * 1024 * 1024
 """Total bytes that longer bodies may hold while they arrive: eight full batches."""
 RETRY_AFTER = 1.0
 
 
 class ConnectionLimits:
-    """Tracks the connections of one server and the bodies arriving on them. `busy`: those within a request."""
+    """Tracks the connections of one server and the bodies arriving on them. `mark_busy`: those within a request."""
 
     def __init__(self) -> None:
-        self.busy: set[web.RequestHandler] = set()
-        self._held = 0
+        self.mark_busy: set[web.RequestHandler] = set()
+        self._reserved = 0
 
-    def admit(self, server: web.Server, most: int) -> asyncio.Protocol:
-        """Return the protocol for a new connection. If `most` are already open, close one to make room."""
-        there = {connection: connection.transport for connection in server.connections}
-        if len(there) < most:
+    def admit_connection(self, server: web.Server, limit: int) -> asyncio.Protocol:
+        """Return the protocol for a new connection. If `limit` are already open, close one to make room."""
+        transports = {connection: connection.transport for connection in server.connections}
+        if len(transports) < limit:
             return server()
-        open_ = {at: transport for at, transport in there.items() if transport and not transport.is_closing()}
-        for going in sorted(open_, key=self.busy.__contains__)[: max(0, len(open_) + 1 - most)]:
-            open_[going].abort()
+        open_ = {
+            client: transport for client, transport in transports.items() if transport and not transport.is_closing()
+        }
+        for victim in sorted(open_, key=self.mark_busy.__contains__)[: max(0, len(open_) + 1 - limit)]:
+            open_[victim].abort()
         return server()
 
     @contextlib.contextmanager
-    def body(self) -> Iterator["Body"]:
+    def track_body(self) -> Iterator["BodyReservation"]:
         """Account for a body's memory while it arrives."""
-        body = Body(self)
+        body = BodyReservation(self)
         try:
             yield body
         finally:
-            self._held -= body.held
+            self._reserved -= body.reserved
 
-    def hold(self, size: int) -> None:
+    def reserve_bytes(self, size: int) -> None:
         """Reserve `size` bytes. Raises Refused 503 if arriving bodies already hold too much."""
-        if self._held + size > ROOM:
-            raise _full()
-        self._held += size
+        if self._reserved + size > MAX_BUFFERED_BYTES:
+            raise _build_busy_error()
+        self._reserved += size
 
 
-class Body:
+class BodyReservation:
     """The memory reserved for one request body."""
 
     def __init__(self, limits: ConnectionLimits) -> None:
         self._limits = limits
-        self.held = 0
+        self.reserved = 0
 
-    def grow(self, size: int) -> None:
+    def grow_to(self, size: int) -> None:
         """Record that `size` bytes have arrived so far. Raises Refused 503 if there is no room for them."""
-        more = max(0, size - FREE) - self.held
+        more = max(0, size - FREE_BODY_BYTES) - self.reserved
         if more > 0:
-            self._limits.hold(more)
-            self.held += more
+            self._limits.reserve_bytes(more)
+            self.reserved += more
 
 
-def _full() -> Refused:
+def _build_busy_error() -> Refused:
     # Do not build this where it is raised: a local there would form a cycle with the traceback and keep the body alive.
-    return refuse(
+    return build_refusal(
         503,
         "busy",
         "too many large bodies are arriving at once: send this one again",

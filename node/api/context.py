@@ -10,7 +10,7 @@ from aiohttp import web
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Context:
+class ApiContext:
     """`closing`: set when the server stops, so that streams end."""
 
     node_id: str
@@ -30,7 +30,7 @@ class Caller(NamedTuple):
 ANONYMOUS = Caller("", "")
 """The sender of a request without a valid token. Only open routes answer such a request."""
 
-CONTEXT = web.AppKey("context", Context)
+CONTEXT = web.AppKey("context", ApiContext)
 _REQUEST_ID = web.RequestKey("request_id", str)
 _VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
 CALLER = web.RequestKey("caller", Caller)

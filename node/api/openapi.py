@@ -9,7 +9,7 @@ import msgspec
 
 from collect_node.schema.tasks import Problem
 from node.api.response import NDJSON, PROBLEM
-from node.api.route import BODIED, PATH_VARIABLE, Route, find_routes, get
+from node.api.route import METHODS_WITH_BODY, PATH_VARIABLE, Route, find_routes, get
 from node.api.signature import Param
 
 COMMON_PROBLEMS = (400, 401, 500)
@@ -39,18 +39,18 @@ class OpenApiRoutes:
     @get("/openapi.json", role="viewer", scope="shared", strict=False)
     async def read_openapi(self) -> dict[str, Any]:
         """Get this description of the API."""
-        return describe(self.routes, self._version)
+        return build_openapi(self.routes, self._version)
 
 
 @functools.lru_cache(maxsize=2)
-def describe(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
+def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
     """The OpenAPI 3.1 document of these routes."""
-    shapes = _shapes(routes)
+    shapes = _collect_types(routes)
     schemas, components = msgspec.json.schema_components(shapes, ref_template=_REF)
-    known = dict(zip(map(repr, shapes), schemas, strict=True))
+    schema_by_type = dict(zip(map(repr, shapes), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
-        paths.setdefault(_path(route), {})[route.method.lower()] = _operation(route, known)
+        paths.setdefault(_convert_path(route), {})[route.method.lower()] = _describe_operation(route, schema_by_type)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -68,8 +68,8 @@ def describe(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
     }
 
 
-def _shapes(routes: Sequence[Route]) -> list[Any]:
-    found: dict[str, Any] = {repr(Problem): Problem}
+def _collect_types(routes: Sequence[Route]) -> list[Any]:
+    types: dict[str, Any] = {repr(Problem): Problem}
     for route in routes:
         for shape in (
             *route.answers.values(),
@@ -77,58 +77,58 @@ def _shapes(routes: Sequence[Route]) -> list[Any]:
             *(parameter.shape for parameter in route.parameters),
         ):
             if shape is not None:
-                found[repr(shape)] = shape
-    return list(found.values())
+                types[repr(shape)] = shape
+    return list(types.values())
 
 
-def _path(route: Route) -> str:
+def _convert_path(route: Route) -> str:
     """The path in OpenAPI's form. A variable with only one possible value is replaced by that value."""
     return PATH_VARIABLE.sub(lambda match: match[2] or "{" + match[1] + "}", route.path)
 
 
-def _operation(route: Route, known: dict[str, Any]) -> dict[str, Any]:
+def _describe_operation(route: Route, schema_by_type: dict[str, Any]) -> dict[str, Any]:
     operation: dict[str, Any] = {
         "operationId": route.name,
         "summary": route.about,
         "tags": [route.tag],
-        "parameters": [_parameter(parameter, known) for parameter in route.parameters],
-        "responses": _answers(route, known),
+        "parameters": [_describe_parameter(parameter, schema_by_type) for parameter in route.parameters],
+        "responses": _describe_responses(route, schema_by_type),
         "security": [] if route.open else [{"token": [route.role]}],
         "x-scope": "shared" if route.open else route.scope,
     }
     if route.signature.description:
         operation["description"] = route.signature.description
     if route.body is not None:
-        content = {media: {"schema": known[repr(route.body)]} for media in route.media}
+        content = {media: {"schema": schema_by_type[repr(route.body)]} for media in route.media}
         operation["requestBody"] = {"required": route.body_required, "content": content}
     return operation
 
 
-def _parameter(parameter: Param, known: dict[str, Any]) -> dict[str, Any]:
+def _describe_parameter(parameter: Param, schema_by_type: dict[str, Any]) -> dict[str, Any]:
     return {
         "name": parameter.name,
         "in": parameter.where,
         "required": parameter.required,
-        "schema": known[repr(parameter.shape)],
+        "schema": schema_by_type[repr(parameter.shape)],
         **({"description": parameter.about} if parameter.about else {}),
     }
 
 
-def _answers(route: Route, known: dict[str, Any]) -> dict[str, Any]:
+def _describe_responses(route: Route, schema_by_type: dict[str, Any]) -> dict[str, Any]:
     answers: dict[str, Any] = {
         str(status): {"description": HTTPStatus(status).phrase}
-        | ({} if shape is None else {"content": _content(route, shape, known)})
+        | ({} if shape is None else {"content": _describe_content(route, shape, schema_by_type)})
         for status, shape in route.answers.items()
     }
-    for status in sorted(problems_of(route)):
+    for status in sorted(list_error_statuses(route)):
         answers[str(status)] = {
             "description": HTTPStatus(status).phrase,
-            "content": {PROBLEM: {"schema": known[repr(Problem)]}},
+            "content": {PROBLEM: {"schema": schema_by_type[repr(Problem)]}},
         }
     return answers
 
 
-def problems_of(route: Route) -> set[int]:
+def list_error_statuses(route: Route) -> set[int]:
     """Statuses of all refusals that the operation may answer."""
     if route.open and not route.problems:
         return set()
@@ -136,12 +136,13 @@ def problems_of(route: Route) -> set[int]:
         *route.problems,
         *COMMON_PROBLEMS,
         403,
-        *(BODY_PROBLEMS if route.method in BODIED else ()),
+        *(BODY_PROBLEMS if route.method in METHODS_WITH_BODY else ()),
     }
 
 
-def _content(route: Route, shape: Any, known: dict[str, Any]) -> dict[str, Any]:
+def _describe_content(route: Route, shape: Any, schema_by_type: dict[str, Any]) -> dict[str, Any]:
     """NDJSON has no schema of its own: each line is an item of the list."""
     return {
-        media: {"schema": {"type": "string"} if media == NDJSON else known[repr(shape)]} for media in route.answer_media
+        media: {"schema": {"type": "string"} if media == NDJSON else schema_by_type[repr(shape)]}
+        for media in route.answer_media
     }

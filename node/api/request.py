@@ -9,16 +9,16 @@ from aiohttp import web
 from msgspec import Meta
 
 from collect_node.schema.spec import Limits, Name, Retry, Seconds
-from node.api.connections import CONNECTIONS, FREE
+from node.api.connections import CONNECTIONS, FREE_BODY_BYTES
 from node.api.context import Caller
 from node.api.response import TOML
 from node.api.signature import From, Param
-from node.problems import bad_parameter, invalid, refuse
+from node.problems import build_parameter_error, build_refusal, build_validation_error
 from node.spec.check import convert_fields, parse_json
-from node.spec.model import Section
-from node.spec.problems import Problems, nearest
+from node.spec.model import RequestBody
+from node.spec.problems import SpecProblems, find_closest_word
 from node.spec.toml import parse_toml
-from node.spec.units import with_numbers
+from node.spec.units import parse_amounts
 
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -30,20 +30,20 @@ MAX_LIMIT = 1000
 
 async def read_body(request: web.Request) -> bytes:
     """The whole body, within the application's size limit."""
-    if request.content.is_eof() and request.content.total_bytes <= FREE:
+    if request.content.is_eof() and request.content.total_bytes <= FREE_BODY_BYTES:
         return request.content.read_nowait()  # it arrived with the headers
     body = bytearray()
     try:
-        with request.app[CONNECTIONS].body() as held:
+        with request.app[CONNECTIONS].track_body() as reservation:
             async with asyncio.timeout(BODY_TIMEOUT):
                 async for chunk in request.content.iter_any():
                     body += chunk
                     if len(body) > request.client_max_size:
                         raise web.HTTPRequestEntityTooLarge(max_size=request.client_max_size, actual_size=len(body))
-                    held.grow(len(body))
+                    reservation.grow_to(len(body))
             return bytes(body)
     except TimeoutError:
-        raise refuse(408, "slow-body", f"the body did not arrive within {BODY_TIMEOUT:g} s") from None
+        raise build_refusal(408, "slow-body", f"the body did not arrive within {BODY_TIMEOUT:g} s") from None
 
 
 def decode_json(body: bytes) -> Any:
@@ -51,7 +51,7 @@ def decode_json(body: bytes) -> Any:
     try:
         return parse_json(body)
     except ValueError as error:
-        raise refuse(400, "malformed", f"the body is {error}") from None
+        raise build_refusal(400, "malformed", f"the body is {error}") from None
 
 
 def decode_task(request: web.Request, body: bytes) -> Any:
@@ -61,28 +61,28 @@ def decode_task(request: web.Request, body: bytes) -> Any:
     try:
         return parse_toml(body)
     except ValueError as error:
-        raise refuse(400, "malformed", f"the body is {error}") from None
+        raise build_refusal(400, "malformed", f"the body is {error}") from None
 
 
-async def read_table(request: web.Request, shape: type[S]) -> tuple[S, dict[str, Any]]:
+async def read_typed_body(request: web.Request, shape: type[S]) -> tuple[S, dict[str, Any]]:
     """Return the body both as `shape` and as sent. A missing body is an empty table. Every error is reported."""
     body = await read_body(request)
     table = decode_json(body) if body else {}
-    problems = Problems()
-    converted = convert_fields(shape, with_numbers(table, problems), "", problems)
+    problems = SpecProblems()
+    converted = convert_fields(shape, parse_amounts(table, problems), "", problems)
     if converted is None or problems.items:
-        raise invalid(problems.items, "the request")
+        raise build_validation_error(problems.items, "the request")
     return converted, table
 
 
-def given(section: msgspec.Struct, table: dict[str, Any]) -> dict[str, Any]:
+def extract_given_fields(section: msgspec.Struct, table: dict[str, Any]) -> dict[str, Any]:
     """The fields that the sender gave, including defaults and nulls, with their values from `section`."""
     values: dict[str, Any] = {}
     for field in msgspec.structs.fields(section):
         if field.encode_name in table:
             value = getattr(section, field.name)
             inner = table[field.encode_name]
-            values[field.name] = given(value, inner) if isinstance(value, msgspec.Struct) else value
+            values[field.name] = extract_given_fields(value, inner) if isinstance(value, msgspec.Struct) else value
     return values
 
 
@@ -90,9 +90,9 @@ def check_parameters(request: web.Request, *known: str) -> None:
     """Refuse parameters that the operation does not have: a misspelt filter must not match everything."""
     for name in request.query:
         if name not in known:
-            guess = nearest(name, known)
+            guess = find_closest_word(name, known)
             hint = f"; did you mean {guess!r}?" if guess else ""
-            raise bad_parameter(name, f"unknown parameter{hint}", allowed=sorted(known))
+            raise build_parameter_error(name, f"unknown parameter{hint}", allowed=sorted(known))
 
 
 _REVISION = Param(
@@ -125,7 +125,7 @@ def _parse_revision(etag: Annotated[str, _REVISION] = "*") -> int | None:
     if text == "*":
         return None
     if not (text.isascii() and text.isdigit() and len(text) < 20):
-        raise bad_parameter("If-Match", "must be the ETag of an earlier answer", value=text[:64])
+        raise build_parameter_error("If-Match", "must be the ETag of an earlier answer", value=text[:64])
     return int(text)
 
 
@@ -163,7 +163,7 @@ OwningTenant = Annotated[str, From(_select_owner)]
 """The tenant of the token, or else the parameter `tenant`, or else "default"."""
 
 
-class PatchBody(Section):
+class PatchBody(RequestBody):
     """The keys that can change while a task runs. An absent key keeps its value."""
 
     priority: Annotated[int, Meta(ge=0, le=9)] | None = None
@@ -171,7 +171,7 @@ class PatchBody(Section):
     retry: Retry | None = None
 
 
-class RunBody(Section):
+class RunBody(RequestBody):
     """What to do if a sink and the mesh disagree about earlier runs. `full_refresh`: collect everything again, and
     replace the records in the sinks. `accept_sink`: continue with the sinks as they are.
     """
@@ -180,7 +180,7 @@ class RunBody(Section):
     accept_sink: bool = False
 
 
-class RetryBody(Section):
+class RetryBody(RequestBody):
     """How to retry. `letters`: dead letters to replay, edited or not. `codes`, `ids`: select among the listed dead
     letters. `dead_letters`: replay all of them. With none of these, the failed part of the last run is retried.
     """
@@ -195,5 +195,5 @@ class RetryBody(Section):
     dead_letters: bool = False
 
 
-class Nothing(Section):
+class Nothing(RequestBody):
     """An empty body."""

@@ -1,4 +1,4 @@
-"""How answers are written: JSON, or one JSON value a line if the client asks for it."""
+"""Writes responses: JSON, or one JSON value per line (NDJSON) if the client asks for it."""
 
 import logging
 from collections.abc import AsyncIterator, Iterable
@@ -32,27 +32,27 @@ class Reply(NamedTuple, Generic[T]):
     status: int | None = None
 
 
-def json_answer(value: Any, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+def respond_json(value: Any, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
     return web.Response(body=ENCODER.encode(value), status=status, content_type=JSON, headers=headers)
 
 
-def task_answer(task: Task, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
-    """A task with its revision as ETag."""
-    return json_answer(task, status=status, headers={"ETag": f'"{task.revision}"', **(headers or {})})
+def respond_task(task: Task, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    """Respond with a task, and its revision as ETag."""
+    return respond_json(task, status=status, headers={"ETag": f'"{task.revision}"', **(headers or {})})
 
 
-def wants_lines(request: web.Request) -> bool:
+def wants_ndjson(request: web.Request) -> bool:
     return NDJSON in request.headers.get("Accept", "")
 
 
-def list_answer(request: web.Request, items: Iterable[Any]) -> web.Response:
-    """A JSON list, or lines."""
-    if wants_lines(request):
+def respond_list(request: web.Request, items: Iterable[Any]) -> web.Response:
+    """Respond with a JSON list, or with NDJSON."""
+    if wants_ndjson(request):
         return web.Response(body=ENCODER.encode_lines(items), content_type=NDJSON)
-    return json_answer(list(items))
+    return respond_json(list(items))
 
 
-async def stream_answer(request: web.Request, chunks: AsyncIterator[bytes], media: str) -> web.StreamResponse:
+async def respond_stream(request: web.Request, chunks: AsyncIterator[bytes], media: str) -> web.StreamResponse:
     """Wait for the first chunk before sending the headers, so that a refusal can still be returned as a problem."""
     first = await anext(chunks, b"")
     if request.method == "HEAD":

@@ -15,15 +15,15 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.access import Role
-from node.api.request import Nothing, check_parameters, read_table
-from node.api.response import JSON, NDJSON, Reply, json_answer, list_answer
+from node.api.request import Nothing, check_parameters, read_typed_body
+from node.api.response import JSON, NDJSON, Reply, respond_json, respond_list
 from node.api.signature import Param, RequestSignature
 
 Endpoint = Callable[..., Awaitable[Any]]
 E = TypeVar("E", bound=Endpoint)
 Scope = Literal["mesh", "tenant", "shared"]
 
-BODIED = frozenset({"POST", "PUT", "PATCH"})
+METHODS_WITH_BODY = frozenset({"POST", "PUT", "PATCH"})
 PATH_VARIABLE = re.compile(r"\{(\w+)(?::([^}]*))?\}")
 _ACTIONS = re.compile(r"(?<=\{action:)[^}]*")
 
@@ -96,17 +96,17 @@ class Route:
             check_parameters(request, *(param.name for param in self.parameters if param.where == "query"))
         arguments = self.signature.read_arguments(request)
         if self.parsed_body is not None:
-            body, _ = await read_table(request, self.parsed_body)
+            body, _ = await read_typed_body(request, self.parsed_body)
             if self.signature.body is not None:
                 arguments["body"] = body
         result = await self.handler(**arguments)
         if isinstance(result, web.StreamResponse):
             return result
         if isinstance(result, Reply):
-            return json_answer(result.value, status=result.status or self.status, headers=result.headers)
+            return respond_json(result.value, status=result.status or self.status, headers=result.headers)
         if NDJSON in self.answer_media:
-            return list_answer(request, result)
-        return json_answer(result, status=self.status)
+            return respond_list(request, result)
+        return respond_json(result, status=self.status)
 
 
 def declare_route(method: str, path: str, **options: Unpack[RouteOptions]) -> Callable[[E], E]:
@@ -138,7 +138,7 @@ get, post, put, patch, delete = map(_bind_method, ("GET", "POST", "PUT", "PATCH"
 def _build_route(method: str, path: str, function: Endpoint, options: RouteOptions) -> Route:
     signature = RequestSignature(function, [name for name, _ in PATH_VARIABLE.findall(path)])
     parsed_body = signature.body
-    if parsed_body is None and method in BODIED and options.get("body") is None:
+    if parsed_body is None and method in METHODS_WITH_BODY and options.get("body") is None:
         parsed_body = Nothing
     body = options.get("body", parsed_body)
     fields: dict[str, Any] = {
@@ -201,6 +201,6 @@ def find_routes(owner: Any) -> Iterator[Route]:
 ROUTES = web.AppKey("routes", dict[web.AbstractRoute, Route])
 
 
-def route_of(request: web.Request) -> Route | None:
+def get_route(request: web.Request) -> Route | None:
     """Return the request's route, or None if no route matches its path and method."""
     return request.app[ROUTES].get(request.match_info.route)

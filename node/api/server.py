@@ -9,25 +9,25 @@ from typing import NamedTuple
 
 from aiohttp import http_exceptions, web
 
-from node.address import advertised, join
+from node.address import choose_advertised_address, join_address
 from node.api.certificate import Certificate
 from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.config.config import HttpConfig
 from node.files import CannotStart
 
-IDLE = 60.0
+IDLE_TIMEOUT = 60.0
 """Seconds that a connection may stay open without sending complete headers. aiohttp's own default is an hour."""
-HANDSHAKE = 5.0
+HANDSHAKE_TIMEOUT = 5.0
 """Seconds allowed for the TLS handshake."""
-SHUTDOWN = 1.0
+SHUTDOWN_TIMEOUT = 1.0
 """Seconds that requests get to finish when the server stops."""
-MOST = 4096
+MAX_CONNECTIONS = 4096
 """Maximum connections. The server also stays within a quarter of the open-file limit."""
 
 log = logging.getLogger(__name__)
 
 
-class NoTraces(logging.Filter):
+class MalformedRequestFilter(logging.Filter):
     """Keeps malformed requests from filling the log. They get a 400 and are not failures of the node."""
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -35,78 +35,78 @@ class NoTraces(logging.Filter):
         return not isinstance(cause, http_exceptions.HttpProcessingError | web.RequestPayloadError)
 
 
-log.addFilter(NoTraces())
+log.addFilter(MalformedRequestFilter())
 
 
 class HttpServer:
     """Binds on creation, so that its address is known. Answers requests once `serve` is called."""
 
-    def __init__(self, server: asyncio.Server, door: "_Door") -> None:
-        self._server, self._door = server, door
+    def __init__(self, server: asyncio.Server, factory: "_ProtocolFactory") -> None:
+        self._server, self._factory = server, factory
         self._runner: web.AppRunner | None = None
         host, port = server.sockets[0].getsockname()[:2]
         self.address: tuple[str, int] = (host, port)
 
     @classmethod
     async def bind(
-        cls, host: str, port: int, *, tls: ssl.SSLContext | None = None, most: int | None = None
+        cls, host: str, port: int, *, tls: ssl.SSLContext | None = None, max_connections: int | None = None
     ) -> "HttpServer":
-        """`most`: maximum open connections. Raises OSError if the address cannot be used."""
-        door = _Door(most or min(MOST, open_files() // 4))
+        """`max_connections`: maximum open connections. Raises OSError if the address cannot be used."""
+        factory = _ProtocolFactory(max_connections or min(MAX_CONNECTIONS, raise_open_file_limit() // 4))
         server = await asyncio.get_running_loop().create_server(
-            door.protocol,
+            factory.create_protocol,
             host,
             port,
             ssl=tls,
-            ssl_handshake_timeout=HANDSHAKE if tls else None,
+            ssl_handshake_timeout=HANDSHAKE_TIMEOUT if tls else None,
             backlog=1024,
             start_serving=False,
         )
-        return cls(server, door)
+        return cls(server, factory)
 
     async def serve(self, app: web.Application) -> None:
         self._runner = web.AppRunner(
-            app, access_log=None, shutdown_timeout=SHUTDOWN, keepalive_timeout=IDLE, logger=log
+            app, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT, keepalive_timeout=IDLE_TIMEOUT, logger=log
         )
         await self._runner.setup()
-        self._door.open(self._runner, app[CONNECTIONS])
+        self._factory.attach_runner(self._runner, app[CONNECTIONS])
         await self._server.start_serving()
 
     async def stop(self) -> None:
-        """Give requests at most `SHUTDOWN` seconds to finish. Stopping twice is harmless."""
+        """Give requests at most `SHUTDOWN_TIMEOUT` seconds to finish. Stopping twice is harmless."""
         self._server.close()
         runner, self._runner = self._runner, None
         if runner is not None:
             await runner.cleanup()
 
 
-class _Door:
+class _ProtocolFactory:
     """Makes the protocol of each new connection."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._inside: tuple[web.Server, ConnectionLimits]
+    def __init__(self, max_connections: int) -> None:
+        self._max_connections = max_connections
+        self._target: tuple[web.Server, ConnectionLimits]
 
-    def open(self, runner: web.AppRunner, limits: ConnectionLimits) -> None:
+    def attach_runner(self, runner: web.AppRunner, limits: ConnectionLimits) -> None:
         assert runner.server is not None, "the runner has been set up"
-        self._inside = runner.server, limits
+        self._target = runner.server, limits
 
-    def protocol(self) -> asyncio.Protocol:
-        server, limits = self._inside
-        return limits.admit(server, self._most)
+    def create_protocol(self) -> asyncio.Protocol:
+        server, limits = self._target
+        return limits.admit_connection(server, self._max_connections)
 
 
-def open_files() -> int:
+def raise_open_file_limit() -> int:
     """Raise this process's open-file limit as far as allowed, and return it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
             soft = hard
-    return soft if soft != resource.RLIM_INFINITY else 4 * MOST
+    return soft if soft != resource.RLIM_INFINITY else 4 * MAX_CONNECTIONS
 
 
-class Web(NamedTuple):
+class BoundApi(NamedTuple):
     """The server of the API, the URL that others use, and the certificate if there is one."""
 
     server: HttpServer
@@ -114,8 +114,8 @@ class Web(NamedTuple):
     certificate: Certificate | None
 
 
-async def bind_http(http: HttpConfig) -> Web:
-    """Raises CannotStart, TlsError."""
+async def bind_http(http: HttpConfig) -> BoundApi:
+    """Raise CannotStart, TlsError."""
     certificate = Certificate(http.tls_cert, http.tls_key) if http.tls_cert and http.tls_key else None
     context = certificate.context if certificate else None
     try:
@@ -124,5 +124,7 @@ async def bind_http(http: HttpConfig) -> Web:
         raise CannotStart(
             f"http.bind {http.bind}: {error.strerror or error}; choose another address with --http"
         ) from None
-    shown = advertised(join(*server.address), str(http.advertise) if http.advertise else None)
-    return Web(server, f"{'https' if certificate else 'http'}://{shown}", certificate)
+    public_address = choose_advertised_address(
+        join_address(*server.address), str(http.advertise) if http.advertise else None
+    )
+    return BoundApi(server, f"{'https' if certificate else 'http'}://{public_address}", certificate)

@@ -15,14 +15,14 @@ from typing import NamedTuple
 from aiohttp import web
 
 from node.api.context import CONTEXT
-from node.clock import boottime
+from node.clock import read_boottime
 
 HEADER = "X-Collect-Session"
-CODE_LIFE = 120.0
+CODE_TTL = 120.0
 """Seconds for which a code is valid."""
-SESSION_LIFE = 12 * 3600.0
+SESSION_TTL = 12 * 3600.0
 """Seconds without a request after which a session ends."""
-MOST = 1000
+MAX_SESSIONS = 1000
 """Maximum sessions, and maximum codes. A new one replaces the oldest of the token that has the most."""
 
 
@@ -43,38 +43,38 @@ class Sessions:
 
     def issue_code(self, request: web.Request) -> str:
         """Issue a single-use code that stands for this request's token."""
-        return _add(self._codes, Session("", self.authorization(request), boottime() + CODE_LIFE))
+        return _store_session(self._codes, Session("", self.get_authorization(request), read_boottime() + CODE_TTL))
 
     def open(self, request: web.Request) -> tuple[str, str]:
         """Open a session for this request's token. Returns the cookie's half and the page's half."""
         page_half = secrets.token_urlsafe(32)
-        session = Session(page_half, self.authorization(request), boottime() + SESSION_LIFE)
-        return _add(self._open, session), page_half
+        session = Session(page_half, self.get_authorization(request), read_boottime() + SESSION_TTL)
+        return _store_session(self._open, session), page_half
 
     def close(self, cookie: str) -> None:
         self._open.pop(cookie, None)
 
-    def authorization(self, request: web.Request) -> str:
-        """The `Authorization` header of this request, or the header that its code or session stands for."""
+    def get_authorization(self, request: web.Request) -> str:
+        """Return the `Authorization` header of this request, or the header that its code or session stands for."""
         if AUTHORIZATION not in request:
-            request[AUTHORIZATION] = self._read(request)
+            request[AUTHORIZATION] = self._resolve_authorization(request)
         return request[AUTHORIZATION]
 
-    def _read(self, request: web.Request) -> str:
+    def _resolve_authorization(self, request: web.Request) -> str:
         given = request.headers.get("Authorization", "")
         scheme, _, code = given.partition(" ")
         if scheme.lower() == "code":
             session = self._codes.pop(code.strip(), None)
-            return session.authorization if session and boottime() < session.until else ""
-        return given or self._of_session(request)
+            return session.authorization if session and read_boottime() < session.until else ""
+        return given or self._resolve_session(request)
 
-    def _of_session(self, request: web.Request) -> str:
-        cookie = request.cookies.get(cookie_name(request), "")
-        session, now = self._open.get(cookie), boottime()
+    def _resolve_session(self, request: web.Request) -> str:
+        cookie = request.cookies.get(get_cookie_name(request), "")
+        session, now = self._open.get(cookie), read_boottime()
         sent = request.headers.get(HEADER, "").encode("utf-8", "surrogateescape")
         if session is None or now >= session.until or not hmac.compare_digest(sent, session.page_half.encode()):
             return ""
-        self._open[cookie] = session._replace(until=now + SESSION_LIFE)
+        self._open[cookie] = session._replace(until=now + SESSION_TTL)
         return session.authorization
 
 
@@ -82,19 +82,19 @@ SESSIONS = web.AppKey("sessions", Sessions)
 AUTHORIZATION = web.RequestKey("authorization", str)
 
 
-def cookie_name(request: web.Request) -> str:
-    """The name is specific to this node, because a browser sends the cookies of all nodes on a host to each of them."""
+def get_cookie_name(request: web.Request) -> str:
+    """Return a name specific to this node, because a browser sends the cookies of all nodes on a host to each."""
     return f"collect-{request.app[CONTEXT].node_id}"
 
 
-def _add(known: dict[str, Session], session: Session) -> str:
+def _store_session(sessions: dict[str, Session], session: Session) -> str:
     """Store the session under a new secret, and return the secret."""
-    now = boottime()
-    for key in [key for key, each in known.items() if now >= each.until]:
-        del known[key]
-    while len(known) >= MOST:
-        greediest = Counter(each.authorization for each in known.values()).most_common(1)[0][0]
-        del known[next(key for key, each in known.items() if each.authorization == greediest)]
+    now = read_boottime()
+    for key in [key for key, each in sessions.items() if now >= each.until]:
+        del sessions[key]
+    while len(sessions) >= MAX_SESSIONS:
+        greediest = Counter(each.authorization for each in sessions.values()).most_common(1)[0][0]
+        del sessions[next(key for key, each in sessions.items() if each.authorization == greediest)]
     secret = secrets.token_urlsafe(32)
-    known[secret] = session
+    sessions[secret] = session
     return secret

@@ -22,7 +22,7 @@ import msgspec
 from aiohttp import web
 
 from node.api.context import Caller, get_caller
-from node.problems import bad_parameter
+from node.problems import build_parameter_error
 
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 _SOURCES = {"path": "match_info", "query": "query", "header": "headers"}
@@ -123,7 +123,7 @@ class RequestSignature:
             if param.name in texts:
                 arguments[argument] = parse(texts[param.name]) if parse else texts[param.name]
             elif not has_default:
-                raise bad_parameter(param.name, f"is needed: {param.about[:1].lower()}{param.about[1:-1]}")
+                raise build_parameter_error(param.name, f"is needed: {param.about[:1].lower()}{param.about[1:-1]}")
         for argument, compute in self._computed.items():
             arguments[argument] = compute(request)
         return arguments
@@ -180,24 +180,24 @@ def _build_parser(param: Param, shape: Any) -> Callable[[str], Any] | None:
 
 def _parse_boolean(param: Param, text: str) -> bool:
     if text not in _BOOLEANS:
-        raise bad_parameter(param.name, "must be true or false", value=text[:64], allowed=sorted(_BOOLEANS))
+        raise build_parameter_error(param.name, "must be true or false", value=text[:64], allowed=sorted(_BOOLEANS))
     return _BOOLEANS[text]
 
 
 def _parse_integer(param: Param, text: str, allowed: range) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 20 and int(text) in allowed):
         message = f"must be a whole number from {allowed[0]} to {allowed[-1]}"
-        raise bad_parameter(param.name, message, value=text[:64])
+        raise build_parameter_error(param.name, message, value=text[:64])
     return int(text)
 
 
 def _check_choice(param: Param, text: str, choices: Collection[str]) -> str:
     if text not in choices:
-        raise bad_parameter(param.name, param.error, value=text[:64], allowed=list(choices))
+        raise build_parameter_error(param.name, param.error, value=text[:64], allowed=list(choices))
     return text
 
 
 def _check_pattern(param: Param, text: str, pattern: str) -> str:
     if not re.fullmatch(pattern, text):
-        raise bad_parameter(param.name, param.error, value=text[:64])
+        raise build_parameter_error(param.name, param.error, value=text[:64])
     return text

@@ -23,12 +23,12 @@ class BackupStore:
         """Store an object durably. An object that exists stays as it is."""
         if self._bucket is not None:
             self._bucket.put_if_absent(name, data)
-        elif not (folder := self._open_folder()).has(name):  # only one process knows the name
+        elif not (folder := self._open_folder()).has_file(name):  # only one process knows the name
             folder.make_folder(name.rpartition("/")[0])
-            folder.replace(name, data)
+            folder.replace_file(name, data)
 
     def read(self, name: str) -> bytes:
-        if (data := (self._bucket or self._open_folder()).read(name)) is None:
+        if (data := (self._bucket or self._open_folder()).read_file(name)) is None:
             raise FileNotFoundError(f"{name} is missing")
         return data
 
@@ -40,7 +40,7 @@ class BackupStore:
 
     def folders(self, folder: str) -> list[str]:
         """List the names of the folders directly in a folder, sorted."""
-        return (self._bucket or self._open_folder()).folders(folder)
+        return (self._bucket or self._open_folder()).list_folders(folder)
 
     def expire(self, folder: str) -> None:
         """Delete a folder. A bucket is left to its lifecycle rules, so that a node needs no permission to delete."""
@@ -64,7 +64,7 @@ class _BackupBucket(Bucket):
         except ImportError:
             raise OSError("a bucket needs the extra s3: pip install 'collect-node[s3]'") from None
         self.path = ""  # the store adds the prefix in the URL itself
-        with self.errors():
+        with self.translate_errors():
             self.store = S3Store.from_url(
                 url,
                 client_options={"allow_http": True, "timeout": timedelta(seconds=30)},
@@ -72,7 +72,7 @@ class _BackupBucket(Bucket):
             )
 
     @contextlib.contextmanager
-    def errors(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Turn the errors of the store into OSErrors that name the remedy, except AlreadyExistsError."""
         from obstore.exceptions import AlreadyExistsError, BaseError
 

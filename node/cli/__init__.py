@@ -19,6 +19,6 @@ May import every part of the project except `node.app` and `node.__main__`. A fe
 
 def main() -> None:
     """Entry point of `collect`."""
-    from node.cli.app import run
+    from node.cli.app import run_command
 
-    raise SystemExit(run())
+    raise SystemExit(run_command())

@@ -7,8 +7,8 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.access import AccessToken, Role
-from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Output, call
+from node.cli.output import print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh
 
 
 def create(
@@ -23,7 +23,7 @@ def create(
         str | None, Parameter(help='How long it is valid, such as "30d". Without it, until you revoke it.')
     ] = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Create an access token, and print it. Nobody can show it again.
 
@@ -35,31 +35,33 @@ def create(
         collect access create deploy --role operator --expires 30d > deploy.token
         collect access create anna --role admin --tenant sales
     """
-    made = call(endpoint, lambda client: client.create_access_token(name, role=role, expires=expires, tenant=tenant))
+    created = call_mesh(
+        endpoint, lambda client: client.create_access_token(name, role=role, expires=expires, tenant=tenant)
+    )
     if output == "table":
-        print(made.token)
-        where = f" of the tenant {made.tenant}" if made.tenant else ""
-        print(f"{made.name}: {made.role}{where}, expires: {made.expires_at or 'never'}", file=sys.stderr)
+        print(created.token)
+        where = f" of the tenant {created.tenant}" if created.tenant else ""
+        print(f"{created.name}: {created.role}{where}, expires: {created.expires_at or 'never'}", file=sys.stderr)
     else:
-        emit(made, [{**_row(made), "token": made.token}], output)
+        print_result(created, [{**_build_token_row(created), "token": created.token}], output)
 
 
-def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the access tokens, with their last use. The tokens themselves are never shown.
 
     For example:
 
         collect access list
     """
-    found = call(endpoint, Client.list_access_tokens)
-    emit(found, [_row(token) for token in found], output)
+    tokens = call_mesh(endpoint, Client.list_access_tokens)
+    print_result(tokens, [_build_token_row(token) for token in tokens], output)
 
 
 def revoke(
     name: Annotated[str, Parameter(name="name", help="The name or id; `collect access list` shows them.")],
     *,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Revoke an access token. All nodes refuse it within a second.
 
@@ -67,11 +69,11 @@ def revoke(
 
         collect access revoke deploy
     """
-    revoked = call(endpoint, lambda client: client.revoke_access_token(name))
-    emit(revoked, [_row(token) for token in revoked], output)
+    revoked = call_mesh(endpoint, lambda client: client.revoke_access_token(name))
+    print_result(revoked, [_build_token_row(token) for token in revoked], output)
 
 
-def _row(token: AccessToken) -> dict[str, Any]:
+def _build_token_row(token: AccessToken) -> dict[str, Any]:
     return {
         "name": token.name,
         "id": token.id,

@@ -8,15 +8,15 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.alerts import AlertStatus, Severity, Silence
-from node.cli.failures import FAILED, USAGE, Failure, clean
-from node.cli.output import emit, facts
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.cli.failures import FAILED, USAGE, CommandError, sanitize_text
+from node.cli.output import format_pairs, print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 Id = Annotated[str, Parameter(name="id", help="The alert; `collect alert list` shows the ids.")]
 For = Annotated[str, Parameter(name="--for", help='How long, such as "2h".')]
 
 
-def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the open alerts, one for each cause.
 
     For example:
@@ -26,24 +26,27 @@ def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: E
     Args:
         resolved: Also list the alerts that were resolved in the last day.
     """
-    alerts = [alert for alert in call(endpoint, Client.list_alerts) if resolved or alert.state != "resolved"]
-    emit(alerts, [_row(alert) for alert in alerts], output)
+    alerts = [alert for alert in call_mesh(endpoint, Client.list_alerts) if resolved or alert.state != "resolved"]
+    print_result(alerts, [_build_alert_row(alert) for alert in alerts], output)
 
 
-def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT) -> None:
+def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show an alert with its first tasks, and the delivery status of its messages.
 
     For example:
 
         collect alert show 3f2a9c01b7de
     """
-    found = {each.id: each for each in call(endpoint, Client.list_alerts)}.get(alert)
-    if found is None:
-        raise Failure(f"there is no alert {alert!r}; `collect alert list` shows their ids", FAILED)
-    sent = {f"to {name}": f"{last.outcome} {last.error or _time(last.at)}" for name, last in found.deliveries.items()}
-    print(facts(_row(found) | sent))
-    for example in found.examples:
-        print(clean(f"  {example.name or 'mesh'}: {example.text}"))
+    status = {each.id: each for each in call_mesh(endpoint, Client.list_alerts)}.get(alert)
+    if status is None:
+        raise CommandError(f"there is no alert {alert!r}; `collect alert list` shows their ids", FAILED)
+    sent = {
+        f"to {name}": f"{last.outcome} {last.error or _format_time(last.at)}"
+        for name, last in status.deliveries.items()
+    }
+    print(format_pairs(_build_alert_row(status) | sent))
+    for example in status.examples:
+        print(sanitize_text(f"  {example.name or 'mesh'}: {example.text}"))
 
 
 def send(
@@ -54,7 +57,7 @@ def send(
     tenant: str | None = None,
     lasts: For = "1h",
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Raise an alert of your own. It is resolved when it expires.
 
@@ -67,30 +70,30 @@ def send(
         severity: A receiver may take only critical alerts.
         tenant: The tenant that it is about. By default the whole mesh.
     """
-    made = call(endpoint, lambda client: client.send_alert(text, severity=severity, tenant=tenant, expires=lasts))
-    emit(made, [_row(made)], output)
+    alert = call_mesh(endpoint, lambda client: client.send_alert(text, severity=severity, tenant=tenant, expires=lasts))
+    print_result(alert, [_build_alert_row(alert)], output)
 
 
-def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Acknowledge an alert. It is no longer repeated, but receivers are notified when it is resolved.
 
     For example:
 
         collect alert ack 3f2a9c01b7de
     """
-    changed = call(endpoint, lambda client: client.acknowledge_alert(alert))
-    emit(changed, [_row(changed)], output)
+    changed = call_mesh(endpoint, lambda client: client.acknowledge_alert(alert))
+    print_result(changed, [_build_alert_row(changed)], output)
 
 
-def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """End an alert that was raised with `collect alert send`.
 
     For example:
 
         collect alert resolve 3f2a9c01b7de
     """
-    changed = call(endpoint, lambda client: client.resolve_alert(alert))
-    emit(changed, [_row(changed)], output)
+    changed = call_mesh(endpoint, lambda client: client.resolve_alert(alert))
+    print_result(changed, [_build_alert_row(changed)], output)
 
 
 def normal(
@@ -100,7 +103,7 @@ def normal(
     run: str | None = None,
     undo: Flag = False,
     tenant: str | None = None,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Say that an unusual run was normal. Its alert ends, and runs like it raise none.
 
@@ -114,11 +117,11 @@ def normal(
         undo: Mark the run as unusual again.
         tenant: The tenant of the task.
     """
-    call(
+    call_mesh(
         endpoint,
         lambda client: client.mark_run_normal(task, run=run, undo=undo, tenant=tenant),
     )
-    print(clean(f"the run of {task} counts as {'unusual again' if undo else 'normal'}"))
+    print(sanitize_text(f"the run of {task} counts as {'unusual again' if undo else 'normal'}"))
 
 
 def silence(
@@ -132,7 +135,7 @@ def silence(
     everything: Annotated[Flag, Parameter(name="--all")] = False,
     reason: str | None = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Send no messages about the matching alerts for a while.
 
@@ -150,27 +153,27 @@ def silence(
     """
     matchers = {"alert": alert, "rule": rule, "tasks": tasks, "tenant": tenant}
     if not (everything or any(matchers.values())):
-        raise Failure("say what to silence: the id of an alert, --rule, --tasks, --tenant, or --all", USAGE)
-    made = call(endpoint, lambda client: client.create_silence(lasts, reason=reason, **matchers))
-    emit(made, [_silence_row(made)], output)
+        raise CommandError("say what to silence: the id of an alert, --rule, --tasks, --tenant, or --all", USAGE)
+    created = call_mesh(endpoint, lambda client: client.create_silence(lasts, reason=reason, **matchers))
+    print_result(created, [_build_silence_row(created)], output)
 
 
-def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the silences that are in force.
 
     For example:
 
         collect alert silences
     """
-    found = call(endpoint, Client.list_silences)
-    emit(found, [_silence_row(each) for each in found], output)
+    active = call_mesh(endpoint, Client.list_silences)
+    print_result(active, [_build_silence_row(each) for each in active], output)
 
 
 def unsilence(
     name: Annotated[str, Parameter(name="id", help="The silence; `collect alert silences` shows the ids.")],
     /,
     *,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """End a silence now.
 
@@ -178,11 +181,11 @@ def unsilence(
 
         collect alert unsilence 81c0d2e95a47
     """
-    ended = call(endpoint, lambda client: client.end_silence(name))
+    ended = call_mesh(endpoint, lambda client: client.end_silence(name))
     print(f"the silence {ended.id} has ended")
 
 
-def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT) -> None:
+def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Send a test message to a receiver, from the node that sends the alerts.
 
     For example:
@@ -192,13 +195,13 @@ def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT) -> None:
     Args:
         receiver: The NAME in the setting alerts.receivers.NAME.
     """
-    result = call(endpoint, lambda client: client.test_receiver(receiver))
+    result = call_mesh(endpoint, lambda client: client.test_receiver(receiver))
     if result.error:
-        raise Failure(clean(f"node {result.node} could not send to {receiver}: {result.error}"), FAILED)
-    print(clean(f"{receiver} took a test message from node {result.node}"))
+        raise CommandError(sanitize_text(f"node {result.node} could not send to {receiver}: {result.error}"), FAILED)
+    print(sanitize_text(f"{receiver} took a test message from node {result.node}"))
 
 
-def _row(alert: AlertStatus) -> dict[str, Any]:
+def _build_alert_row(alert: AlertStatus) -> dict[str, Any]:
     notes = (
         "silenced" if alert.silenced else "",
         alert.acknowledged_by and f"acknowledged by {alert.acknowledged_by}",
@@ -209,15 +212,15 @@ def _row(alert: AlertStatus) -> dict[str, Any]:
         "severity": alert.severity,
         "rule": alert.rule,
         "tenant": alert.tenant,
-        "since": _time(alert.since),
+        "since": _format_time(alert.since),
         "note": ", ".join(filter(None, notes)) or None,
         "summary": alert.summary,
     }
 
 
-def _silence_row(shown: Silence) -> dict[str, Any]:
-    return msgspec.structs.asdict(shown) | {"ends_at": _time(shown.ends_at)}
+def _build_silence_row(entry: Silence) -> dict[str, Any]:
+    return msgspec.structs.asdict(entry) | {"ends_at": _format_time(entry.ends_at)}
 
 
-def _time(instant: datetime) -> str:
+def _format_time(instant: datetime) -> str:
     return f"{instant:%Y-%m-%dT%H:%M:%SZ}"

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from cyclopts import App, CycloptsError
 
-from node.cli.failures import OK, USAGE, Failure
+from node.cli.failures import OK, USAGE, CommandError
 
 COMMANDS = {
     "try": "trial:try_task",
@@ -136,8 +136,8 @@ that command's help is used.
 """
 
 
-def build(argv: Sequence[str]) -> App:
-    """The application. Modules are imported only if `argv` may ask for a list of commands, which shows their help."""
+def build_app(argv: Sequence[str]) -> App:
+    """Build the application. Command modules are imported only if `argv` may ask for their help texts."""
     first = argv[0] if argv else ""
     listed = first not in COMMANDS and first not in GROUPS
     app = App(
@@ -145,19 +145,19 @@ def build(argv: Sequence[str]) -> App:
         help="Submit, watch and control tasks on a mesh of nodes.\n\n"
         "Every command works through any node. For example:\n\n"
         "    collect submit weather.toml --wait\n    collect top",
-        version=_version,
+        version=_get_version,
         exit_on_error=False,
         help_epilogue="Exit codes: 0 done, 1 failed, 2 wrong usage, 3 partly done, 4 no node answers.",
     )
-    _add(app, COMMANDS, listed=listed)
+    _add_commands(app, COMMANDS, listed=listed)
     for name, (text, commands) in GROUPS.items():
         group = App(name=name, help=text)
-        _add(group, commands, listed=listed or name == first)
+        _add_commands(group, commands, listed=listed or name == first)
         app.command(group)
     return app
 
 
-def _add(app: App, commands: Mapping[str, str], *, listed: bool) -> None:
+def _add_commands(app: App, commands: Mapping[str, str], *, listed: bool) -> None:
     for name, target in commands.items():
         path = f"node.cli.{target}"
         if name:
@@ -166,14 +166,14 @@ def _add(app: App, commands: Mapping[str, str], *, listed: bool) -> None:
             app.default(pkgutil.resolve_name(path))
 
 
-def run(argv: Sequence[str] | None = None) -> int:
+def run_command(argv: Sequence[str] | None = None) -> int:
     """Run the command in `argv` (default: the process's arguments) and return its exit code."""
     try:
-        words = _command_first(sys.argv[1:] if argv is None else argv)
-        code = build(words)(words, result_action="return_value")
+        words = _move_command_first(sys.argv[1:] if argv is None else argv)
+        code = build_app(words)(words, result_action="return_value")
     except CycloptsError:
         return USAGE
-    except Failure as failure:
+    except CommandError as failure:
         print(failure, file=sys.stderr)
         return failure.code
     except KeyboardInterrupt:
@@ -184,19 +184,19 @@ def run(argv: Sequence[str] | None = None) -> int:
     return code if isinstance(code, int) else OK
 
 
-def _command_first(argv: Sequence[str]) -> list[str]:
+def _move_command_first(argv: Sequence[str]) -> list[str]:
     """Move options from before the command to after it: `--url URL list` becomes `list --url URL`."""
     if not argv or not argv[0].startswith("-"):
         return list(argv)
-    for at, word in enumerate(argv):
+    for index, word in enumerate(argv):
         if word in COMMANDS or word in GROUPS:
-            following = argv[at + 1] if at + 1 < len(argv) else None
-            after = at + (2 if word in GROUPS and following in GROUPS[word][1] else 1)
-            return [*argv[at:after], *argv[:at], *argv[after:]]
+            following = argv[index + 1] if index + 1 < len(argv) else None
+            after = index + (2 if word in GROUPS and following in GROUPS[word][1] else 1)
+            return [*argv[index:after], *argv[:index], *argv[after:]]
     return list(argv)
 
 
-def _version() -> str:
+def _get_version() -> str:
     from importlib.metadata import version
 
     return version("collect-node")

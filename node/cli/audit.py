@@ -8,10 +8,10 @@ from cyclopts import Parameter
 from collect_node import Client
 from collect_node.schema.access import AuditEntry, AuditPage
 from node.cli.failures import OK, PARTLY, choose_exit_code
-from node.cli.output import change_lines, emit
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.cli.output import format_changes, print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
-PAGE = 1000
+PAGE_SIZE = 1000
 
 
 def audit(
@@ -29,7 +29,7 @@ def audit(
     since: Annotated[str | None, Parameter(help='Not older than this, such as "1d".')] = None,
     limit: Annotated[int, Parameter(help="How many of the newest entries to show; 0 for all.")] = 100,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Show who did what on all nodes. Requests that only read are not recorded.
 
@@ -40,7 +40,7 @@ def audit(
         collect audit verify
     """
     if action == "verify":
-        return _verify(output, endpoint)
+        return _verify_logs(output, endpoint)
     filters = {
         "who": who,
         "operation": operation,
@@ -49,25 +49,27 @@ def audit(
         "since": since,
         "tenant": tenant,
     }
-    found = call(endpoint, lambda client: _read(client, filters, limit or sys.maxsize))
-    emit(found if output == "json" else found.entries, [_row(entry) for entry in found.entries], output)
-    for node, reason in found.missing.items():
+    result = call_mesh(endpoint, lambda client: _fetch_entries(client, filters, limit or sys.maxsize))
+    print_result(
+        result if output == "json" else result.entries, [_build_entry_row(entry) for entry in result.entries], output
+    )
+    for node, reason in result.missing.items():
         print(f"warning: the entries of {node} are missing: {reason}", file=sys.stderr)
-    return PARTLY if found.missing else OK
+    return PARTLY if result.missing else OK
 
 
-async def _read(client: Client, filters: dict[str, Any], limit: int) -> AuditPage:
+async def _fetch_entries(client: Client, filters: dict[str, Any], limit: int) -> AuditPage:
     """Page back in time. A page may end within a millisecond, so the next page replaces the entries of that instant."""
-    found = page = await client.read_audit_log(**filters, limit=min(limit, PAGE))
-    while len(page.entries) == PAGE and len(found.entries) < limit and page.entries[0].at != page.entries[-1].at:
+    result = page = await client.read_audit_log(**filters, limit=min(limit, PAGE_SIZE))
+    while len(page.entries) == PAGE_SIZE and len(result.entries) < limit and page.entries[0].at != page.entries[-1].at:
         until = page.entries[0].at
-        page = await client.read_audit_log(**filters, until=until, limit=PAGE)
-        later = [entry for entry in found.entries if entry.at > until]
-        found = AuditPage(entries=[*page.entries, *later][-limit:], missing=found.missing | page.missing)
-    return found
+        page = await client.read_audit_log(**filters, until=until, limit=PAGE_SIZE)
+        later = [entry for entry in result.entries if entry.at > until]
+        result = AuditPage(entries=[*page.entries, *later][-limit:], missing=result.missing | page.missing)
+    return result
 
 
-def _row(entry: AuditEntry) -> dict[str, Any]:
+def _build_entry_row(entry: AuditEntry) -> dict[str, Any]:
     return {
         "at": entry.at,
         "who": entry.who or "-",
@@ -78,16 +80,17 @@ def _row(entry: AuditEntry) -> dict[str, Any]:
         "node": entry.node,
         "skipped": entry.skipped or None,
         "tenant": entry.tenant,
-        "changes": "; ".join(change_lines(entry.changes)) or None,
+        "changes": "; ".join(format_changes(entry.changes)) or None,
     }
 
 
-def _verify(output: Output, endpoint: Endpoint) -> int:
+def _verify_logs(output: Output, endpoint: Endpoint) -> int:
     """Exit code 1: a log was changed. 3: a node did not answer."""
-    found = call(endpoint, Client.check_audit_logs)
+    checks = call_mesh(endpoint, Client.check_audit_logs)
     rows = [
-        {"node": each.node, "entries": each.entries, "result": "sound" if each.sound else each.reason} for each in found
+        {"node": each.node, "entries": each.entries, "result": "sound" if each.sound else each.reason}
+        for each in checks
     ]
-    emit(found, rows, output)
-    states = {each.sound for each in found}
+    print_result(checks, rows, output)
+    states = {each.sound for each in checks}
     return choose_exit_code(failed=False in states, partly=None in states)

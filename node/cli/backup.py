@@ -24,17 +24,17 @@ from collect_node.schema.backup import (
     SettingsBackup,
     TaskHistory,
 )
-from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, clean
-from node.cli.output import emit, facts
-from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, call, confirm
-from node.clock import wall_ms
+from node.cli.failures import FAILED, OK, PARTLY, USAGE, CommandError, sanitize_text
+from node.cli.output import format_pairs, print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, ask_confirmation, call_mesh
+from node.clock import read_wall_ms
 
 if TYPE_CHECKING:
-    from node.backup.replay import Replay
+    from node.backup.replay import BackupReplay
     from node.backup.stores import BackupStore
 
-DIFFERS = "the mesh has or had another task of this name; --prefix restores it under a new name"
-OVERTAKEN = (
+NAME_TAKEN_MESSAGE = "the mesh has or had another task of this name; --prefix restores it under a new name"
+OVERTAKEN_MESSAGE = (
     "some tasks started over after that time, so their sinks refuse the older state. Add `--sinks current` to let them "
     "collect everything again and replace their records, or `--sinks restored` if the sinks are as they were then"
 )
@@ -50,37 +50,37 @@ def key(file: Path, /) -> None:
     Args:
         file: The file for the private key. It must not exist.
     """
-    from node.backup.objects import new_keys
+    from node.backup.objects import generate_keys
 
-    keys = new_keys()
+    keys = generate_keys()
     try:
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as opened:
             opened.write(f"# public key: {keys.recipient}\n{keys.identity}\n")
     except OSError as error:
-        raise Failure(f"{file} cannot be created: {error.strerror}; choose another name", USAGE) from None
+        raise CommandError(f"{file} cannot be created: {error.strerror}; choose another name", USAGE) from None
     print(f"# Keep {file} away from the nodes. Without it nobody can read the backup.")
     print("# Add these lines to node.toml on every node, with your folder or s3://bucket/folder:")
     print(f'[backup]\nurl = "/mnt/backup"\nrecipients = ["{keys.recipient}"]')
 
 
-def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Show how many seconds the backup of each node is behind, and how its last drill ended.
 
     For example:
 
         collect backup status
     """
-    return _print_statuses(call(endpoint, Client.get_backup_status), output)
+    return _print_statuses(call_mesh(endpoint, Client.get_backup_status), output)
 
 
-def drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Have each node read some tasks from the backup, and compare them with its own. Nodes also do it every week.
 
     For example:
 
         collect backup drill
     """
-    return _print_statuses(call(endpoint, Client.run_backup_drill), output)
+    return _print_statuses(call_mesh(endpoint, Client.run_backup_drill), output)
 
 
 def _print_statuses(backups: list[BackupStatus], output: Output) -> int:
@@ -94,7 +94,7 @@ def _print_statuses(backups: list[BackupStatus], output: Output) -> int:
         }
         for backup in backups
     ]
-    emit(backups, rows, output)
+    print_result(backups, rows, output)
     return FAILED if any(backup.error or (backup.drill and backup.drill.problems) for backup in backups) else OK
 
 
@@ -106,15 +106,17 @@ def _describe_drill(drill: DrillResult | None) -> str:
     return f"passed at {drill.at}, {drill.facts:,} facts compared"
 
 
-class Found(NamedTuple):
-    """A task of the backup, or the `tasks` of one bulk submit. `anew`: it must start over to replace its sink."""
+class RestoreCandidate(NamedTuple):
+    """A task of the backup, or the `tasks` of one bulk submit. `starts_over`: it must start over to
+    replace its sink.
+    """
 
     label: str
     tasks: int
     unfinished: int
     secrets: set[str]
     history: TaskHistory
-    anew: bool
+    starts_over: bool
 
 
 def restore(
@@ -123,7 +125,7 @@ def restore(
     *,
     identity: Path,
     at: str | None = None,
-    task: Many = (),
+    task: RepeatedOption = (),
     tenant: str | None = None,
     prefix: str = "",
     mesh: str | None = None,
@@ -132,7 +134,7 @@ def restore(
     resume: Flag = False,
     plan: Flag = False,
     yes: Flag = False,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Bring tasks from a backup into a mesh. The command first says what it will do and what is missing, then asks.
 
@@ -156,126 +158,130 @@ def restore(
         plan: Only say what would be done.
         yes: Do not ask.
     """
-    call(endpoint, Client.list_secrets)  # detect a wrong URL or token before the long read
-    replay = _read(backup, mesh, _identities(identity), _time(at))
-    latest = _latest(replay, backup) if at and not prefix and sinks != "restored" else None
-    found = list(_chosen(replay, latest, task, tenant, prefix))
-    planned = call(endpoint, lambda client: _send(client, found, plan=True))
-    new = [one for one, answer in zip(found, planned, strict=True) if answer.result == "imported"]
-    _tell(replay, found, planned, endpoint, resume=resume, settings=settings)
-    wrong = _problems(replay.problems + _refusals(found, planned))
-    if not found and not settings:
-        raise Failure("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
-    if sinks is None and not plan and any(one.anew for one in new):
-        raise Failure(OVERTAKEN, USAGE)
+    call_mesh(endpoint, Client.list_secrets)  # detect a wrong URL or token before the long read
+    replay = _read_backup(backup, mesh, _read_identities(identity), _parse_restore_time(at))
+    latest = _read_to_end(replay, backup) if at and not prefix and sinks != "restored" else None
+    candidates = list(_select_candidates(replay, latest, task, tenant, prefix))
+    planned = call_mesh(endpoint, lambda client: _import_candidates(client, candidates, plan=True))
+    new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
+    _print_plan(replay, candidates, planned, endpoint, resume=resume, settings=settings)
+    has_problems = _print_problems(replay.problems + _list_refusals(candidates, planned))
+    if not candidates and not settings:
+        raise CommandError("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
+    if sinks is None and not plan and any(candidate.starts_over for candidate in new):
+        raise CommandError(OVERTAKEN_MESSAGE, USAGE)
     if not plan and (new or settings):
         if not yes:
-            confirm("restore?")
+            ask_confirmation("restore?")
         if settings:
             _restore_settings(replay, endpoint)
-        done = call(endpoint, lambda client: _send(client, new, resume=resume))
-        wrong |= _problems(_refusals(new, done))
-        counts = _counts(new, done)
+        done = call_mesh(endpoint, lambda client: _import_candidates(client, new, resume=resume))
+        has_problems |= _print_problems(_list_refusals(new, done))
+        counts = _count_results(new, done)
         print(f"tasks restored: {counts['imported'] + counts['exists']:,}")
-    return PARTLY if wrong else OK
+    return PARTLY if has_problems else OK
 
 
-def _identities(file: Path) -> list[str]:
-    from node.backup.objects import identities_in
+def _read_identities(file: Path) -> list[str]:
+    from node.backup.objects import parse_identities
 
     try:
-        return identities_in(file.read_text(encoding="utf-8", errors="replace"))
+        return parse_identities(file.read_text(encoding="utf-8", errors="replace"))
     except (OSError, ValueError) as error:
         why = getattr(error, "strerror", error)
-        raise Failure(f"--identity {file}: {why}; name the file that `collect backup key` wrote", USAGE) from None
+        raise CommandError(f"--identity {file}: {why}; name the file that `collect backup key` wrote", USAGE) from None
 
 
-def _time(text: str | None) -> int:
-    """Unix milliseconds. Without a time, a day ahead: the clocks of nodes may be fast."""
-    from node.spec.units import duration
+def _parse_restore_time(text: str | None) -> int:
+    """Return Unix milliseconds. The default is a day ahead, because the clocks of nodes may be fast."""
+    from node.spec.units import parse_duration
 
     if text is None:
-        return wall_ms() + 86_400_000
+        return read_wall_ms() + 86_400_000
     try:
         if "-" not in text:
-            return max(0, wall_ms() - int(duration(text) * 1000))
+            return max(0, read_wall_ms() - int(parse_duration(text) * 1000))
         if (time := dt.datetime.fromisoformat(text)).tzinfo is not None and 1970 < time.year < 9999:
             return round(time.timestamp() * 1000)
     except ValueError:
         pass
-    raise Failure(f"--at {text}: give a time with its zone, such as 2026-03-01T12:00:00Z, or an age such as 2h", USAGE)
+    raise CommandError(
+        f"--at {text}: give a time with its zone, such as 2026-03-01T12:00:00Z, or an age such as 2h", USAGE
+    )
 
 
-def _read(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "Replay":
-    from node.backup.replay import Replay
+def _read_backup(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "BackupReplay":
+    from node.backup.replay import BackupReplay
     from node.backup.stores import BackupStore
 
     try:
         store = BackupStore(url)
-        replay = Replay(store, identities, at_ms)
-        replay.read_mesh(_mesh(store, url, mesh))
+        replay = BackupReplay(store, identities, at_ms)
+        replay.read_mesh(_choose_mesh(store, url, mesh))
     except OSError as error:
-        raise Failure(f"{url} cannot be read: {error.strerror or error}") from None
+        raise CommandError(f"{url} cannot be read: {error.strerror or error}") from None
     if not replay.last and replay.problems:
-        raise Failure(f"no object can be read; check --identity. {clean(replay.problems[0])}")
+        raise CommandError(f"no object can be read; check --identity. {sanitize_text(replay.problems[0])}")
     if not replay.last:
-        raise Failure(f"the backup in {url} begins after that time; give a later --at")
+        raise CommandError(f"the backup in {url} begins after that time; give a later --at")
     return replay
 
 
-def _latest(replay: "Replay", url: str) -> "Replay":
+def _read_to_end(replay: "BackupReplay", url: str) -> "BackupReplay":
     try:
-        return replay.until(_time(None))
+        return replay.replay_until(_parse_restore_time(None))
     except OSError as error:
-        raise Failure(f"{url} cannot be read: {error.strerror or error}") from None
+        raise CommandError(f"{url} cannot be read: {error.strerror or error}") from None
 
 
-def _mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
-    from node.backup.replay import days_of
+def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
+    from node.backup.replay import list_days
 
-    meshes = {mesh: days for mesh in store.folders("") if mesh.isalnum() and (days := days_of(store, mesh))}
+    meshes = {mesh: days for mesh in store.folders("") if mesh.isalnum() and (days := list_days(store, mesh))}
     if wanted in meshes or (wanted is None and len(meshes) == 1):
         return wanted or min(meshes)
     if not meshes:
-        raise Failure(f"{url} has no backup; give the `url` from [backup] in node.toml", USAGE)
+        raise CommandError(f"{url} has no backup; give the `url` from [backup] in node.toml", USAGE)
     lines = [f"{url} has the backups of these meshes; choose one:"]
     for mesh, days in meshes.items():
         time = min(store.folders(f"{mesh}/{days[0]}"), default="000000")
-        lines.append(clean(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}"))
-    raise Failure("\n".join(lines), USAGE)
+        lines.append(
+            sanitize_text(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}")
+        )
+    raise CommandError("\n".join(lines), USAGE)
 
 
-def _chosen(
-    replay: "Replay", latest: "Replay | None", patterns: Sequence[str], tenant: str | None, prefix: str
-) -> Iterator[Found]:
-    from node.backup.replay import begin_anew, overtaken, renamed
-    from sharding.ids import parse
-    from state.storage.archive import packed
+def _select_candidates(
+    replay: "BackupReplay", latest: "BackupReplay | None", patterns: Sequence[str], tenant: str | None, prefix: str
+) -> Iterator[RestoreCandidate]:
+    from node.backup.replay import advance_generations, find_overtaken_tasks, rename_history
+    from sharding.ids import parse_task_id
+    from state.storage.archive import compress_facts
 
     # A batch is restored as a whole, and goes by the id of its first task.
-    patterns = [str(task._replace(place=0)) if (task := parse(one)) else one for one in patterns]
-    for original in replay.histories():
-        name = original.entry.name or ""
+    patterns = [str(task._replace(group_index=0)) if (task := parse_task_id(text)) else text for text in patterns]
+    for original in replay.iter_histories():
+        name = original.group.name or ""
         names = (str(original.id), name, name.partition(".")[0])
-        matches = not patterns or any(fnmatchcase(one, pattern) for one in names for pattern in patterns)
-        if not matches or tenant not in (None, original.entry.tenant) or (prefix and not name):
+        matches = not patterns or any(fnmatchcase(text, pattern) for text in names for pattern in patterns)
+        if not matches or tenant not in (None, original.group.tenant) or (prefix and not name):
             continue
         try:
-            history = renamed(original, prefix + name) if prefix else original
+            history = rename_history(original, prefix + name) if prefix else original
         except ValueError:
-            raise Failure(
+            raise CommandError(
                 f"--prefix {prefix}: {prefix}{name} is not a valid name for a task; try old-", USAGE
             ) from None
-        if behind := overtaken(history, latest) if latest else {}:
-            begin_anew(history, behind)
-        label, unfinished = history.entry.name or str(history.id), history.unfinished()
-        if len(data := packed(list(history.ledger.facts()))) > MAX_HISTORY:
+        if behind := find_overtaken_tasks(history, latest) if latest else {}:
+            advance_generations(history, behind)
+        label, unfinished = history.group.name or str(history.id), history.list_unfinished()
+        if len(data := compress_facts(list(history.ledger.iter_facts()))) > MAX_HISTORY:
             replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
             continue
-        secrets = {secret for work in unfinished for secret in work.needs.secrets}
-        yield Found(
+        secrets = {secret for task_state in unfinished for secret in task_state.needs.secrets}
+        yield RestoreCandidate(
             label,
-            history.count(),
+            history.count_tasks(),
             len(unfinished),
             secrets,
             TaskHistory.from_bytes(str(history.id), data),
@@ -283,72 +289,78 @@ def _chosen(
         )
 
 
-async def _send(
-    client: Client, found: Sequence[Found], *, plan: bool = False, resume: bool = False
+async def _import_candidates(
+    client: Client, candidates: Sequence[RestoreCandidate], *, plan: bool = False, resume: bool = False
 ) -> list[ImportResult]:
     from state.envelope import chunk_by_size
 
-    answers, room = [], 256 << 10
-    for some in chunk_by_size(found, lambda one: len(one.history.facts) + 2 * room // MAX_HISTORIES, room):
-        answers += await client.import_tasks(ImportRequest([one.history for one in some], plan=plan, resume=resume))
+    answers, max_bytes = [], 256 << 10
+    for chunk in chunk_by_size(
+        candidates, lambda candidate: len(candidate.history.facts) + 2 * max_bytes // MAX_HISTORIES, max_bytes
+    ):
+        answers += await client.import_tasks(
+            ImportRequest([candidate.history for candidate in chunk], plan=plan, resume=resume)
+        )
     return answers
 
 
-def _restore_settings(replay: "Replay", endpoint: Endpoint) -> None:
+def _restore_settings(replay: "BackupReplay", endpoint: Endpoint) -> None:
     async def send_records(client: Client) -> None:
         for kind, (_, records) in replay.shared.items():
             for changed in await client.restore_settings(SettingsBackup({kind: base64.b64encode(records).decode()})):
                 print(f"{changed} restored")
 
-    call(endpoint, send_records)
+    call_mesh(endpoint, send_records)
 
 
-def _tell(
-    replay: "Replay",
-    found: list[Found],
+def _print_plan(
+    replay: "BackupReplay",
+    candidates: list[RestoreCandidate],
     planned: list[ImportResult],
     endpoint: Endpoint,
     *,
     resume: bool,
     settings: bool,
 ) -> None:
-    from node.core.task_view import instant
+    from node.core.task_view import format_timestamp
 
-    new = [one for one, answer in zip(found, planned, strict=True) if answer.result == "imported"]
-    counts, unfinished = _counts(found, planned), sum(one.unfinished for one in new)
-    there = {secret.name for secret in call(endpoint, Client.list_secrets)}
-    secrets = ", ".join(sorted({name for one in new for name in one.secrets} - there))
-    then = "they continue at once" if resume else "they wait for `collect resume`"
-    ends = {f"node {node}": instant(min(last.until_ms, replay.at_ms)) for node, last in sorted(replay.last.items())}
+    new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
+    counts, unfinished = _count_results(candidates, planned), sum(candidate.unfinished for candidate in new)
+    existing = {secret.name for secret in call_mesh(endpoint, Client.list_secrets)}
+    secrets = ", ".join(sorted({name for candidate in new for name in candidate.secrets} - existing))
+    next_step = "they continue at once" if resume else "they wait for `collect resume`"
+    ends = {
+        f"node {node}": format_timestamp(min(last.until_ms, replay.at_ms)) for node, last in sorted(replay.last.items())
+    }
     lines = {
         "tasks to restore": counts["imported"],
-        "such as": ", ".join(one.label for one in new[:5]) or None,
-        "unfinished": f"{unfinished:,}; {then}" if unfinished else None,
-        "started over later": ", ".join(one.label for one in new if one.anew) or None,
+        "such as": ", ".join(candidate.label for candidate in new[:5]) or None,
+        "unfinished": f"{unfinished:,}; {next_step}" if unfinished else None,
+        "started over later": ", ".join(candidate.label for candidate in new if candidate.starts_over) or None,
         "in the mesh already": counts["exists"] or None,
         "missing secrets": f"{secrets}; store them with `collect secrets set`" if secrets else None,
         "settings and tokens": "to restore" if settings else "left out; --settings restores them",
     }
-    print(facts({clean(node): f"read until {end}" for node, end in ends.items()} | lines), flush=True)
+    print(format_pairs({sanitize_text(node): f"read until {end}" for node, end in ends.items()} | lines), flush=True)
 
 
-def _counts(found: list[Found], answers: list[ImportResult]) -> Counter[str]:
+def _count_results(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> Counter[str]:
     counts = Counter[str]()
-    for one, answer in zip(found, answers, strict=True):
-        counts[answer.result] += one.tasks
+    for candidate, answer in zip(candidates, answers, strict=True):
+        counts[answer.result] += candidate.tasks
     return counts
 
 
-def _refusals(found: list[Found], answers: list[ImportResult]) -> list[str]:
-    pairs = zip(found, answers, strict=True)
+def _list_refusals(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> list[str]:
+    pairs = zip(candidates, answers, strict=True)
     return [
-        f"task {one.label}: {answer.reason or DIFFERS}"
-        for one, answer in pairs
+        f"task {candidate.label}: {answer.reason or NAME_TAKEN_MESSAGE}"
+        for candidate, answer in pairs
         if answer.result in ("differs", "refused")
     ]
 
 
-def _problems(problems: list[str]) -> bool:
+def _print_problems(problems: list[str]) -> bool:
     for problem in problems:
-        print(f"warning: {clean(problem)}", file=sys.stderr)
+        print(f"warning: {sanitize_text(problem)}", file=sys.stderr)
     return bool(problems)

@@ -14,25 +14,25 @@ import msgspec
 from collect_node import Client, ProblemError
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TERMINAL
-from node.cli.contexts import Target, target
-from node.cli.failures import FAILED, OK, USAGE, Failure
-from node.cli.output import facts
+from node.cli.contexts import ConnectionTarget, resolve_target
+from node.cli.failures import FAILED, OK, USAGE, CommandError
+from node.cli.output import format_pairs
 from node.cli.report import measure_seconds
-from node.cli.session import DEFAULT, Endpoint, call
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh
 
-POLL = 0.25
-SAMPLE = 200
+POLL_INTERVAL = 0.25
+SAMPLE_SIZE = 200
 """Ids that are looked up at the end, to find lost tasks."""
 RUN_POLL_INTERVAL = 0.1
 COLUMNS = (
     "year,month,day,dep_time,sched_dep_time,dep_delay,arr_time,sched_arr_time,arr_delay,"
     "carrier,flight,tailnum,origin,dest,air_time,distance,hour,minute,time_hour"
 )
-PAUSE = 0.01
+REQUEST_INTERVAL = 0.01
 """Seconds between two requests, so that they measure the load instead of adding to it."""
 
 
-RECENT = 5000
+MAX_RECENT_IDS = 5000
 """Requests go to the newest ids; most older tasks have ended."""
 
 
@@ -44,7 +44,7 @@ def tasks(
     durability: int | None = None,
     timeout: float = 600.0,
     seed: int = 1,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Measure many small tasks, and control requests meanwhile.
 
@@ -63,80 +63,87 @@ def tasks(
         seed: Seed for the choice of control requests.
     """
     if min(tasks, batch, connections) < 1:
-        raise Failure("--tasks, --batch and --connections must be at least 1", USAGE)
-    aim = target(endpoint.url, endpoint.token_file, endpoint.context)
-    return call(
+        raise CommandError("--tasks, --batch and --connections must be at least 1", USAGE)
+    connection = resolve_target(endpoint.url, endpoint.token_file, endpoint.context)
+    return call_mesh(
         endpoint,
-        lambda client: Bench(client, aim, durability, random.Random(seed)).run(tasks, batch, connections, timeout),
+        lambda client: TaskBenchmark(client, connection, durability, random.Random(seed)).run(
+            tasks, batch, connections, timeout
+        ),
     )
 
 
-def line(number: int) -> bytes:
-    """One task as JSON, with about 200 bytes of options that no other task has."""
+def build_task_line(number: int) -> bytes:
+    """Encode one task as JSON, with about 200 bytes of options that no other task has."""
     payload = f"{number:012d}-" + f"{number * 2654435761 % 2**64:016x}" * 11 + "0123456789"
     spec = {"source": {"plugin": "bench", "payload": payload, "records": 1}, "sink": {"plugin": "discard"}}
     return msgspec.json.encode(spec)
 
 
-class Bench:
+class TaskBenchmark:
     """One measurement of one mesh."""
 
-    def __init__(self, client: Client, aim: Target, durability: int | None, chance: random.Random) -> None:
+    def __init__(
+        self, client: Client, connection: ConnectionTarget, durability: int | None, rng: random.Random
+    ) -> None:
         self.client = client
-        self.aim = aim
+        self.connection = connection
         self.durability = durability
-        self.chance = chance
+        self.rng = rng
         self.ids: list[str] = []
-        self.achieved = 2
+        self.achieved_durability = 2
 
     async def run(self, total: int, batch: int, connections: int, timeout: float) -> int:
         before = await self.client.get_cluster()
-        bodies = [b"\n".join(map(line, range(start, min(start + batch, total)))) for start in range(0, total, batch)]
-        control = ControlLoad(self.client, self.ids, self.chance, ending=True)
+        bodies = [
+            b"\n".join(map(build_task_line, range(start, min(start + batch, total))))
+            for start in range(0, total, batch)
+        ]
+        control = ControlLoad(self.client, self.ids, self.rng, may_end_tasks=True)
         try:
-            async with running(control), asyncio.timeout(timeout):
+            async with run_control_load(control), asyncio.timeout(timeout):
                 start = perf_counter()
                 await self._submit_all(bodies, self.client.urls, connections)
                 submitted = perf_counter() - start
-                await self._all_ended(ended(before) + len(self.ids))
+                await self._wait_until_ended(count_ended(before) + len(self.ids))
                 completed = perf_counter() - start
         except TimeoutError:
             accepted = f"{len(self.ids):,} tasks were accepted, but some had not ended"
-            raise Failure(f"{accepted} after {timeout:g} s; raise --timeout") from None
-        lost = await self._lost()
+            raise CommandError(f"{accepted} after {timeout:g} s; raise --timeout") from None
+        lost = await self._find_lost()
         rates = {
             "nodes": str(sum(node.state == "alive" for node in before.nodes)),
-            "tasks": f"{len(self.ids):,} of {total:,} accepted, on {self.achieved} disks",
+            "tasks": f"{len(self.ids):,} of {total:,} accepted, on {self.achieved_durability} disks",
             "submit": f"{len(self.ids) / submitted:,.0f} tasks/s ({submitted:.1f} s)",
             "complete": f"{len(self.ids) / completed:,.0f} tasks/s ({completed:.1f} s)",
-            **control.report(),
-            "check": f"{min(SAMPLE, len(self.ids))} ids looked up, {len(lost)} not found or not ended",
+            **control.summarize_latency(),
+            "check": f"{min(SAMPLE_SIZE, len(self.ids))} ids looked up, {len(lost)} not found or not ended",
         }
-        print(facts(rates))
+        print(format_pairs(rates))
         return OK if len(self.ids) == total and not lost else FAILED
 
     async def _submit_all(self, bodies: Sequence[bytes], urls: Sequence[str], connections: int) -> None:
         """Send all bodies through `connections` clients. Each client starts with a different node."""
         waiting = iter(bodies)
 
-        async def work(first: int) -> None:
+        async def submit_bodies(first: int) -> None:
             order = [*urls[first % len(urls) :], *urls[: first % len(urls)]]
-            async with Client(order, self.aim.token) as client:
+            async with Client(order, self.connection.token) as client:
                 for body in waiting:
                     answer = await client.submit_batch(body, durability=self.durability)
                     self.ids += [ref for ref in answer.ids if ref is not None]
-                    self.achieved = min(self.achieved, answer.durability)
+                    self.achieved_durability = min(self.achieved_durability, answer.durability)
 
-        await asyncio.gather(*map(work, range(connections)))
+        await asyncio.gather(*map(submit_bodies, range(connections)))
 
-    async def _all_ended(self, wanted: int) -> None:
-        while ended(await self.client.get_cluster()) < wanted:
-            await asyncio.sleep(POLL)
+    async def _wait_until_ended(self, wanted: int) -> None:
+        while count_ended(await self.client.get_cluster()) < wanted:
+            await asyncio.sleep(POLL_INTERVAL)
 
-    async def _lost(self) -> list[str]:
-        """The ids in a sample that no node knows, or whose tasks have not ended."""
+    async def _find_lost(self) -> list[str]:
+        """Return the ids in a sample that no node knows, or whose tasks have not ended."""
         lost = []
-        for ref in self.chance.sample(self.ids, min(SAMPLE, len(self.ids))):
+        for ref in self.rng.sample(self.ids, min(SAMPLE_SIZE, len(self.ids))):
             try:
                 if (await self.client.get_task(ref)).state not in TERMINAL:
                     lost.append(ref)
@@ -145,12 +152,12 @@ class Bench:
         return lost
 
 
-def ended(cluster: Cluster) -> int:
+def count_ended(cluster: Cluster) -> int:
     return sum(count for state, count in cluster.tasks.items() if state in TERMINAL)
 
 
 @asynccontextmanager
-async def running(control: "ControlLoad") -> AsyncIterator[None]:
+async def run_control_load(control: "ControlLoad") -> AsyncIterator[None]:
     """Send control requests inside the block. If they fail, the error is raised when the block ends."""
     task: asyncio.Task[Any] = asyncio.create_task(control.run())
     try:
@@ -166,7 +173,7 @@ def records(
     rows: int = 1_000_000,
     folder: Path = Path(),
     seed: int = 1,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Measure one large collection from CSV to JSONL, and control requests meanwhile.
 
@@ -180,15 +187,15 @@ def records(
         seed: Seed for the choice of control requests.
     """
     if rows < 1:
-        raise Failure("--rows must be at least 1", USAGE)
+        raise CommandError("--rows must be at least 1", USAGE)
     try:
-        with tempfile.TemporaryDirectory(prefix="collect-bench-", dir=folder) as made:
-            size = write_rows(Path(made, "rows.csv"), rows)
-            name = Path(made).name
+        with tempfile.TemporaryDirectory(prefix="collect-bench-", dir=folder) as temporary:
+            size = write_rows(Path(temporary, "rows.csv"), rows)
+            name = Path(temporary).name
             print(f"{rows:,} rows, {size / rows:.1f} bytes each", flush=True)
-            return call(endpoint, lambda client: _measure(client, name, rows, random.Random(seed)))
+            return call_mesh(endpoint, lambda client: _measure_collection(client, name, rows, random.Random(seed)))
     except OSError as error:
-        raise Failure(f"{folder}: {error.strerror}", USAGE) from None
+        raise CommandError(f"{folder}: {error.strerror}", USAGE) from None
 
 
 def write_rows(path: Path, rows: int) -> int:
@@ -204,24 +211,24 @@ def write_rows(path: Path, rows: int) -> int:
         return file.tell()
 
 
-async def _measure(client: Client, folder: str, rows: int, chance: random.Random) -> int:
+async def _measure_collection(client: Client, folder: str, rows: int, rng: random.Random) -> int:
     spec = {
         "source": {"plugin": "csv", "path": f"{folder}/rows.csv"},
         "sink": {"plugin": "jsonl", "path": f"{folder}/out"},
     }
     task = await client.submit_task(spec)
-    control = ControlLoad(client, [task.id], chance, ending=False)
-    async with running(control):
+    control = ControlLoad(client, [task.id], rng, may_end_tasks=False)
+    async with run_control_load(control):
         while task.state not in TERMINAL:
             await asyncio.sleep(RUN_POLL_INTERVAL)
             task = await client.get_task(task.id)
     await client.delete_task(task.id)  # its files are removed, and `collect verify` would miss them
     written = task.run.records.written if task.run else 0
-    shown = {"state": task.state, "reason": task.reason, "records": f"{written:,}"}
+    summary = {"state": task.state, "reason": task.reason, "records": f"{written:,}"}
     seconds = task.run and measure_seconds(task.run.started_at, task.run.finished_at)
     if seconds:
-        shown["rate"] = f"{written / seconds:,.0f} records/s ({seconds:.2f} s)"
-    print(facts({**shown, **control.report()}))
+        summary["rate"] = f"{written / seconds:,.0f} records/s ({seconds:.2f} s)"
+    print(format_pairs({**summary, **control.summarize_latency()}))
     return OK if task.state == "succeeded" and written == rows else FAILED
 
 
@@ -230,39 +237,39 @@ class ControlLoad:
     by name.
     """
 
-    def __init__(self, client: Client, live: Sequence[str], chance: random.Random, *, ending: bool) -> None:
-        """`ending`: whether tasks may also be paused and cancelled."""
+    def __init__(self, client: Client, live: Sequence[str], rng: random.Random, *, may_end_tasks: bool) -> None:
+        """`may_end_tasks`: whether tasks may also be paused and cancelled."""
         self.client = client
         self.live = live
-        self.chance = chance
+        self.rng = rng
         self.times: dict[str, list[float]] = {}
         self.refused = 0
-        self.ending = ending
+        self.may_end_tasks = may_end_tasks
 
     async def run(self) -> None:
         """Send requests until cancelled."""
         while True:
             if self.live:
-                await self._one(self.chance.choice(self.live[-RECENT:]))
-            await asyncio.sleep(PAUSE)
+                await self._send_random_request(self.rng.choice(self.live[-MAX_RECENT_IDS:]))
+            await asyncio.sleep(REQUEST_INTERVAL)
 
-    async def _one(self, ref: str) -> None:
+    async def _send_random_request(self, ref: str) -> None:
         client = self.client
-        match self.chance.randrange(8 if self.ending else 6):
+        match self.rng.randrange(8 if self.may_end_tasks else 6):
             case 0 | 1 | 2:
-                await self._timed("get", lambda: client.get_task(ref))
+                await self._time_call("get", lambda: client.get_task(ref))
             case 3 | 4:
-                priority = self.chance.randrange(10)
-                await self._timed("priority", lambda: client.update_task(ref, {"priority": priority}))
+                priority = self.rng.randrange(10)
+                await self._time_call("priority", lambda: client.update_task(ref, {"priority": priority}))
             case 5:
-                await self._timed("list", lambda: client.list_tasks(limit=100))
+                await self._time_call("list", lambda: client.list_tasks(limit=100))
             case 6:
-                await self._timed("pause", lambda: client.control_task(ref, "pause"))
-                await self._timed("resume", lambda: client.control_task(ref, "resume"))
+                await self._time_call("pause", lambda: client.control_task(ref, "pause"))
+                await self._time_call("resume", lambda: client.control_task(ref, "resume"))
             case _:
-                await self._timed("cancel", lambda: client.control_task(ref, "cancel"))
+                await self._time_call("cancel", lambda: client.control_task(ref, "cancel"))
 
-    async def _timed(self, name: str, call: Callable[[], Awaitable[Any]]) -> None:
+    async def _time_call(self, name: str, call: Callable[[], Awaitable[Any]]) -> None:
         """Time one call. A refusal counts as an answer: the task may have ended already."""
         start = perf_counter()
         try:
@@ -271,14 +278,14 @@ class ControlLoad:
             self.refused += 1
         self.times.setdefault(name, []).append(perf_counter() - start)
 
-    def report(self) -> dict[str, str]:
-        """p50 and p99 of all calls, and of each kind of call."""
-        every = [seconds for times in self.times.values() for seconds in times]
+    def summarize_latency(self) -> dict[str, str]:
+        """Return p50 and p99 of all calls, and of each kind of call."""
+        all_times = [seconds for times in self.times.values() for seconds in times]
         kinds = {f"  {name}": times for name, times in sorted(self.times.items())}
-        return {name: _spread(times) for name, times in {"control": every, **kinds}.items()}
+        return {name: _format_percentiles(times) for name, times in {"control": all_times, **kinds}.items()}
 
 
-def _spread(times: Sequence[float]) -> str:
+def _format_percentiles(times: Sequence[float]) -> str:
     if not times:
         return "none"
     ordered = sorted(times)

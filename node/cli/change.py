@@ -9,12 +9,21 @@ from collect_node import Client, ProblemError
 from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.control import Yes
-from node.cli.failures import USAGE, Failure, clean, refusal, refusal_code
-from node.cli.output import change_lines
-from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, exit_code, parse_value
+from node.cli.failures import USAGE, CommandError, build_refusal_error, refusal_code, sanitize_text
+from node.cli.output import format_changes
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Ref,
+    Tenant,
+    ask_confirmation,
+    call_mesh,
+    combine_exit_codes,
+    parse_value,
+)
 from node.cli.spec_files import read_specs
-from node.problems import invalid
-from node.spec.problems import InvalidSpec, differences
+from node.problems import build_validation_error
+from node.spec.problems import InvalidSpec, diff_specs
 from node.spec.sinks import split_sinks
 
 SECTIONS = {
@@ -30,7 +39,7 @@ def set_fields(
     /,
     *changes: Annotated[str, Parameter(name="key=value")],
     tenant: Tenant = None,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Change the priority, the limits or the retry policy of a task, even while it runs.
 
@@ -43,20 +52,20 @@ def set_fields(
         changes: `priority`, or a key of the sections `[limits]` and `[retry]` of the task file. The value `none`
             removes a limit.
     """
-    wanted = _wanted(changes)
+    wanted = _build_patch(changes)
 
-    async def work(client: Client) -> list[tuple[Task, Task]]:
+    async def patch_tasks(client: Client) -> list[tuple[Task, Task]]:
         tasks = await client.find_tasks(ref, tenant=tenant)
         return [(before, await client.update_task(before.id, wanted)) for before in tasks]
 
-    for before, after in call(endpoint, work):
+    for before, after in call_mesh(endpoint, patch_tasks):
         _print_changes(before, after)
 
 
 def apply(
     *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
     yes: Yes = False,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Make tasks match their files: submit new tasks, and change those that exist.
 
@@ -70,54 +79,54 @@ def apply(
         files: Task files. Each task needs a name. Use - for standard input.
     """
     if not files:
-        raise Failure("name a task file, such as: collect apply task.toml (- reads standard input)", USAGE)
+        raise CommandError("name a task file, such as: collect apply task.toml (- reads standard input)", USAGE)
     specs = [spec for name in files for spec in read_specs(name)]
     for label, spec in specs:
         if not isinstance(spec.get("name"), str):
-            raise Failure(f"{label}: the task has no name, so it cannot be found again; add one", USAGE)
-    tasks = [task for label, spec in specs for task in tasks_of(label, spec)]
-    if not yes and (losses := call(endpoint, lambda client: _losses(client, tasks))):
+            raise CommandError(f"{label}: the task has no name, so it cannot be found again; add one", USAGE)
+    tasks = [task for label, spec in specs for task in expand_sinks(label, spec)]
+    if not yes and (losses := call_mesh(endpoint, lambda client: _list_state_losses(client, tasks))):
         print("\n".join(losses))
-        confirm("forget cursor and coverage, and let the next run replace all that was collected?")
+        ask_confirmation("forget cursor and coverage, and let the next run replace all that was collected?")
 
-    async def work(client: Client) -> list[Failure]:
-        refused = await _apply(client, tasks)
+    async def apply_specs(client: Client) -> list[CommandError]:
+        refused = await _apply_specs(client, tasks)
         for label, spec in specs:
             if "sinks" in spec:
-                await _tell_left(client, label, spec)
+                await _warn_removed_sinks(client, label, spec)
         return refused
 
-    refused = call(endpoint, work)
+    refused = call_mesh(endpoint, apply_specs)
     for text in refused:
         print(text, file=sys.stderr)
-    return exit_code(refused, len(tasks))
+    return combine_exit_codes(refused, len(tasks))
 
 
-def tasks_of(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
-    """The tasks of a spec: one for each of its `sinks`, with a label that names it."""
+def expand_sinks(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """Return one task for each of the spec's `sinks`, with a label that names it."""
     try:
         tasks = split_sinks(spec).values()
     except InvalidSpec as error:
-        raise refusal(label, invalid(error.items).problem) from None
+        raise build_refusal_error(label, build_validation_error(error.items).problem) from None
     return [(f"{label}: {task['name']}" if "sinks" in spec else label, task) for task in tasks]
 
 
-async def _losses(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
-    """The changes of the tasks that would lose a cursor or a coverage."""
+async def _list_state_losses(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
+    """List the changes that would make a task lose its cursor or its coverage."""
     lines = []
     for _, spec in specs:
         try:
-            task = await known(client, spec)
+            task = await find_existing_task(client, spec)
             if task and task.spec.get("mode", "full") != "full" and await client.list_runs(task.id):
                 (plan,) = await client.plan_task(spec)
-                lines += [f"{task.name}: {line}" for line in change_lines(plan.changes) if plan.anew]
+                lines += [f"{task.name}: {line}" for line in format_changes(plan.changes) if plan.anew]
         except ProblemError as error:
             if refusal_code(error.problem) != USAGE:  # errors in a file are reported when it is applied
                 raise
     return lines
 
 
-async def _tell_left(client: Client, label: str, spec: dict[str, Any]) -> None:
+async def _warn_removed_sinks(client: Client, label: str, spec: dict[str, Any]) -> None:
     """Warn about sinks that are no longer in the file. Their tasks keep running."""
     page = await client.list_tasks(name=f"{spec['name']}.*", tenant=spec.get("tenant", "default"))
     for task in page.items:
@@ -126,50 +135,49 @@ async def _tell_left(client: Client, label: str, spec: dict[str, Any]) -> None:
             print(f"warning: {task.name} is not in {label}, and stays as it is; {remedy}", file=sys.stderr)
 
 
-def _wanted(changes: tuple[str, ...]) -> dict[str, Any]:
-    """The body of the request."""
-    found: dict[str, Any] = {}
+def _build_patch(changes: tuple[str, ...]) -> dict[str, Any]:
+    patch: dict[str, Any] = {}
     for change in changes:
         key, _, value = change.partition("=")
         if key not in SECTIONS or not value:
-            raise Failure(f"{change!r}: write key=value, with one of the keys {', '.join(SECTIONS)}", USAGE)
+            raise CommandError(f"{change!r}: write key=value, with one of the keys {', '.join(SECTIONS)}", USAGE)
         section = SECTIONS[key]
-        (found if section is None else found.setdefault(section, {}))[key] = (
+        (patch if section is None else patch.setdefault(section, {}))[key] = (
             None if value == "none" else parse_value(value)
         )
-    if not found:
-        raise Failure("name at least one change, such as: collect set weather priority=9", USAGE)
-    return found
+    if not patch:
+        raise CommandError("name at least one change, such as: collect set weather priority=9", USAGE)
+    return patch
 
 
-async def _apply(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[Failure]:
-    """Returns the refusals."""
-    refused: list[Failure] = []
+async def _apply_specs(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[CommandError]:
+    """Submit or replace each task. Returns the refusals."""
+    refused: list[CommandError] = []
     for label, spec in specs:
         try:
-            before = await known(client, spec)
+            before = await find_existing_task(client, spec)
             if before is None:
                 task = await client.submit_task(spec)
-                print(f"{clean(task.name or task.id)}: submitted")
+                print(f"{sanitize_text(task.name or task.id)}: submitted")
                 _print_warnings(task)
             else:
                 _print_changes(before, await client.replace_task(before.id, spec, if_match=before.revision))
         except ProblemError as error:
-            refused.append(refusal(label, error.problem))
+            refused.append(build_refusal_error(label, error.problem))
     return refused
 
 
-async def known(client: Client, spec: dict[str, Any]) -> Task | None:
-    """The task that the file describes, if it exists."""
+async def find_existing_task(client: Client, spec: dict[str, Any]) -> Task | None:
+    """Return the task that the file describes, if it exists."""
     page = await client.list_tasks(name=spec["name"], tenant=spec.get("tenant", "default"))
     return next((task for task in page.items if task.name == spec["name"]), None)
 
 
 def _print_changes(before: Task, after: Task) -> None:
-    name, found = clean(after.name or after.id), differences(before.spec, after.spec)
-    for line in change_lines(found):
+    name, changes = sanitize_text(after.name or after.id), diff_specs(before.spec, after.spec)
+    for line in format_changes(changes):
         print(f"{name}: {line}")
-    if not found:
+    if not changes:
         print(f"{name}: unchanged")
     elif after.state in TERMINAL:
         print(f"{name} is {after.state}; `collect run {name}` runs it again", file=sys.stderr)
@@ -178,4 +186,4 @@ def _print_changes(before: Task, after: Task) -> None:
 
 def _print_warnings(task: Task) -> None:
     for warning in task.warnings:
-        print(f"warning: {clean(task.name or task.id)}: {clean(warning)}", file=sys.stderr)
+        print(f"warning: {sanitize_text(task.name or task.id)}: {sanitize_text(warning)}", file=sys.stderr)

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from node.cli.failures import USAGE, Failure
-from node.cli.output import emit
-from node.cli.session import Many, Output
+from node.cli.failures import USAGE, CommandError
+from node.cli.output import print_result
+from node.cli.session import Output, RepeatedOption
 
 if TYPE_CHECKING:
     from node.config.config import Config
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Name = Annotated[str, Parameter(help="Its name in task files and in node.toml, such as tap-mysql.")]
 ConfigFile = Annotated[Path | None, Parameter(help="The node.toml of the node.")]
 DataDir = Annotated[Path | None, Parameter(help="The data directory of the node, if a flag sets it.")]
-MANIFESTS = "source-declarative-manifest"
+MANIFEST_COMMAND = "source-declarative-manifest"
 """The command of airbyte-cdk that runs manifests."""
 
 
@@ -34,7 +34,9 @@ def install(
     name: Name,
     /,
     *,
-    package: Annotated[Many, Parameter(help="What pip installs. By default NAME. Repeat it for several.")] = (),
+    package: Annotated[
+        RepeatedOption, Parameter(help="What pip installs. By default NAME. Repeat it for several.")
+    ] = (),
     python: Annotated[str | None, Parameter(help="The Python to use, if the package needs another.")] = None,
     config: ConfigFile = None,
     data_dir: DataDir = None,
@@ -48,18 +50,18 @@ def install(
         collect connectors install target-jsonl
         collect connectors install tap-mysql --package pipelinewise-tap-mysql==1.5.6
     """
-    settings = _load(config, data_dir)
-    link = _link(settings, name)
+    settings = _load_config(config, data_dir)
+    link = _locate_link(settings, name)
     try:
         settings.node.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         link.parent.mkdir(exist_ok=True)
-        _replace(link, python or sys.executable, package or [name])
+        _install_environment(link, python or sys.executable, package or [name])
     except OSError as error:
-        raise Failure(f"{name} was not installed: {error.filename}: {error.strerror}") from None
-    print(f"installed {_versions(link)} in {link}")
+        raise CommandError(f"{name} was not installed: {error.filename}: {error.strerror}") from None
+    print(f"installed {_format_versions(link)} in {link}")
     if name not in settings.exec.programs:
         print("to allow it, add this to node.toml and restart the node:\n")
-        print(f'    [exec.programs]\n    {name} = ["{_command(link)}"]')
+        print(f'    [exec.programs]\n    {name} = ["{_guess_command(link)}"]')
 
 
 def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, output: Output = "table") -> None:
@@ -69,22 +71,22 @@ def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, outp
 
         collect connectors list
     """
-    from node.execution.programs import environments, executables
+    from node.execution.programs import find_executables, locate_environments
 
-    settings = _load(config, data_dir)
-    folder, found = environments(settings), executables(settings)
+    settings = _load_config(config, data_dir)
+    folder, installed = locate_environments(settings), find_executables(settings)
     names = {link.name for link in folder.glob("[!.]*")} | settings.exec.programs.keys()
-    states = dict.fromkeys(settings.exec.programs, "not installed") | dict.fromkeys(found, "ready")
+    states = dict.fromkeys(settings.exec.programs, "not installed") | dict.fromkeys(installed, "ready")
     rows = [
         {
             "name": name,
             "state": states.get(name, "not allowed"),
-            "packages": _versions(folder / name),
-            "file": found.get(name),
+            "packages": _format_versions(folder / name),
+            "file": installed.get(name),
         }
         for name in sorted(names)
     ]
-    emit(rows, rows, output)
+    print_result(rows, rows, output)
 
 
 def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None) -> None:
@@ -94,74 +96,76 @@ def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None
 
         collect connectors remove target-jsonl
     """
-    link = _link(_load(config, data_dir), name)
+    link = _locate_link(_load_config(config, data_dir), name)
     if not link.is_symlink():
-        raise Failure(
+        raise CommandError(
             f"{name} is not installed in {link.parent}; `collect connectors list` shows the installed programs",
             USAGE,
         )
     try:
         link.unlink()
     except OSError as error:
-        raise Failure(f"{link}: cannot be removed: {error.strerror}") from None
-    _sweep(link)
+        raise CommandError(f"{link}: cannot be removed: {error.strerror}") from None
+    _remove_stale_environments(link)
     print(f"removed {name}")
 
 
-def _load(file: Path | None, data_dir: Path | None) -> "Config":
-    from node.config.config import ConfigError, load
+def _load_config(file: Path | None, data_dir: Path | None) -> "Config":
+    from node.config.config import ConfigError, load_config
 
     try:
-        return load(file, os.environ, {"node.data_dir": str(data_dir)} if data_dir else {})
+        return load_config(file, os.environ, {"node.data_dir": str(data_dir)} if data_dir else {})
     except ConfigError as error:
-        raise Failure(str(error), USAGE) from None
+        raise CommandError(str(error), USAGE) from None
 
 
-def _link(settings: "Config", name: str) -> Path:
+def _locate_link(settings: "Config", name: str) -> Path:
     from node.config.values import PROGRAM
-    from node.execution.programs import environments
+    from node.execution.programs import locate_environments
 
     if not PROGRAM.fullmatch(name):
-        raise Failure(
+        raise CommandError(
             f"{name!r} is not a valid name: use letters, digits, _ and -, and give a version with --package",
             USAGE,
         )
-    return environments(settings) / name
+    return locate_environments(settings) / name
 
 
-def _replace(link: Path, python: str, packages: Sequence[str]) -> None:
+def _install_environment(link: Path, python: str, packages: Sequence[str]) -> None:
     new = Path(tempfile.mkdtemp(prefix=f".{link.name}.", dir=link.parent))
     pip = [str(new / "bin" / "python"), "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     try:
         for command in ([python, "-m", "venv", str(new)], [*pip, *packages]):
             if subprocess.run(command, check=False).returncode:  # noqa: S603 -- the operator's own words
-                raise Failure(f"{link.name} was not installed: {command[2]} has failed; check --package and --python")
+                raise CommandError(
+                    f"{link.name} was not installed: {command[2]} has failed; check --package and --python"
+                )
         (new / "link").symlink_to(new.name)
         (new / "link").replace(link)
     finally:
-        _sweep(link)
+        _remove_stale_environments(link)
 
 
-def _sweep(link: Path) -> None:
+def _remove_stale_environments(link: Path) -> None:
     """Remove the environments of this name that the link does not lead to."""
     for folder in link.parent.glob(f".{link.name}.*"):
         if folder.resolve() != link.resolve():
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _packages(link: Path) -> Iterator[importlib.metadata.Distribution]:
-    """The packages that were asked for, without their dependencies."""
+def _list_requested_packages(link: Path) -> Iterator[importlib.metadata.Distribution]:
+    """Yield the packages that the user installed, without their dependencies."""
     for package in importlib.metadata.distributions(path=[*map(str, link.glob("lib/*/site-packages"))]):
         if package.read_text("REQUESTED") is not None and package.name not in ("pip", "setuptools"):
             yield package
 
 
-def _versions(link: Path) -> str:
-    return ", ".join(sorted(f"{package.name} {package.version}" for package in _packages(link)))
+def _format_versions(link: Path) -> str:
+    return ", ".join(sorted(f"{package.name} {package.version}" for package in _list_requested_packages(link)))
 
 
-def _command(link: Path) -> str:
-    """The command that the user most likely means."""
-    points = (package.entry_points.select(group="console_scripts") for package in _packages(link))
-    names = [point.name for some in points for point in some]
-    return min(names, key=lambda name: (name != MANIFESTS, name != link.name, name), default=link.name)
+def _guess_command(link: Path) -> str:
+    """Return the command that the user most likely means."""
+    points = (package.entry_points.select(group="console_scripts") for package in _list_requested_packages(link))
+    names = [point.name for group in points for point in group]
+    return min(names, key=lambda name: (name != MANIFEST_COMMAND, name != link.name, name), default=link.name)

@@ -20,60 +20,60 @@ from urllib.parse import urlsplit
 import msgspec
 
 from collect_node.client.tokens import get_login_file
-from node.cli.failures import USAGE, Failure
+from node.cli.failures import USAGE, CommandError
 
 DEFAULT_URL = "http://127.0.0.1:8700"
 
 
-class Target(msgspec.Struct, frozen=True):
+class ConnectionTarget(msgspec.Struct, frozen=True):
     """The nodes to try, in this order, and the bearer token or None."""
 
     urls: tuple[str, ...]
     token: str | None
 
 
-class Context(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class MeshContext(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     urls: tuple[str, ...] = ()
     token_file: str | None = None
 
 
-class Contexts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ContextsFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     current: str | None = None
-    contexts: dict[str, Context] = {}
+    contexts: dict[str, MeshContext] = {}
 
 
-def target(
+def resolve_target(
     urls: Sequence[str],
     token_file: Path | None,
     context: str | None,
     environ: Mapping[str, str] | None = None,
-) -> Target:
+) -> ConnectionTarget:
     """Choose the nodes and the token. Raises Failure for an invalid URL, an unreadable token or an unknown context."""
     environ = os.environ if environ is None else environ
     from_environ = environ.get("COLLECT_URL", "").replace(",", " ").split()
     named = tuple(urls) or tuple(from_environ if context is None else ())
-    chosen = Context() if named and context is None else _context(context, environ)
-    found = named or chosen.urls or (DEFAULT_URL,)
+    chosen = MeshContext() if named and context is None else _find_context(context, environ)
+    node_urls = named or chosen.urls or (DEFAULT_URL,)
     if token_file is not None:
-        token: str | None = _token(token_file)
+        token: str | None = _read_token_file(token_file)
     else:
         token = environ.get("COLLECT_TOKEN") if context is None else None
-        token = _usable(token, "COLLECT_TOKEN") if token else None
-        token = token or (_token(Path(chosen.token_file).expanduser()) if chosen.token_file else None)
-    nodes = tuple(_url(url) for url in found)
-    return Target(nodes, token or _login(nodes))
+        token = _validate_token(token, "COLLECT_TOKEN") if token else None
+        token = token or (_read_token_file(Path(chosen.token_file).expanduser()) if chosen.token_file else None)
+    nodes = tuple(_normalize_url(url) for url in node_urls)
+    return ConnectionTarget(nodes, token or _read_login_token(nodes))
 
 
-def _login(urls: Sequence[str]) -> str | None:
-    """The token of `collect login`, if it was for all of these nodes."""
+def _read_login_token(urls: Sequence[str]) -> str | None:
+    """Return the token of `collect login`, if it was for all of these nodes."""
     try:
-        tokens = {_token(get_login_file(url)) for url in urls}
-    except Failure:
+        tokens = {_read_token_file(get_login_file(url)) for url in urls}
+    except CommandError:
         return None
     return tokens.pop() if len(tokens) == 1 else None
 
 
-def _url(text: str) -> str:
+def _normalize_url(text: str) -> str:
     url = text if "://" in text else f"http://{text}"
     try:
         parts = urlsplit(url)
@@ -81,61 +81,63 @@ def _url(text: str) -> str:
     except ValueError:
         usable = False
     if not usable:
-        raise Failure(f"{text!r} is not the URL of a node; use a URL such as {DEFAULT_URL}", USAGE)
+        raise CommandError(f"{text!r} is not the URL of a node; use a URL such as {DEFAULT_URL}", USAGE)
     return url.rstrip("/")
 
 
-def _token(path: Path) -> str:
+def _read_token_file(path: Path) -> str:
     try:
         token = path.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise Failure(f"token file {path} cannot be read: {error}", USAGE) from None
-    return _usable(token, f"token file {path}")
+        raise CommandError(f"token file {path} cannot be read: {error}", USAGE) from None
+    return _validate_token(token, f"token file {path}")
 
 
-def _usable(token: str, where: str) -> str:
-    """The token, if it is valid in an HTTP header. Errors never show it."""
+def _validate_token(token: str, where: str) -> str:
+    """Return the token if it is valid in an HTTP header. Errors never show it."""
     if not (token and token.isascii() and token.isprintable()) or " " in token:
-        raise Failure(f"{where} must hold one line with the token and nothing else", USAGE)
+        raise CommandError(f"{where} must hold one line with the token and nothing else", USAGE)
     return token
 
 
-def current(environ: Mapping[str, str] | None = None) -> str | None:
-    """The name of the current context, or None. Raises Failure if the file is invalid."""
-    return _contexts(_path(os.environ if environ is None else environ)).current
+def get_current_context(environ: Mapping[str, str] | None = None) -> str | None:
+    """Return the name of the current context, or None. Raises Failure if the file is invalid."""
+    return _load_contexts(_locate_contexts_file(os.environ if environ is None else environ)).current
 
 
-def every(environ: Mapping[str, str] | None = None) -> list[str]:
-    """The names of all contexts, the current one first. Raises Failure if there are none."""
-    path = _path(os.environ if environ is None else environ)
-    found = _contexts(path)
-    if not found.contexts:
-        raise Failure(f"there are no contexts in {path}; add a table [contexts.NAME] with urls for each mesh", USAGE)
-    return sorted(found.contexts, key=lambda name: (name != found.current, name))
+def list_contexts(environ: Mapping[str, str] | None = None) -> list[str]:
+    """Return the names of all contexts, the current one first. Raises Failure if there are none."""
+    path = _locate_contexts_file(os.environ if environ is None else environ)
+    config = _load_contexts(path)
+    if not config.contexts:
+        raise CommandError(
+            f"there are no contexts in {path}; add a table [contexts.NAME] with urls for each mesh", USAGE
+        )
+    return sorted(config.contexts, key=lambda name: (name != config.current, name))
 
 
-def _path(environ: Mapping[str, str]) -> Path:
+def _locate_contexts_file(environ: Mapping[str, str]) -> Path:
     config = Path(environ.get("XDG_CONFIG_HOME") or Path(environ.get("HOME", "~"), ".config").expanduser())
     return config / "collect" / "contexts.toml"
 
 
-def _context(name: str | None, environ: Mapping[str, str]) -> Context:
-    path = _path(environ)
-    found = _contexts(path)
-    wanted = name or found.current
+def _find_context(name: str | None, environ: Mapping[str, str]) -> MeshContext:
+    path = _locate_contexts_file(environ)
+    config = _load_contexts(path)
+    wanted = name or config.current
     if wanted is None:
-        return Context()
-    if wanted not in found.contexts:
-        known = ", ".join(sorted(found.contexts)) or "none"
-        raise Failure(f"no context {wanted!r} in {path} (known: {known})", USAGE)
-    return found.contexts[wanted]
+        return MeshContext()
+    if wanted not in config.contexts:
+        known = ", ".join(sorted(config.contexts)) or "none"
+        raise CommandError(f"no context {wanted!r} in {path} (known: {known})", USAGE)
+    return config.contexts[wanted]
 
 
-def _contexts(path: Path) -> Contexts:
+def _load_contexts(path: Path) -> ContextsFile:
     try:
         table: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
-        return msgspec.convert(table, Contexts)
+        return msgspec.convert(table, ContextsFile)
     except (FileNotFoundError, NotADirectoryError):
-        return Contexts()
+        return ContextsFile()
     except (OSError, ValueError) as error:
-        raise Failure(f"{path}: {error}", USAGE) from None
+        raise CommandError(f"{path}: {error}", USAGE) from None

@@ -15,18 +15,29 @@ from cyclopts import Parameter
 
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Task, is_selected
-from node.cli.failures import FAILED, OK, USAGE, Failure, problem_text, refusal_code
-from node.cli.output import Format, table
-from node.cli.session import DEFAULT, Endpoint, Flag, Ids, Many, Output, call, confirm, exit_code, seconds_of
-from node.cli.show import Ending, emit_tasks, task_line
+from node.cli.failures import FAILED, OK, USAGE, CommandError, format_problem, refusal_code
+from node.cli.output import OutputFormat, format_table
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Flag,
+    Ids,
+    Output,
+    RepeatedOption,
+    ask_confirmation,
+    call_mesh,
+    combine_exit_codes,
+    parse_duration_flag,
+)
+from node.cli.show import RunOutcome, build_short_task_row, print_tasks
 from state.envelope import chunk_by_size
 
 CONFLICT = 409
 """The status of a refusal that is due to the state of the task."""
-PREVIEW = 10
+MAX_PREVIEW_TASKS = 10
 """Tasks listed in the preview."""
 
-REPLAY = 400 << 10
+MAX_REPLAY_BYTES = 400 << 10
 """Bytes of the dead letters in one request. A node accepts 512 KiB."""
 
 Yes = Annotated[Flag, Parameter(name=["-y", "--yes"], help="Do not ask for confirmation.")]
@@ -34,15 +45,15 @@ Yes = Annotated[Flag, Parameter(name=["-y", "--yes"], help="Do not ask for confi
 
 @Parameter(name="*")
 @dataclass(frozen=True, kw_only=True)
-class Selection:
+class TaskFilter:
     """The filter that chooses tasks if none is named."""
 
-    state: Annotated[Many, Parameter(help="Tasks in this state. Repeat it for several states.")] = ()
+    state: Annotated[RepeatedOption, Parameter(help="Tasks in this state. Repeat it for several states.")] = ()
     tenant: Annotated[
         str | None, Parameter(help="Tasks of this tenant. With names: the tenant that they belong to.")
     ] = None
     name: Annotated[str | None, Parameter(help="Tasks with this name. * stands for any text, as in 'feed-*'.")] = None
-    last_run: Annotated[Ending | None, Parameter(help="Tasks whose last run ended like this.")] = None
+    last_run: Annotated[RunOutcome | None, Parameter(help="Tasks whose last run ended like this.")] = None
     all: Annotated[Flag, Parameter(help="All tasks.")] = False
     yes: Yes = False
 
@@ -51,21 +62,23 @@ class Selection:
         return bool(self.state or self.tenant or self.name or self.last_run or self.all)
 
 
-NOTHING = Selection()
+NO_SELECTION = TaskFilter()
 
 
 @dataclass(frozen=True)
-class Request:
+class ControlRequest:
     """An action on tasks, and how to send it and print the result."""
 
     action: str
     arguments: dict[str, Any]
     tenant: str | None
-    output: Format
+    output: OutputFormat
     endpoint: Endpoint
 
 
-def pause(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def pause(
+    *ids: Ids, selection: TaskFilter = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> int:
     """Pause tasks. When you resume them, they continue where they stopped.
 
     For example:
@@ -73,10 +86,12 @@ def pause(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", e
         collect pause weather
         collect pause --state running --tenant sales
     """
-    return _act(ids, selection, Request("pause", {}, selection.tenant, output, endpoint))
+    return _control_tasks(ids, selection, ControlRequest("pause", {}, selection.tenant, output, endpoint))
 
 
-def resume(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def resume(
+    *ids: Ids, selection: TaskFilter = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> int:
     """Resume paused tasks.
 
     For example:
@@ -84,10 +99,12 @@ def resume(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", 
         collect resume weather
         collect resume --state paused --yes
     """
-    return _act(ids, selection, Request("resume", {}, selection.tenant, output, endpoint))
+    return _control_tasks(ids, selection, ControlRequest("resume", {}, selection.tenant, output, endpoint))
 
 
-def cancel(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def cancel(
+    *ids: Ids, selection: TaskFilter = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> int:
     """Cancel tasks for good.
 
     For example:
@@ -95,16 +112,16 @@ def cancel(*ids: Ids, selection: Selection = NOTHING, output: Output = "table", 
         collect cancel weather
         collect cancel --state pending --tenant sales
     """
-    return _act(ids, selection, Request("cancel", {}, selection.tenant, output, endpoint))
+    return _control_tasks(ids, selection, ControlRequest("cancel", {}, selection.tenant, output, endpoint))
 
 
 def run(
     *ids: Ids,
     full_refresh: Flag = False,
     accept_sink: Flag = False,
-    selection: Selection = NOTHING,
+    selection: TaskFilter = NO_SELECTION,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Start a run now. The schedule of a task stays as it is.
 
@@ -120,10 +137,10 @@ def run(
             records stay missing, and a sink without a key may get records twice.
     """
     if full_refresh and accept_sink:
-        raise Failure("use --full-refresh or --accept-sink, but not both", USAGE)
+        raise CommandError("use --full-refresh or --accept-sink, but not both", USAGE)
     options = {"full_refresh": full_refresh, "accept_sink": accept_sink}
     given = {name: True for name, chosen in options.items() if chosen}
-    return _act(ids, selection, Request("run", given, selection.tenant, output, endpoint))
+    return _control_tasks(ids, selection, ControlRequest("run", given, selection.tenant, output, endpoint))
 
 
 def retry(
@@ -134,11 +151,11 @@ def retry(
     max_delay: str | None = None,
     dead_letters: Flag = False,
     file: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
-    code: Many = (),
-    letter: Annotated[Many, Parameter(name="--id")] = (),
-    selection: Selection = NOTHING,
+    code: RepeatedOption = (),
+    letter: Annotated[RepeatedOption, Parameter(name="--id")] = (),
+    selection: TaskFilter = NO_SELECTION,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Run failed tasks again from where they stopped, or replay dead letters.
 
@@ -162,22 +179,22 @@ def retry(
     arguments = {
         "strategy": strategy,
         "attempts": attempts,
-        "delay": None if delay is None else seconds_of("--delay", delay),
-        "max_delay": None if max_delay is None else seconds_of("--max-delay", max_delay),
-        **_letters(dead_letters, file, code, letter),
+        "delay": None if delay is None else parse_duration_flag("--delay", delay),
+        "max_delay": None if max_delay is None else parse_duration_flag("--max-delay", max_delay),
+        **_build_replay_arguments(dead_letters, file, code, letter),
     }
     given = {name: value for name, value in arguments.items() if value is not None}
-    ended = _act(ids, selection, Request("retry", given, selection.tenant, output, endpoint))
-    if ended != FAILED and not given.keys().isdisjoint(("strategy", "attempts", "delay", "max_delay")):
+    status = _control_tasks(ids, selection, ControlRequest("retry", given, selection.tenant, output, endpoint))
+    if status != FAILED and not given.keys().isdisjoint(("strategy", "attempts", "delay", "max_delay")):
         print("the retry policy has changed for all later runs too", file=sys.stderr)
-    return ended
+    return status
 
 
 def delete(
     *ids: Ids,
-    selection: Selection = NOTHING,
+    selection: TaskFilter = NO_SELECTION,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Delete tasks and their history. Published rows stay.
 
@@ -187,49 +204,49 @@ def delete(
         collect delete --name 'test-*' --state failed
     """
     if ids and not selection.yes:
-        confirm(f"delete {', '.join(ids)}?")
-    return _act(ids, selection, Request("delete", {}, selection.tenant, output, endpoint))
+        ask_confirmation(f"delete {', '.join(ids)}?")
+    return _control_tasks(ids, selection, ControlRequest("delete", {}, selection.tenant, output, endpoint))
 
 
-def _act(ids: tuple[str, ...], selection: Selection, request: Request) -> int:
+def _control_tasks(ids: tuple[str, ...], selection: TaskFilter, request: ControlRequest) -> int:
     if ids:
         if selection.state or selection.name or selection.last_run or selection.all:
-            raise Failure("name tasks, or choose them with a filter or --all, but not both", USAGE)
-        return _each(ids, request)
+            raise CommandError("name tasks, or choose them with a filter or --all, but not both", USAGE)
+        return _control_by_ids(ids, request)
     if not selection.filtered:
-        raise Failure("name at least one task, or choose tasks with --state, --tenant, --name or --all", USAGE)
-    return _matching(selection, request)
+        raise CommandError("name at least one task, or choose tasks with --state, --tenant, --name or --all", USAGE)
+    return _control_by_filter(selection, request)
 
 
-def _each(ids: tuple[str, ...], request: Request) -> int:
+def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
-    async def work(client: Client) -> tuple[list[Task], list[str]]:
+    async def apply_to_each(client: Client) -> tuple[list[Task], list[str]]:
         done: list[Task] = []
         refused: list[str] = []
         for ref in ids:
             try:
-                done += await _apply(client, ref, request)
+                done += await _apply_action(client, ref, request)
             except ProblemError as error:
                 if refusal_code(error.problem) == USAGE:
                     raise  # the arguments are the same for all tasks
-                refused.append(f"{ref}: {problem_text(error.problem)}")
+                refused.append(f"{ref}: {format_problem(error.problem)}")
         return done, refused
 
-    done, refused = call(request.endpoint, work)
+    done, refused = call_mesh(request.endpoint, apply_to_each)
     if done:
-        emit_tasks(done, request.output)
+        print_tasks(done, request.output)
     for text in refused:
         print(text, file=sys.stderr)
-    return exit_code(refused, len(ids))
+    return combine_exit_codes(refused, len(ids))
 
 
-async def _apply(client: Client, ref: str, request: Request) -> list[Task]:
-    """If a task has `sinks`, sinks in another state are left alone. So a retry affects only failed sinks."""
+async def _apply_action(client: Client, ref: str, request: ControlRequest) -> list[Task]:
+    """Apply the action. Of a task with `sinks`, skip those in another state, so a retry affects only failed sinks."""
     done: dict[str, Task] = {}
     refused: ProblemError | None = None
     for task in await client.find_tasks(ref, tenant=request.tenant):
-        for arguments in _portions(request.arguments):
+        for arguments in _split_arguments(request.arguments):
             try:
                 done[task.id] = await client.control_task(task.id, request.action, arguments)
             except ProblemError as error:
@@ -239,48 +256,50 @@ async def _apply(client: Client, ref: str, request: Request) -> list[Task]:
     return list(done.values())
 
 
-def _portions(arguments: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """The arguments of each request. Dead letters take as many requests as they need."""
+def _split_arguments(arguments: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the arguments of each request. Dead letters take as many requests as they need."""
     letters = arguments.get("letters")
     if letters is None:
         yield arguments
         return
-    for some in chunk_by_size(letters, lambda letter: len(msgspec.json.encode(letter)), REPLAY):
-        yield {**arguments, "letters": some}
+    for chunk in chunk_by_size(letters, lambda letter: len(msgspec.json.encode(letter)), MAX_REPLAY_BYTES):
+        yield {**arguments, "letters": chunk}
 
 
-def _matching(selection: Selection, request: Request) -> int:
+def _control_by_filter(selection: TaskFilter, request: ControlRequest) -> int:
     """Apply the action to all matching tasks, after a preview and a confirmation."""
     action, endpoint = request.action, request.endpoint
     filters: dict[str, Any] = {name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")}
     if not selection.yes:
-        page = call(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
+        page = call_mesh(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]
         if not (page.items or page.next):
             print("no task matches")
             return OK
-        print(table([task_line(task) for task in page.items[:PREVIEW]]))
+        print(format_table([build_short_task_row(task) for task in page.items[:MAX_PREVIEW_TASKS]]))
         more = "more than " if page.next else ""
-        confirm(f"{action} {more}{len(page.items):,} tasks?")
-    count = call(endpoint, lambda client: client.control_tasks(action, request.arguments, **filters, all=selection.all))
+        ask_confirmation(f"{action} {more}{len(page.items):,} tasks?")
+    count = call_mesh(
+        endpoint, lambda client: client.control_tasks(action, request.arguments, **filters, all=selection.all)
+    )
     print(f"{action}: applied to {count:,} tasks")
     return OK
 
 
-def _letters(
-    every: bool,  # noqa: FBT001
+def _build_replay_arguments(
+    replay_all: bool,  # noqa: FBT001
     file: Path | None,
     codes: tuple[str, ...],
     ids: tuple[str, ...],
 ) -> dict[str, Any]:
-    """The arguments of a retry that choose dead letters."""
+    """Build the arguments of a retry that choose dead letters."""
     if sum(map(bool, (file, codes or ids))) > 1:
-        raise Failure("use --file, or --code and --id, but not both", USAGE)
+        raise CommandError("use --file, or --code and --id, but not both", USAGE)
     if file is not None:
         return {"letters": _read_letters(file)}
     if codes or ids:
         return {"codes": list(codes) or None, "ids": list(ids) or None}
-    return {"dead_letters": True} if every else {}
+    return {"dead_letters": True} if replay_all else {}
 
 
 def _read_letters(file: Path) -> list[Any]:
@@ -288,13 +307,13 @@ def _read_letters(file: Path) -> list[Any]:
     try:
         lines = (sys.stdin.read() if str(file) == "-" else file.read_text(encoding="utf-8")).split("\n")
     except (OSError, UnicodeDecodeError) as error:
-        raise Failure(f"{file}: cannot be read: {error}", USAGE) from None
+        raise CommandError(f"{file}: cannot be read: {error}", USAGE) from None
     for number, line in enumerate(lines, 1):
         try:
             letter = msgspec.json.decode(line, type=dict[str, Any]) if line.strip() else {}
         except msgspec.DecodeError as error:
-            raise Failure(f"{file}:{number}: not a JSON object: {error}", USAGE) from None
+            raise CommandError(f"{file}:{number}: not a JSON object: {error}", USAGE) from None
         letters += [{"id": letter.get("id"), "record": letter.get("record")}] if letter else []
     if not letters:
-        raise Failure(f"{file}: there are no dead letters in it", USAGE)
+        raise CommandError(f"{file}: there are no dead letters in it", USAGE)
     return letters

@@ -9,9 +9,9 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.cluster import DrainProgress, Node
-from node.cli.failures import USAGE, Failure, clean
-from node.cli.session import DEFAULT, Endpoint, Flag, call
-from node.cli.watch import PATIENCE, POLL, QUIET, can_draw_bars, start_progress
+from node.cli.failures import USAGE, CommandError, sanitize_text
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, call_mesh
+from node.cli.watch import POLL_INTERVAL, REPRINT_INTERVAL, RESPONSE_TIMEOUT, can_draw_bars, start_progress
 
 
 def drain(
@@ -21,7 +21,7 @@ def drain(
     cancel: Flag = False,
     forget: Flag = False,
     wait: bool = True,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Move all work and data away from a node, so that you can stop it.
 
@@ -39,62 +39,63 @@ def drain(
         wait: Show progress until the node is empty.
     """
     if cancel and forget:
-        raise Failure("use --cancel or --forget, but not both", USAGE)
+        raise CommandError("use --cancel or --forget, but not both", USAGE)
     if forget:
-        node = call(endpoint, lambda client: client.forget_node(ref))
-        print(f"node {clean(node.name)} ({node.id}) is forgotten; if it returns, it joins as a new node")
+        node = call_mesh(endpoint, lambda client: client.forget_node(ref))
+        print(f"node {sanitize_text(node.name)} ({node.id}) is forgotten; if it returns, it joins as a new node")
     elif cancel:
-        node = call(endpoint, lambda client: client.drain_node(ref, cancel=True))
-        print(f"node {clean(node.name)} is no longer drained and gets its slots back")
+        node = call_mesh(endpoint, lambda client: client.drain_node(ref, cancel=True))
+        print(f"node {sanitize_text(node.name)} is no longer drained and gets its slots back")
     elif wait:
-        call(endpoint, lambda client: _drain(client, ref))
+        call_mesh(endpoint, lambda client: _drain_node(client, ref))
     else:
-        node = call(endpoint, lambda client: client.drain_node(ref))
-        print(f"node {clean(node.name)} is being drained; run `collect cluster` to see its progress")
+        node = call_mesh(endpoint, lambda client: client.drain_node(ref))
+        print(f"node {sanitize_text(node.name)} is being drained; run `collect cluster` to see its progress")
 
 
-async def _drain(client: Client, ref: str) -> None:
+async def _drain_node(client: Client, ref: str) -> None:
     node = await client.drain_node(ref)
-    with closing(Bar() if can_draw_bars() else Lines()) as display:
-        node = await _follow(client, node, display)
-    print(f"node {clean(node.name)} is empty: other nodes hold all its data, and it is safe to stop")
+    with closing(DrainBar() if can_draw_bars() else DrainLines()) as display:
+        node = await _wait_until_empty(client, node, display)
+    print(f"node {sanitize_text(node.name)} is empty: other nodes hold all its data, and it is safe to stop")
 
 
-async def _follow(client: Client, node: Node, display: "Bar | Lines") -> Node:
+async def _wait_until_empty(client: Client, node: Node, display: "DrainBar | DrainLines") -> Node:
     """Wait until the node is empty. Raises Failure if the node disappears or the drain is cancelled."""
     last_answer = monotonic()
     while node.drain is None or not node.drain.done:
         if node.drain is not None:
             last_answer = monotonic()
-            display.update(clean(node.name), node.drain)
+            display.update(sanitize_text(node.name), node.drain)
             if node.drain.problem:
-                raise Failure(
+                raise CommandError(
                     f"node {node.name} is not empty: {node.drain.problem}; the drain continues once that is solved"
                 )
-        elif monotonic() - last_answer > PATIENCE:
-            raise Failure(f"node {node.name} does not report its progress; the drain continues if it is alive")
-        await asyncio.sleep(POLL)
-        found = next((one for one in (await client.get_cluster()).nodes if one.id == node.id), None)
-        if found is None or found.state not in ("alive", "suspect"):
-            state = found.state if found is not None else "gone"
-            raise Failure(f"node {node.name} is {state} and was not empty yet; start it again to continue the drain")
-        if not found.draining and found.drain is None and monotonic() - last_answer > QUIET:
-            raise Failure(f"the drain of node {node.name} was cancelled")
-        node = found
-    display.update(clean(node.name), node.drain)
+        elif monotonic() - last_answer > RESPONSE_TIMEOUT:
+            raise CommandError(f"node {node.name} does not report its progress; the drain continues if it is alive")
+        await asyncio.sleep(POLL_INTERVAL)
+        current = next((member for member in (await client.get_cluster()).nodes if member.id == node.id), None)
+        if current is None or current.state not in ("alive", "suspect"):
+            state = current.state if current is not None else "gone"
+            raise CommandError(
+                f"node {node.name} is {state} and was not empty yet; start it again to continue the drain"
+            )
+        if not current.draining and current.drain is None and monotonic() - last_answer > REPRINT_INTERVAL:
+            raise CommandError(f"the drain of node {node.name} was cancelled")
+        node = current
+    display.update(sanitize_text(node.name), node.drain)
     return node
 
 
-def share(drain: DrainProgress) -> float:
-    """The share that is done, 0 to 1. Copies and slots count equally; 1 only when the node can be stopped."""
+def compute_drain_progress(drain: DrainProgress) -> float:
+    """Return the progress from 0 to 1. Copies and slots count equally; it is 1 only when the node can be stopped."""
     if not drain.total:
         return 1.0 if drain.done else 0.0
     left = (drain.copies + drain.slots) / (2 * drain.total)
     return min(1.0 if drain.done else 0.99, max(0.0, 1.0 - left))
 
 
-def line(drain: DrainProgress) -> str:
-    """What is still to be done."""
+def format_remaining_work(drain: DrainProgress) -> str:
     parts = [
         f"{drain.slots:,} slots to hand over",
         f"{drain.copies:,} of {drain.total:,} copies not yet on other nodes",
@@ -103,28 +104,28 @@ def line(drain: DrainProgress) -> str:
     if drain.voting:
         parts.append("locks still count it as a voter")
     if drain.waits_for:
-        names = ", ".join(clean(name) for name in drain.waits_for)
+        names = ", ".join(sanitize_text(name) for name in drain.waits_for)
         parts.append(f"waits for dead nodes: {names} (if one will not return: collect drain NAME --forget)")
     return "  ".join(parts)
 
 
-class Lines:
+class DrainLines:
     """Without a terminal: prints a line when something changed."""
 
     def __init__(self) -> None:
-        self.printed, self.at = "", 0.0
+        self.printed, self.printed_at = "", 0.0
 
     def update(self, name: str, drain: DrainProgress) -> None:
-        text = f"{name}  {share(drain):.0%}  {line(drain)}"
-        if text != self.printed or monotonic() - self.at >= QUIET:
-            self.printed, self.at = text, monotonic()
+        text = f"{name}  {compute_drain_progress(drain):.0%}  {format_remaining_work(drain)}"
+        if text != self.printed or monotonic() - self.printed_at >= REPRINT_INTERVAL:
+            self.printed, self.printed_at = text, monotonic()
             print(text, flush=True)
 
     def close(self) -> None:
         """Nothing to do."""
 
 
-class Bar:
+class DrainBar:
     """On a terminal: one progress bar."""
 
     def __init__(self) -> None:
@@ -132,7 +133,9 @@ class Bar:
         self.row = self.progress.add_task("", total=1.0, figures="")
 
     def update(self, name: str, drain: DrainProgress) -> None:
-        self.progress.update(self.row, description=name, completed=share(drain), figures=line(drain))
+        self.progress.update(
+            self.row, description=name, completed=compute_drain_progress(drain), figures=format_remaining_work(drain)
+        )
         self.progress.refresh()
 
     def close(self) -> None:

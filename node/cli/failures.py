@@ -9,7 +9,7 @@ from collect_node.schema.tasks import Problem
 OK, FAILED, USAGE, PARTLY, UNREACHABLE = 0, 1, 2, 3, 4
 
 
-class Failure(Exception):
+class CommandError(Exception):
     """Ends the command with this text on stderr and this exit code."""
 
     def __init__(self, text: str, code: int = FAILED) -> None:
@@ -25,53 +25,53 @@ def choose_exit_code(*, failed: bool, partly: bool) -> int:
 
 
 def refusal_code(problem: Problem) -> int:
-    """The exit code for a refused request: an invalid value is wrong usage, whoever finds it."""
+    """Return the exit code for a refused request. An invalid value is a usage error, even if the node detects it."""
     return USAGE if problem.status in (400, 422) else FAILED
 
 
-def refusal(label: str, problem: Problem) -> Failure:
-    """What a node said about one of several requests."""
-    return Failure(f"{label}: {problem_text(problem)}", refusal_code(problem))
+def build_refusal_error(label: str, problem: Problem) -> CommandError:
+    """Build the error for one refused request among several."""
+    return CommandError(f"{label}: {format_problem(problem)}", refusal_code(problem))
 
 
-def problem_text(problem: Problem) -> str:
-    """The problem as text, and each error with its pointer, value, allowed values and remedy."""
-    detail = _without_first_error(problem)
+def format_problem(problem: Problem) -> str:
+    """Format the problem, and each error with its pointer, value, allowed values and remedy."""
+    detail = _strip_first_error(problem)
     lines = [f"{problem.title}: {detail}" if detail not in ("", problem.title) else problem.title]
     for item in problem.errors:
-        value = "" if item.value is None else f" = {_json(item.value)}"
+        value = "" if item.value is None else f" = {_to_json(item.value)}"
         lines.append(f"  {item.pointer or '/'}{value}: {item.message}")
         if item.allowed not in (None, []):
-            lines.append(f"      allowed: {_allowed(item.allowed)}")
+            lines.append(f"      allowed: {_format_allowed(item.allowed)}")
         if item.remedy:
             lines.append(f"      remedy: {item.remedy}")
     if problem.state_changed:
         lines.append("  part of the request was carried out")
     if problem.request_id:
         lines.append(f"  request {problem.request_id}")
-    return "\n".join(map(clean, lines))
+    return "\n".join(map(sanitize_text, lines))
 
 
-def _without_first_error(problem: Problem) -> str:
-    """The detail. It often ends with the first error, which the list of errors repeats."""
+def _strip_first_error(problem: Problem) -> str:
+    """Return the detail without the first error, which the list of errors repeats."""
     if not problem.errors:
         return problem.detail
     first = problem.errors[0]
     return problem.detail.removesuffix(first.message).removesuffix(f"{first.pointer or '/'}: ").rstrip(": ")
 
 
-def clean(text: str) -> str:
-    """`text` without control characters, which could change the terminal."""
+def sanitize_text(text: str) -> str:
+    """Replace control characters, which could change the state of the terminal."""
     return "".join(c if c.isprintable() else "·" for c in text)
 
 
-def _allowed(value: Any) -> str:
-    return ", ".join(map(_text, value)) if isinstance(value, list) else _text(value)
+def _format_allowed(value: Any) -> str:
+    return ", ".join(map(_format_value, value)) if isinstance(value, list) else _format_value(value)
 
 
-def _text(value: Any) -> str:
-    return value if isinstance(value, str) else _json(value)
+def _format_value(value: Any) -> str:
+    return value if isinstance(value, str) else _to_json(value)
 
 
-def _json(value: Any) -> str:
+def _to_json(value: Any) -> str:
     return msgspec.json.encode(value).decode()

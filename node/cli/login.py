@@ -14,16 +14,16 @@ from collections.abc import Mapping
 from collect_node import Client
 from collect_node.client.tokens import get_login_file, get_token_folder
 from collect_node.schema.access import CreatedAccessToken, LoginCode
-from node.cli.contexts import target
-from node.cli.failures import Failure, clean
-from node.cli.session import DEFAULT, Endpoint, call
+from node.cli.contexts import resolve_target
+from node.cli.failures import CommandError, sanitize_text
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh
 from state.storage.durable import replace_file
 
-WAIT = 300.0
+LOGIN_TIMEOUT = 300.0
 """Seconds that the user has to sign in."""
 
 
-def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT) -> None:
+def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Sign in with your browser, at the OpenID Connect provider of the mesh. Later commands use that sign-in.
 
     For example:
@@ -36,42 +36,48 @@ def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT) -> None:
     try:
         listener = socket.create_server(("127.0.0.1", port))
     except (OSError, OverflowError) as error:
-        raise Failure(f"cannot listen on port {port}: {error}; choose another with --port") from None
+        raise CommandError(f"cannot listen on port {port}: {error}; choose another with --port") from None
     with listener:
-        made = call(endpoint, lambda client: _sign_in(client, listener))
+        created = call_mesh(endpoint, lambda client: _sign_in(client, listener))
     try:
-        for file in map(get_login_file, target(endpoint.url, None, endpoint.context).urls):
+        for file in map(get_login_file, resolve_target(endpoint.url, None, endpoint.context).urls):
             file.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            replace_file(file, made.token.encode())
+            replace_file(file, created.token.encode())
     except OSError as error:
-        raise Failure(f"cannot keep the token: {error}; set XDG_STATE_HOME to another folder") from None
-    print(clean(f"signed in as {made.name}: {made.role} of {made.tenant or 'the mesh'}, until {made.expires_at}"))
+        raise CommandError(f"cannot keep the token: {error}; set XDG_STATE_HOME to another folder") from None
+    print(
+        sanitize_text(
+            f"signed in as {created.name}: {created.role} of {created.tenant or 'the mesh'}, until {created.expires_at}"
+        )
+    )
 
 
-def logout(*, endpoint: Endpoint = DEFAULT) -> None:
+def logout(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Remove the token of `collect login` from this computer.
 
     For example:
 
         collect logout
     """
-    for url in target(endpoint.url, None, endpoint.context).urls:
+    for url in resolve_target(endpoint.url, None, endpoint.context).urls:
         get_login_file(url).unlink(missing_ok=True)
 
 
 async def _sign_in(client: Client, listener: socket.socket) -> CreatedAccessToken:
-    back = f"http://127.0.0.1:{listener.getsockname()[1]}/"
-    start = await client.start_login(back)
-    print(f"sign in at {clean(start.url)}", file=sys.stderr)
-    show(start.url)
-    answer = await _redirected(listener, start.state)
+    redirect_uri = f"http://127.0.0.1:{listener.getsockname()[1]}/"
+    start = await client.start_login(redirect_uri)
+    print(f"sign in at {sanitize_text(start.url)}", file=sys.stderr)
+    open_in_browser(start.url)
+    answer = await _await_redirect(listener, start.state)
     if "code" not in answer:
-        raise Failure(clean(f"the provider refused: {answer.get('error_description') or answer.get('error')}"))
-    return await client.finish_login(LoginCode(code=answer["code"], verifier=start.verifier, redirect_uri=back))
+        raise CommandError(
+            sanitize_text(f"the provider refused: {answer.get('error_description') or answer.get('error')}")
+        )
+    return await client.finish_login(LoginCode(code=answer["code"], verifier=start.verifier, redirect_uri=redirect_uri))
 
 
-async def _redirected(listener: socket.socket, state: str) -> Mapping[str, str]:
-    """The parameters with which the browser comes back."""
+async def _await_redirect(listener: socket.socket, state: str) -> Mapping[str, str]:
+    """Wait for the browser's redirect, and return its query parameters."""
     from aiohttp import web
 
     answers: asyncio.Queue[Mapping[str, str]] = asyncio.Queue()
@@ -86,14 +92,14 @@ async def _redirected(listener: socket.socket, state: str) -> Mapping[str, str]:
     await runner.setup()
     try:
         await web.SockSite(runner, listener).start()
-        return await asyncio.wait_for(answers.get(), WAIT)
+        return await asyncio.wait_for(answers.get(), LOGIN_TIMEOUT)
     except TimeoutError:
-        raise Failure(f"nobody signed in within {WAIT:g} s; run `collect login` again") from None
+        raise CommandError(f"nobody signed in within {LOGIN_TIMEOUT:g} s; run `collect login` again") from None
     finally:
         await runner.cleanup()
 
 
-def open_page(*, endpoint: Endpoint = DEFAULT) -> None:
+def open_page(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Open the web page of the mesh in your browser, signed in.
 
     It also prints the link, in case the browser does not open. The link works once, within two minutes.
@@ -102,17 +108,17 @@ def open_page(*, endpoint: Endpoint = DEFAULT) -> None:
 
         collect open
     """
-    link = call(endpoint, _link)
+    link = call_mesh(endpoint, _create_login_link)
     print(link)
-    show(link)
+    open_in_browser(link)
 
 
-async def _link(client: Client) -> str:
+async def _create_login_link(client: Client) -> str:
     code = await client.create_session_code()
     return f"{client.url}/#code={code.code}"
 
 
-def show(link: str) -> None:
+def open_in_browser(link: str) -> None:
     """Open the link via a file that only this user can read, because other users can see a browser's arguments."""
     if sys.platform == "linux" and not (os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")):
         return

@@ -14,41 +14,41 @@ from collect_node import Client, Unreachable
 from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, Node
 from collect_node.schema.tasks import NO_NODE
-from node.cli.contexts import Target, current, every, target
-from node.cli.failures import FAILED, OK, UNREACHABLE, clean
-from node.cli.output import colourful, emit, facts, table
-from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, call
+from node.cli.contexts import ConnectionTarget, get_current_context, list_contexts, resolve_target
+from node.cli.failures import FAILED, OK, UNREACHABLE, sanitize_text
+from node.cli.output import format_pairs, format_table, print_result, should_use_colour
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh
 
-WITHIN = 3.0
+CONNECT_TIMEOUT = 3.0
 
 
-def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show the nodes of the mesh and its current load.
 
     For example:
 
         collect cluster
     """
-    answer = call(endpoint, Client.get_cluster)
-    rows = [node_row(node) for node in answer.nodes]
+    answer = call_mesh(endpoint, Client.get_cluster)
+    rows = [build_node_row(node) for node in answer.nodes]
     if output == "table":
-        print(_summary(answer))
+        print(_format_summary(answer))
         if len({node.name for node in answer.nodes}) == len(answer.nodes):
             rows = [{**row, "id": None} for row in rows]
-        print(table(rows, colour=colourful()))
+        print(format_table(rows, colour=should_use_colour()))
     else:
-        emit(answer, rows, output)
+        print_result(answer, rows, output)
     for warning in answer.warnings:
-        print(f"warning: {clean(warning)}", file=sys.stderr)
+        print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
 
 
 def top(
     *,
-    also: Many = (),
+    also: RepeatedOption = (),
     all_: Annotated[Flag, Parameter(name="--all")] = False,
     readonly: Flag = False,
     once: Flag = False,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Watch the mesh live: nodes, tasks, shards and events. Press ? to see the keys.
 
@@ -65,14 +65,16 @@ def top(
         once: Print one frame of each mesh and exit.
     """
     addressed = bool(endpoint.url or (os.environ.get("COLLECT_URL") and endpoint.context is None))
-    aims: dict[str, Target] = {}
+    connections: dict[str, ConnectionTarget] = {}
     if addressed or endpoint.context or not all_:
-        aim = target(endpoint.url, endpoint.token_file, endpoint.context)
-        name = endpoint.context or (None if addressed else current()) or urlsplit(aim.urls[0]).netloc
-        aims[name] = aim
-    for name in [*(every() if all_ else []), *also]:
-        aims.setdefault(name, target((), None, name))
-    meshes = [{"name": name, "urls": aim.urls, "token": aim.token} for name, aim in aims.items()]
+        connection = resolve_target(endpoint.url, endpoint.token_file, endpoint.context)
+        name = endpoint.context or (None if addressed else get_current_context()) or urlsplit(connection.urls[0]).netloc
+        connections[name] = connection
+    for name in [*(list_contexts() if all_ else []), *also]:
+        connections.setdefault(name, resolve_target((), None, name))
+    meshes = [
+        {"name": name, "urls": connection.urls, "token": connection.token} for name, connection in connections.items()
+    ]
     environ = {**os.environ, "COLLECT_MESHES": json.dumps(meshes)}
     flags = [flag for flag, wanted in (("--readonly", readonly), ("--once", once)) if wanted]
     sys.stdout.flush()
@@ -81,7 +83,7 @@ def top(
     os.execve(sys.executable, command, environ)  # noqa: S606
 
 
-def node_row(node: Node) -> dict[str, Any]:
+def build_node_row(node: Node) -> dict[str, Any]:
     load = node.load
     return {
         "id": node.id,
@@ -95,13 +97,13 @@ def node_row(node: Node) -> dict[str, Any]:
         "running": int(load["running"]) if "running" in load else None,
         "queued": int(load["queued"]) if "queued" in load else None,
         "http": node.addresses.get("http"),
-        "note": note(node),
+        "note": describe_attention(node),
         "roles": ",".join(node.roles) if 0 < len(node.roles) < len(NODE_ROLES) else None,
     }
 
 
-def note(node: Node) -> str | None:
-    """What needs attention on this node, or None."""
+def describe_attention(node: Node) -> str | None:
+    """Say what needs attention on this node, or return None."""
     if node.draining:
         if node.drain is None:
             return "draining"
@@ -111,10 +113,10 @@ def note(node: Node) -> str | None:
     return node.reason or ("paused" if node.paused else None)
 
 
-def _summary(answer: Cluster) -> str:
+def _format_summary(answer: Cluster) -> str:
     tasks = "  ".join(f"{count:,} {state}" for state, count in answer.tasks.items() if count) or "none"
     rates = f"{answer.tasks_per_s:,.1f} tasks/s, {answer.records_per_s:,.1f} records/s"
-    return facts(
+    return format_pairs(
         {
             "health": answer.health and f"{answer.health.state}: {answer.health.summary}",
             "mesh": answer.id,
@@ -126,31 +128,31 @@ def _summary(answer: Cluster) -> str:
     )
 
 
-def doctor(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def doctor(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Check ports, clocks, disks, versions and more on all nodes. Each finding comes with its remedy.
 
     The exit code is 1 if there is a problem, and 0 if there are only warnings. For example:
 
         collect doctor
     """
-    found = call(endpoint, _examine)
+    diagnoses = call_mesh(endpoint, _fetch_diagnoses)
     if output == "table":
-        for each in found:
-            print(f"{each.state:<8} {each.check:<13} {clean(each.what)}")
+        for each in diagnoses:
+            print(f"{each.state:<8} {each.check:<13} {sanitize_text(each.what)}")
             if each.remedy:
-                print(f"{'':<22} remedy: {clean(each.remedy)}")
+                print(f"{'':<22} remedy: {sanitize_text(each.remedy)}")
     else:
-        emit(found, msgspec.to_builtins(found), output)
-    if found[0].check == "connection":
+        print_result(diagnoses, msgspec.to_builtins(diagnoses), output)
+    if diagnoses[0].check == "connection":
         return UNREACHABLE
-    return FAILED if any(each.state == "problem" for each in found) else OK
+    return FAILED if any(each.state == "problem" for each in diagnoses) else OK
 
 
-async def _examine(client: Client) -> list[Diagnosis]:
+async def _fetch_diagnoses(client: Client) -> list[Diagnosis]:
     try:
         health = (await client.get_cluster()).health
     except Unreachable as error:
-        tried = (_connect(url, str(error)) for url in error.urls)
+        tried = (_diagnose_connection(url, str(error)) for url in error.urls)
         return [Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in tried]
     mesh = list(map(_diagnose_concern, health.concerns if health else ()))
     mesh = mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]
@@ -168,12 +170,12 @@ def _diagnose_concern(concern: Concern) -> Diagnosis:
     )
 
 
-def _connect(url: str, reason: str) -> tuple[str, str]:
-    """How far a connection attempt gets, and the remedy."""
+def _diagnose_connection(url: str, reason: str) -> tuple[str, str]:
+    """Try to connect, and return what went wrong and the remedy."""
     try:
         parts = urlsplit(url)
         host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
-        socket.create_connection((host, port), WITHIN).close()
+        socket.create_connection((host, port), CONNECT_TIMEOUT).close()
     except (ValueError, socket.gaierror):
         return f"{url} names no known host and port", "correct --url, COLLECT_URL or the context"
     except ConnectionRefusedError:

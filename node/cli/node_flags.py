@@ -10,13 +10,13 @@ from typing import Any
 
 import msgspec
 
-from node.config.config import KEYS, ConfigError, example_text, load
+from node.config.config import KEYS, ConfigError, load_config, read_example_config
 
-JOIN = "COLLECT_JOIN"
+JOIN_VARIABLE = "COLLECT_JOIN"
 
 
-class Flags(msgspec.Struct, frozen=True, kw_only=True):
-    """The parsed flags. `settings`: "section.key" -> value, for `node.config.config.load`.
+class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
+    """The parsed flags. `settings`: "section.key" -> value, for `node.config.config.load_config`.
 
     `init`, `check`, `verify` and `new_key`: call `run_setup` and exit instead of starting a node.
     """
@@ -32,79 +32,81 @@ class Flags(msgspec.Struct, frozen=True, kw_only=True):
     salvage: bool = False
 
 
-def parse(argv: Sequence[str]) -> Flags:
+def parse_flags(argv: Sequence[str]) -> NodeFlags:
     """Parse `argv`, given without the program's name. Exits with 0 for --help and --version, with 2 for wrong
     usage.
     """
     arguments = vars(build_parser().parse_args(argv))
     settings = {key: value for key, value in arguments.items() if key in KEYS and value is not None}
-    return Flags(settings=settings, **{name: value for name, value in arguments.items() if name not in KEYS})
+    return NodeFlags(settings=settings, **{name: value for name, value in arguments.items() if name not in KEYS})
 
 
-def join_token(flags: Flags, environ: Mapping[str, str]) -> str | None:
-    """The token with which this node joins, from `--join`, `--join-file` or the environment. Raises OSError."""
+def read_join_token(flags: NodeFlags, environ: Mapping[str, str]) -> str | None:
+    """Return the token with which this node joins, from `--join`, `--join-file` or the environment. Raises OSError."""
     if flags.join is not None or flags.join_file is None:
-        return flags.join if flags.join is not None else environ.get(JOIN)
+        return flags.join if flags.join is not None else environ.get(JOIN_VARIABLE)
     if str(flags.join_file) == "-":
         return sys.stdin.readline().strip()
     return flags.join_file.read_text(errors="replace").strip()
 
 
-def without_token(command: Sequence[str]) -> list[str]:
-    """The command line without `--join TOKEN`. All users of the host can see the command line of a process."""
+def strip_join_token(command: Sequence[str]) -> list[str]:
+    """Remove `--join TOKEN` from a command line, which all users of the host can see."""
     words = [word for word in command if not word.startswith("--join=")]
     if "--join" in words:
-        at = words.index("--join")
-        del words[at : at + 2]
+        index = words.index("--join")
+        del words[index : index + 2]
     return words
 
 
-def run_setup(flags: Flags, environ: Mapping[str, str]) -> int:
+def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
     """Carry out `--init`, `--new-key`, `--verify` or `--check` and return the exit code. Prints every error in the
     configuration.
     """
     if flags.init:
         path = flags.config or Path("node.toml")
-        return _write(path, example_text(), f"edit it, then check it with: collect-node --config {path} --check")
+        return _write_new_file(
+            path, read_example_config(), f"edit it, then check it with: collect-node --config {path} --check"
+        )
     if flags.new_key:
-        from node.security.keys import new_cluster_key
+        from node.security.keys import generate_cluster_key
 
         remedy = f"start each node of the new mesh with: collect-node --key-file {flags.new_key} --seed HOST"
-        return _write(flags.new_key, new_cluster_key().text() + "\n", remedy, mode=0o600)
+        return _write_new_file(flags.new_key, generate_cluster_key().to_text() + "\n", remedy, mode=0o600)
     try:
-        config = load(flags.config, environ, flags.settings)
+        config = load_config(flags.config, environ, flags.settings)
     except ConfigError as error:
         print(error)
-        print(_count(len(error.items)))
+        print(_format_mistake_count(len(error.items)))
         return 1
     if flags.verify:
-        return _verify(config.node.data_dir)
-    from node.check import obstacles
+        return _verify_data_dir(config.node.data_dir)
+    from node.check import find_startup_problems
 
-    found = obstacles(config, join_token(flags, environ))
-    print(*found, sep="\n", end="\n" if found else "")
-    print(f"{config.source or 'configuration (no file)'}: {_count(len(found)) if found else 'ok'}")
-    return 1 if found else 0
+    problems = find_startup_problems(config, read_join_token(flags, environ))
+    print(*problems, sep="\n", end="\n" if problems else "")
+    print(f"{config.source or 'configuration (no file)'}: {_format_mistake_count(len(problems)) if problems else 'ok'}")
+    return 1 if problems else 0
 
 
-def _verify(data: Path) -> int:
-    from state.storage.check import damage_in
-    from state.storage.log import Unreadable
+def _verify_data_dir(data: Path) -> int:
+    from state.storage.check import describe_damage
+    from state.storage.log import UnreadableStorage
 
     try:
-        found = list(damage_in(data / "log", data / "archive.sqlite"))
-    except (OSError, Unreadable) as error:
+        damage = list(describe_damage(data / "log", data / "archive.sqlite"))
+    except (OSError, UnreadableStorage) as error:
         print(f"{data} cannot be checked: {error}")
         return 1
-    print(*found, "`collect-node --salvage` starts with the intact parts" if found else f"{data}: ok", sep="\n")
-    return 1 if found else 0
+    print(*damage, "`collect-node --salvage` starts with the intact parts" if damage else f"{data}: ok", sep="\n")
+    return 1 if damage else 0
 
 
-def _count(mistakes: int) -> str:
+def _format_mistake_count(mistakes: int) -> str:
     return f"{mistakes} mistake{'s' if mistakes > 1 else ''}"
 
 
-def _write(path: Path, text: str, then: str, *, mode: int = 0o666) -> int:
+def _write_new_file(path: Path, text: str, next_step: str, *, mode: int = 0o666) -> int:
     try:
         with open(path, "x", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             file.write(text)
@@ -114,11 +116,11 @@ def _write(path: Path, text: str, then: str, *, mode: int = 0o666) -> int:
     except OSError as error:
         print(f"{path} cannot be written: {error.strerror}")
         return 1
-    print(f"wrote {path}; {then}")
+    print(f"wrote {path}; {next_step}")
     return 0
 
 
-class _Version(argparse.Action):
+class _VersionAction(argparse.Action):
     """Looks up the version only when asked: the lookup takes longer than the rest of the startup."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any) -> None:
@@ -160,12 +162,12 @@ def build_parser() -> argparse.ArgumentParser:
                 metavar=key.flag.metavar,
                 help=text + (default and f" (default: {default})"),
             )
-    add("--join", metavar="TOKEN", help=f"join a mesh; `collect token join` prints the token (or set {JOIN})")
+    add("--join", metavar="TOKEN", help=f"join a mesh; `collect token join` prints the token (or set {JOIN_VARIABLE})")
     add("--join-file", type=Path, metavar="FILE", help="file with the token; - reads it from standard input")
     add("--init", action="store_true", help="write a commented node.toml and exit")
     add("--check", action="store_true", help="list every mistake in the configuration and exit")
     add("--verify", action="store_true", help="look for damage in log and archive and exit; needs no key")
     add("--new-key", type=Path, metavar="FILE", help="write a key for a new mesh and exit")
     add("--salvage", action="store_true", help="start with the readable part of a damaged log or archive")
-    add("--version", action=_Version, nargs=0, default=argparse.SUPPRESS, help="show the version and exit")
+    add("--version", action=_VersionAction, nargs=0, default=argparse.SUPPRESS, help="show the version and exit")
     return parser

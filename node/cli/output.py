@@ -12,9 +12,9 @@ from typing import Any, Literal
 
 import msgspec
 
-from node.cli.failures import clean
+from node.cli.failures import sanitize_text
 
-Format = Literal["table", "json", "jsonl", "csv"]
+OutputFormat = Literal["table", "json", "jsonl", "csv"]
 
 COLOURS = {
     "running": 36,
@@ -30,11 +30,11 @@ COLOURS = {
 """ANSI colours of states. Other words have none."""
 
 
-def colourful() -> bool:
+def should_use_colour() -> bool:
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
-def emit(answer: Any, rows: Sequence[Mapping[str, Any]], form: Format) -> None:
+def print_result(answer: Any, rows: Sequence[Mapping[str, Any]], form: OutputFormat) -> None:
     """Print `rows` as table or csv, or `answer` as json or jsonl. All rows have the same keys, which are the
     columns.
     """
@@ -45,38 +45,38 @@ def emit(answer: Any, rows: Sequence[Mapping[str, Any]], form: Format) -> None:
         for item in items:
             print(msgspec.json.encode(item).decode())
     elif form == "csv":
-        text = csv_text(rows)
-        print("\n".join(map(clean, text.split("\n"))) if sys.stdout.isatty() else text, end="")
+        text = format_csv(rows)
+        print("\n".join(map(sanitize_text, text.split("\n"))) if sys.stdout.isatty() else text, end="")
     else:
-        print(table(rows, colour=colourful()))
+        print(format_table(rows, colour=should_use_colour()))
 
 
-def table(rows: Sequence[Mapping[str, Any]], *, colour: bool = False) -> str:
-    """Rows as aligned columns, numbers to the right. Without rows: "nothing found"."""
+def format_table(rows: Sequence[Mapping[str, Any]], *, colour: bool = False) -> str:
+    """Format rows as aligned columns, with numbers to the right. Without rows, return "nothing found"."""
     if not rows:
         return "nothing found"
     names = [name for name in rows[0] if any(row[name] is not None for row in rows)]
-    cells = [[_cell(row[name]) for name in names] for row in rows]
+    cells = [[_format_cell(row[name]) for name in names] for row in rows]
     widths = [max(len(name), *(len(line[i]) for line in cells)) for i, name in enumerate(names)]
     right = [all(isinstance(row[name], int | float | None) for row in rows) for name in names]
-    lines = ["  ".join(_pad(name.upper(), w, r) for name, w, r in zip(names, widths, right, strict=True)).rstrip()]
+    lines = ["  ".join(_pad_cell(name.upper(), w, r) for name, w, r in zip(names, widths, right, strict=True)).rstrip()]
     for line in cells:
-        padded = (_paint(_pad(t, w, r), t, colour) for t, w, r in zip(line, widths, right, strict=True))
+        padded = (_colour_cell(_pad_cell(t, w, r), t, colour) for t, w, r in zip(line, widths, right, strict=True))
         lines.append("  ".join(padded).rstrip())
     return "\n".join(lines)
 
 
-def facts(pairs: Mapping[str, Any], *, colour: bool = False) -> str:
-    """One line `name  value` for each pair. Pairs with the value None are left out."""
-    shown = {name: _cell(value) for name, value in pairs.items() if value is not None}
-    width = max(map(len, shown), default=0)
-    return "\n".join(f"{name:<{width}}  {_paint(text, text, colour)}" for name, text in shown.items())
+def format_pairs(pairs: Mapping[str, Any], *, colour: bool = False) -> str:
+    """Format one line `name  value` for each pair, except those whose value is None."""
+    cells = {name: _format_cell(value) for name, value in pairs.items() if value is not None}
+    width = max(map(len, cells), default=0)
+    return "\n".join(f"{name:<{width}}  {_colour_cell(text, text, colour)}" for name, text in cells.items())
 
 
-def change_lines(changes: dict[str, tuple[Any, Any]]) -> list[str]:
-    """`key: before -> after` for each field that differs."""
+def format_changes(changes: dict[str, tuple[Any, Any]]) -> list[str]:
+    """Format `key: before -> after` for each field that differs."""
     return [
-        clean(f"{pointer[1:].replace('/', '.')}: {_format_change(old)} -> {_format_change(new)}")
+        sanitize_text(f"{pointer[1:].replace('/', '.')}: {_format_change(old)} -> {_format_change(new)}")
         for pointer, (old, new) in changes.items()
     ]
 
@@ -85,33 +85,33 @@ def _format_change(value: Any) -> str:
     return "(default)" if value is None else msgspec.json.encode(value).decode()
 
 
-def csv_text(rows: Sequence[Mapping[str, Any]]) -> str:
+def format_csv(rows: Sequence[Mapping[str, Any]]) -> str:
     if not rows:
         return ""
     file = io.StringIO()
     writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
     writer.writeheader()
-    writer.writerows({name: _raw(value) for name, value in row.items()} for row in rows)
+    writer.writerows({name: _encode_nested(value) for name, value in row.items()} for row in rows)
     return file.getvalue()
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, int):
         return f"{value:,}"
-    return clean(f"{value:,.1f}" if isinstance(value, float) else str(_raw(value)))
+    return sanitize_text(f"{value:,.1f}" if isinstance(value, float) else str(_encode_nested(value)))
 
 
-def _raw(value: Any) -> Any:
+def _encode_nested(value: Any) -> Any:
     return msgspec.json.encode(value).decode() if isinstance(value, dict | list) else value
 
 
-def _pad(text: str, width: int, right: bool) -> str:  # noqa: FBT001  (a column's own fact, in a row of zips)
+def _pad_cell(text: str, width: int, right: bool) -> str:  # noqa: FBT001  (a column's own fact, in a row of zips)
     return text.rjust(width) if right else text.ljust(width)
 
 
-def _paint(padded: str, text: str, colour: bool) -> str:  # noqa: FBT001
+def _colour_cell(padded: str, text: str, colour: bool) -> str:  # noqa: FBT001
     return f"\x1b[{COLOURS[text]}m{padded}\x1b[0m" if colour and text in COLOURS else padded

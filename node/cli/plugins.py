@@ -10,36 +10,39 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from collect_node import Client
-from node.cli.failures import USAGE, Failure
-from node.cli.output import emit, facts
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.cli.failures import USAGE, CommandError
+from node.cli.output import format_pairs, print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 if TYPE_CHECKING:
-    from plugins.reference import Option
+    from plugins.reference import OptionDoc
     from plugins.registry import PluginInfo
 
 ROLES = {"collector": "source", "sink": "sink", "transform": "transform"}
 """Kind of a plugin -> its table in a task file."""
-SHARED = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
+SHARED_FILES = ("README.md", "pyproject.toml", "__init__.py", "tests/__init__.py")
 """Files of `plugins.starter` that both kinds of packages get."""
 WORDS = {"source": "sink", "Source": "Sink"}
 """The words to replace in the shared files when the package is for a sink."""
 NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
 
-def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the sources, sinks and transforms that the answering node has, with their options.
 
     For example:
 
         collect plugins
     """
-    found = call(endpoint, Client.list_plugins)
-    rows = [{"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _options(p)} for p in found]
-    emit(found, rows, output)
+    installed = call_mesh(endpoint, Client.list_plugins)
+    rows = [
+        {"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _format_option_names(p)}
+        for p in installed
+    ]
+    print_result(installed, rows, output)
 
 
-def _options(plugin: dict[str, Any]) -> str:
+def _format_option_names(plugin: dict[str, Any]) -> str:
     schema = plugin.get("options") or {}
     return " ".join(sorted(schema.get("properties", {}))) or "-"
 
@@ -58,47 +61,47 @@ def show(
     """
     from plugins.registry import KINDS, Registry
 
-    registry = Registry.installed()
-    found = [registry.info(kind, name) for kind in KINDS if name in registry.names(kind)]
-    if not found:
-        known = sorted({name for kind in KINDS for name in registry.names(kind)})
-        raise Failure(f"there is no plugin {name!r} here; there are: {', '.join(known)}", USAGE)
-    if broken := next((info for info in found if info.error is not None), None):
-        raise Failure(f"{ROLES[broken.kind]} {name} does not load: {broken.error}")
+    registry = Registry.from_entry_points()
+    matches = [registry.describe_plugin(kind, name) for kind in KINDS if name in registry.list_names(kind)]
+    if not matches:
+        known = sorted({name for kind in KINDS for name in registry.list_names(kind)})
+        raise CommandError(f"there is no plugin {name!r} here; there are: {', '.join(known)}", USAGE)
+    if broken := next((info for info in matches if info.error is not None), None):
+        raise CommandError(f"{ROLES[broken.kind]} {name} does not load: {broken.error}")
     if output == "table":
-        print("\n\n\n".join("\n\n".join(_about(info)) for info in found))
+        print("\n\n\n".join("\n\n".join(_describe_plugin(info)) for info in matches))
     else:
-        emit(found, [row for info in found for row in _rows(info)], output)
+        print_result(matches, [row for info in matches for row in _build_option_rows(info)], output)
 
 
-def _about(info: "PluginInfo") -> Iterator[str]:
-    from plugins.reference import tables
+def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
+    from plugins.reference import describe_tables
 
     role = ROLES[info.kind]
     head = {"modes": ", ".join(info.modes) or None, "stores records": info.effect, "version": info.version}
-    yield f"{role} {info.name}: {info.description}\n{facts(head)}"
-    for path, meaning, options in tables(info.options, role):
+    yield f"{role} {info.name}: {info.description}\n{format_pairs(head)}"
+    for path, meaning, options in describe_tables(info.options, role):
         if path != role:
-            yield f"[{path}]\n{_wrapped(meaning)}"
-        yield "\n".join(map(_described, options)) or "It has no options."
+            yield f"[{path}]\n{_wrap_text(meaning)}"
+        yield "\n".join(map(_describe_option, options)) or "It has no options."
 
 
-def _described(option: "Option") -> str:
+def _describe_option(option: "OptionDoc") -> str:
     default = option.default if option.default in ("", "required") else f"default {option.default}"
     kind = f"see [{option.table}]" if option.table else option.type
     about = ", ".join(part for part in (kind, default) if part).replace("`", "")
-    texts = [_wrapped(option.meaning), _wrapped(option.example.strip("`"))]
+    texts = [_wrap_text(option.meaning), _wrap_text(option.example.strip("`"))]
     return "\n".join([f"{option.key}  {about}", *filter(None, texts)])
 
 
-def _wrapped(text: str) -> str:
+def _wrap_text(text: str) -> str:
     return textwrap.indent(textwrap.fill(text, shutil.get_terminal_size().columns - 4), "    ")
 
 
-def _rows(info: "PluginInfo") -> Iterator[dict[str, Any]]:
-    from plugins.reference import tables
+def _build_option_rows(info: "PluginInfo") -> Iterator[dict[str, Any]]:
+    from plugins.reference import describe_tables
 
-    for path, _, options in tables(info.options, ROLES[info.kind]):
+    for path, _, options in describe_tables(info.options, ROLES[info.kind]):
         for option in options:
             words = {name: value.strip("`") for name, value in option._asdict().items() if name != "table"}
             yield {"plugin": info.name, "table": path, **words}
@@ -117,48 +120,48 @@ def new(
         collect plugins new weather-api
         collect plugins new warehouse --sink
     """
-    _check(name, "sink" if sink else "collector")
+    _check_name(name, "sink" if sink else "collector")
     folder, package = Path(f"collect-{name}"), f"collect_{name.replace('-', '_')}"
     try:
         folder.mkdir()
-        for file, text in _files("sink" if sink else "source").items():
+        for file, text in _load_template_files("sink" if sink else "source").items():
             path = folder / file.replace("plugins.starter", package)
             path.parent.mkdir(exist_ok=True)
             path.write_text(text.replace("plugins.starter", package).replace("starter", name), encoding="utf-8")
     except FileExistsError:
-        raise Failure(f"{folder} exists already; choose another name, or remove it", USAGE) from None
+        raise CommandError(f"{folder} exists already; choose another name, or remove it", USAGE) from None
     except OSError as error:
-        raise Failure(f"{error.filename}: cannot be written: {error.strerror}") from None
-    print(f"wrote {folder}; now try it:\n\n    cd {folder}\n{_commands(folder)}")
+        raise CommandError(f"{error.filename}: cannot be written: {error.strerror}") from None
+    print(f"wrote {folder}; now try it:\n\n    cd {folder}\n{_read_readme_commands(folder)}")
 
 
-def _check(name: str, kind: str) -> None:
+def _check_name(name: str, kind: str) -> None:
     from plugins.registry import Registry
 
     if not NAME.fullmatch(name):
-        raise Failure(f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE)
-    if name in Registry.installed().names(kind):
-        raise Failure(f"there is a plugin {name!r} already; choose another name", USAGE)
+        raise CommandError(f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE)
+    if name in Registry.from_entry_points().list_names(kind):
+        raise CommandError(f"there is a plugin {name!r} already; choose another name", USAGE)
 
 
-def _files(role: str) -> dict[str, str]:
-    """The files of the package. `plugins.starter` and `starter` in them stand for the new names."""
+def _load_template_files(role: str) -> dict[str, str]:
+    """Return the files of the package. `plugins.starter` and `starter` in them stand for the new names."""
     import plugins.starter
 
     start = Path(plugins.starter.__file__).parent
-    found = {}
-    for name in SHARED:
+    files = {}
+    for name in SHARED_FILES:
         text = (start / name).read_text(encoding="utf-8")
         for word, other in WORDS.items() if role == "sink" else ():
             text = text.replace(word, other)
-        found[f"plugins.starter/{name}" if name == "__init__.py" else name] = text
-    found["task.toml"] = (start / f"{role}.toml").read_text(encoding="utf-8")
-    found[f"plugins.starter/{role}.py"] = (start / f"{role}.py").read_text(encoding="utf-8")
-    found[f"tests/test_{role}.py"] = (start / "tests" / f"test_{role}.py").read_text(encoding="utf-8")
-    return found
+        files[f"plugins.starter/{name}" if name == "__init__.py" else name] = text
+    files["task.toml"] = (start / f"{role}.toml").read_text(encoding="utf-8")
+    files[f"plugins.starter/{role}.py"] = (start / f"{role}.py").read_text(encoding="utf-8")
+    files[f"tests/test_{role}.py"] = (start / "tests" / f"test_{role}.py").read_text(encoding="utf-8")
+    return files
 
 
-def _commands(folder: Path) -> str:
-    """The commands in its README, which are the indented lines."""
+def _read_readme_commands(folder: Path) -> str:
+    """Return the commands in its README, which are the indented lines."""
     lines = (folder / "README.md").read_text(encoding="utf-8").splitlines()
     return "\n".join(line for line in lines if line.startswith("    "))

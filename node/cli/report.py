@@ -11,12 +11,12 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.tasks import Run, Shard
-from node.cli.failures import FAILED, Failure, clean
-from node.cli.output import emit, facts, table
-from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call
-from node.error_summary import causes
+from node.cli.failures import FAILED, CommandError, sanitize_text
+from node.cli.output import format_pairs, format_table, print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, call_mesh
+from node.error_summary import summarize_errors
 
-SLOWEST = 5
+MAX_SLOWEST_SHARDS = 5
 ADVICE = {
     "source": "more `limits.shards` help if the source can serve several readers",
     "rate limit": "raise it with `collect set TASK rate=NUMBER`",
@@ -25,7 +25,7 @@ ADVICE = {
 }
 
 
-class Report(msgspec.Struct, kw_only=True):
+class RunReport(msgspec.Struct, kw_only=True):
     """Times are seconds. `usual`: the median of the other runs that succeeded. `stages`: the sums over all shards.
 
     `last_error`: why the last run of the task failed, whichever run the report is about. `dead_letters`: of all runs.
@@ -50,7 +50,7 @@ def report(
     run: Annotated[str | None, Parameter(help="The id of a run. By default the last one.")] = None,
     tenant: Tenant = None,
     output: Annotated[Literal["table", "json"], Parameter(name=["-o", "--output"], help="Output format.")] = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Show where the time of a run went, by stage, node and shard, and the errors by cause.
 
@@ -58,14 +58,14 @@ def report(
 
         collect report weather
     """
-    found = call(endpoint, lambda client: _gather(client, ref, run, tenant))
+    result = call_mesh(endpoint, lambda client: _build_report(client, ref, run, tenant))
     if output == "json":
-        emit(found, [], output)
+        print_result(result, [], output)
     else:
-        print("\n\n".join(_sections(found)))
+        print("\n\n".join(_format_sections(result)))
 
 
-async def _gather(client: Client, ref: str, wanted: str | None, tenant: str | None) -> Report:
+async def _build_report(client: Client, ref: str, wanted: str | None, tenant: str | None) -> RunReport:
     task = await client.get_task(ref, tenant=tenant)
     runs = await client.list_runs(task.id)
     run = next((each for each in runs if each.id == wanted), None) if wanted else task.run
@@ -75,26 +75,28 @@ async def _gather(client: Client, ref: str, wanted: str | None, tenant: str | No
             if wanted
             else f"not run yet; `collect why {ref}` says why"
         )
-        raise Failure(f"{ref} has {missing}", FAILED)
+        raise CommandError(f"{ref} has {missing}", FAILED)
     shards = await client.list_shards(task.id, run=run.id)
     names = {node.id: node.name for node in (await client.get_cluster()).nodes}
     others = [each for each in runs if each.id != run.id]
-    good = [measure_seconds(each.started_at, each.finished_at) or 0.0 for each in others if each.state == "succeeded"]
-    errors = causes(each for each in await client.list_errors(task.id) if each.run == run.id)
+    durations = [
+        measure_seconds(each.started_at, each.finished_at) or 0.0 for each in others if each.state == "succeeded"
+    ]
+    errors = summarize_errors(each for each in await client.list_errors(task.id) if each.run == run.id)
     earlier = Counter(each.error for each in others if each.error).most_common()
-    return Report(
+    return RunReport(
         task=task.name or task.id,
         last_error=task.last_error,
         dead_letters=task.dead_letters,
         run=run,
         waited=measure_seconds(run.scheduled_at, run.started_at),
         took=measure_seconds(run.started_at, run.finished_at or task.as_of),
-        usual=statistics.median(good) if good else None,
+        usual=statistics.median(durations) if durations else None,
         stages={stage: round(sum(shard.seconds.get(stage, 0.0) for shard in shards), 3) for stage in ADVICE},
-        nodes=_by_node(shards, names),
+        nodes=_sum_by_node(shards, names),
         slowest=[
-            {"slowest shards": shard.id, "attempts": shard.attempt, **_sums([shard])}
-            for shard in sorted(shards, key=lambda shard: -sum(shard.seconds.values()))[:SLOWEST]
+            {"slowest shards": shard.id, "attempts": shard.attempt, **_sum_shards([shard])}
+            for shard in sorted(shards, key=lambda shard: -sum(shard.seconds.values()))[:MAX_SLOWEST_SHARDS]
         ],
         errors=[
             *(errors or filter(None, [run.error])),
@@ -110,42 +112,42 @@ def measure_seconds(begin: str | None, end: str | None) -> float | None:
     return max(0.0, (datetime.fromisoformat(end) - datetime.fromisoformat(begin)).total_seconds())
 
 
-def _by_node(shards: Sequence[Shard], names: Mapping[str, str]) -> list[dict[str, Any]]:
+def _sum_by_node(shards: Sequence[Shard], names: Mapping[str, str]) -> list[dict[str, Any]]:
     groups: defaultdict[str, list[Shard]] = defaultdict(list)
     for shard in shards:
         if shard.node is not None:
             groups[names.get(shard.node, shard.node)].append(shard)
-    return [{"node": node, "shards": len(some), **_sums(some)} for node, some in sorted(groups.items())]
+    return [{"node": node, "shards": len(group), **_sum_shards(group)} for node, group in sorted(groups.items())]
 
 
-def _sums(shards: Sequence[Shard]) -> dict[str, Any]:
+def _sum_shards(shards: Sequence[Shard]) -> dict[str, Any]:
     return {
         "records": sum(shard.records.read for shard in shards),
         "seconds": round(sum(sum(shard.seconds.values()) for shard in shards), 3),
     }
 
 
-def _sections(found: Report) -> Iterable[str]:
-    records, times = found.run.records, {"waited": found.waited, "took": found.took, "usually": found.usual}
-    yield facts(
+def _format_sections(result: RunReport) -> Iterable[str]:
+    records, times = result.run.records, {"waited": result.waited, "took": result.took, "usually": result.usual}
+    yield format_pairs(
         {
-            "task": found.task,
-            "failing": found.last_error,
-            "dead letters": found.dead_letters or None,
-            "run": f"{found.run.id}, {found.run.state}",
+            "task": result.task,
+            "failing": result.last_error,
+            "dead letters": result.dead_letters or None,
+            "run": f"{result.run.id}, {result.run.state}",
             "records": f"{records.read:,} read, {records.written:,} written, {records.dead:,} set aside",
             **{name: f"{seconds:,.1f} s" for name, seconds in times.items() if seconds is not None},
         }
     )
-    if total := sum(found.stages.values()):
-        most = max(found.stages, key=found.stages.__getitem__)
+    if total := sum(result.stages.values()):
+        slowest_stage = max(result.stages, key=result.stages.__getitem__)
         rows = [
             {"stage": stage, "seconds": spent, "percent": round(100 * spent / total)}
-            for stage, spent in found.stages.items()
+            for stage, spent in result.stages.items()
         ]
-        yield f"{table(rows)}\nMost time went to the {most}: {ADVICE[most]}."
-        yield table(found.nodes)
-        yield table(found.slowest)
+        yield f"{format_table(rows)}\nMost time went to the {slowest_stage}: {ADVICE[slowest_stage]}."
+        yield format_table(result.nodes)
+        yield format_table(result.slowest)
     else:
         yield "No shard has run for long enough to be measured."
-    yield "\n".join(map(clean, ["ERRORS", *found.errors])) if found.errors else "No errors."
+    yield "\n".join(map(sanitize_text, ["ERRORS", *result.errors])) if result.errors else "No errors."

@@ -7,24 +7,24 @@ from cyclopts import Parameter
 
 from collect_node import Client, ProblemError
 from collect_node.schema.cluster import Allocation, ResourceUse
-from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Output, call, seconds_of
-from node.spec.units import duration_text
+from node.cli.output import print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh, parse_duration_flag
+from node.spec.units import format_duration
 
 Key = Annotated[str, Parameter(name="key", help="The rate_key of the target.")]
 Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.")]
 Tenant = Annotated[str | None, Parameter(help="The tenant of the key.")]
 
 
-def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show the limits of nodes, tenants, tasks and targets, and their use. `collect config set` changes a limit.
 
     For example:
 
         collect resources
     """
-    found = call(endpoint, Client.list_resources)
-    emit(found, [_row(use) for use in found], output)
+    uses = call_mesh(endpoint, Client.list_resources)
+    print_result(uses, [_build_usage_row(use) for use in uses], output)
 
 
 def allocate(
@@ -35,7 +35,7 @@ def allocate(
     ttl: str = "1m",
     wait: str = "1m",
     tenant: Tenant = None,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Take a permit of a target for a program of your own, or renew it. Tasks then have one permit fewer.
 
@@ -47,10 +47,10 @@ def allocate(
         ttl: How long to hold the permit, from 1s to 1d.
         wait: How long to wait for it.
     """
-    end = time.monotonic() + seconds_of("--wait", wait)
-    ttl_seconds = seconds_of("--ttl", ttl)
+    end = time.monotonic() + parse_duration_flag("--wait", wait)
+    ttl_seconds = parse_duration_flag("--ttl", ttl)
 
-    async def ask(client: Client) -> Allocation:
+    async def request_permit(client: Client) -> Allocation:
         while True:
             try:
                 return await client.acquire_permit(key, holder, ttl=ttl_seconds, tenant=tenant)
@@ -58,33 +58,35 @@ def allocate(
                 if error.problem.status != 409 or time.monotonic() > end:
                     raise
 
-    seconds = call(endpoint, ask).expires_in
-    print(f"{key}: {holder} " + (f"holds a permit for {duration_text(seconds)}" if seconds else "may send one request"))
+    seconds = call_mesh(endpoint, request_permit).expires_in
+    print(
+        f"{key}: {holder} " + (f"holds a permit for {format_duration(seconds)}" if seconds else "may send one request")
+    )
 
 
-def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> None:
+def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Give a permit back before it expires.
 
     For example:
 
         collect resources release shop my-export
     """
-    call(endpoint, lambda client: client.release_permit(key, holder, tenant=tenant))
+    call_mesh(endpoint, lambda client: client.release_permit(key, holder, tenant=tenant))
     print(f"{key}: {holder} holds no permit now")
 
 
-def _row(use: ResourceUse) -> dict[str, Any]:
+def _build_usage_row(use: ResourceUse) -> dict[str, Any]:
     return {
         "setting": use.setting,
         "node": use.node,
-        "used": _amount(use, use.used),
-        "limit": _amount(use, use.limit),
+        "used": _format_amount(use, use.used),
+        "limit": _format_amount(use, use.limit),
         "waiting": use.waiting,
         "holders": ", ".join(use.holders) or None,
     }
 
 
-def _amount(use: ResourceUse, amount: float) -> str:
+def _format_amount(use: ResourceUse, amount: float) -> str:
     if use.resource == "memory":
         return f"{amount / 2**20:,.0f} MiB"
     return f"{amount:g}/s" if use.resource == "rate" else f"{amount:,.0f}"

@@ -1,11 +1,11 @@
 """The commands that delete data: what is too old, and the records of a person."""
 
 from collect_node.schema.tasks import DeletionReport
-from node.cli.failures import OK, PARTLY, USAGE, Failure
-from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call, confirm
+from node.cli.failures import OK, PARTLY, USAGE, CommandError
+from node.cli.output import print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, ask_confirmation, call_mesh
 
-LONGEST = 6 * 3600.0
+SWEEP_TIMEOUT = 6 * 3600.0
 """Seconds to wait. The nodes read every file of the sinks."""
 
 
@@ -15,7 +15,7 @@ def retention(
     tenant: str | None = None,
     plan: Flag = False,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Apply the retention rules now. Nodes also apply them every hour.
 
@@ -28,11 +28,11 @@ def retention(
         tenant: Only the tasks of this tenant.
         plan: Only count.
     """
-    reports = call(
-        endpoint, lambda client: client.apply_retention(task=task, tenant=tenant, plan=plan), timeout=LONGEST
+    reports = call_mesh(
+        endpoint, lambda client: client.apply_retention(task=task, tenant=tenant, plan=plan), timeout=SWEEP_TIMEOUT
     )
     if task and not reports:
-        raise Failure(f"--task {task}: there is no such task with a rule")
+        raise CommandError(f"--task {task}: there is no such task with a rule")
     return _print_deletions(reports, output)
 
 
@@ -45,7 +45,7 @@ def erase(
     plan: Flag = False,
     yes: Flag = False,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Delete records from the sinks and dead letters of tasks, such as those of a person.
 
@@ -63,19 +63,19 @@ def erase(
         yes: Do not ask.
     """
     if not values:
-        raise Failure("name a field and its values, such as: collect erase email ann@example.com", USAGE)
+        raise CommandError("name a field and its values, such as: collect erase email ann@example.com", USAGE)
     if not (plan or yes):
-        confirm(f"erase these records from {task or 'all tasks'} of {tenant or 'all tenants'}, for good?")
-    reports = call(
+        ask_confirmation(f"erase these records from {task or 'all tasks'} of {tenant or 'all tenants'}, for good?")
+    reports = call_mesh(
         endpoint,
         lambda client: client.erase_records(field, values, task=task, tenant=tenant, plan=plan),
-        timeout=LONGEST,
+        timeout=SWEEP_TIMEOUT,
     )
     if task and not reports:
-        raise Failure(f"--task {task}: there is no such task")
+        raise CommandError(f"--task {task}: there is no such task")
     code = _print_deletions(reports, output)
     if not any(report.records or report.dead_letters or report.problem for report in reports):
-        raise Failure(
+        raise CommandError(
             f"no record has such a value in the field {field!r}, so nothing is erased; "
             "if you expected some, spell the field and the values exactly as the sink has them"
         )
@@ -92,5 +92,5 @@ def _print_deletions(reports: list[DeletionReport], output: Output) -> int:
         }
         for report in reports
     ]  # fmt: skip
-    emit(reports, rows, output)
+    print_result(reports, rows, output)
     return PARTLY if any(report.problem for report in reports) else OK

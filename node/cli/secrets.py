@@ -8,40 +8,40 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.access import SecretChange
-from node.cli.failures import USAGE, Failure
-from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Many, Output, call, exit_code
+from node.cli.failures import USAGE, CommandError
+from node.cli.output import print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, RepeatedOption, call_mesh, combine_exit_codes
 
 Name = Annotated[str, Parameter(name="name", help="The name of the secret, as tasks write it.")]
 
 
-def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the secrets of all nodes, and the hosts that they may go to. Values are never shown.
 
     For example:
 
         collect secrets list
     """
-    found = call(endpoint, Client.list_secrets)
+    secrets = call_mesh(endpoint, Client.list_secrets)
     rows = [
         {
             "name": secret.name,
             "hosts": "any" if secret.hosts is None else " ".join(secret.hosts) or "none",
             "nodes": " ".join(secret.nodes),
         }
-        for secret in found
+        for secret in secrets
     ]
-    emit(found, rows, output)
+    print_result(secrets, rows, output)
 
 
 def set_secret(
     name: Name,
     *,
     host: Annotated[
-        Many, Parameter(help='A host that the secret may go to, or "*.example.com". Repeat it for several.')
+        RepeatedOption, Parameter(help='A host that the secret may go to, or "*.example.com". Repeat it for several.')
     ] = (),
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Store a secret on all nodes. The command asks for the value, or reads it from standard input.
 
@@ -52,26 +52,26 @@ def set_secret(
     """
     value = getpass.getpass(f"Value of {name}: ") if sys.stdin.isatty() else sys.stdin.read().rstrip("\r\n")
     if not value:
-        raise Failure("the value is empty; type it, or pipe it into the command", USAGE)
-    change = call(endpoint, lambda client: client.store_secret(name, value, hosts=host or None))
+        raise CommandError("the value is empty; type it, or pipe it into the command", USAGE)
+    change = call_mesh(endpoint, lambda client: client.store_secret(name, value, hosts=host or None))
     if not host:
         print(f"warning: any task may send {name} to any host; bind it with --host", file=sys.stderr)
-    return _tell(change, "stored", output)
+    return _print_node_results(change, "stored", output)
 
 
-def delete_secret(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def delete_secret(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Delete a secret on all nodes.
 
     For example:
 
         collect secrets delete API_TOKEN
     """
-    return _tell(call(endpoint, lambda client: client.delete_secret(name)), "deleted", output)
+    return _print_node_results(call_mesh(endpoint, lambda client: client.delete_secret(name)), "deleted", output)
 
 
-def _tell(change: SecretChange, done: str, output: Output) -> int:
+def _print_node_results(change: SecretChange, done: str, output: Output) -> int:
     """Print what each node did. The exit code says whether all did it."""
     rows = [{"node": node, "result": done} for node in change.nodes]
     rows += [{"node": node, "result": f"not {done}: {reason}"} for node, reason in change.failed.items()]
-    emit(change, rows, output)
-    return exit_code([*change.failed], len(rows))
+    print_result(change, rows, output)
+    return combine_exit_codes([*change.failed], len(rows))

@@ -9,48 +9,51 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.cluster import SettingRevision, SettingValue
-from node.cli.failures import USAGE, Failure, clean
-from node.cli.output import Format, emit, facts
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.cli.failures import USAGE, CommandError, sanitize_text
+from node.cli.output import OutputFormat, format_pairs, print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 Key = Annotated[str, Parameter(help="A key of `collect config list`.")]
 Plan = Annotated[Flag, Parameter(help="Check the change and show it, but do not make it.")]
 IfRevision = Annotated[int | None, Parameter(help="Change nothing unless the settings are at this revision.")]
 
 
-def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List all settings, and say how many nodes apply the newest revision.
 
     For example:
 
         collect config list
     """
-    found = call(endpoint, Client.list_settings)
-    emit(found, [_row(setting) for setting in found.settings], output)
+    listing = call_mesh(endpoint, Client.list_settings)
+    print_result(listing, [_build_setting_row(setting) for setting in listing.settings], output)
     if output == "table":
-        apart = [
+        out_of_step = [
             f"; {node.name} "
             + ("is away" if node.revision is None else f"has other values, of revision {node.revision}")
-            for node in found.nodes
+            for node in listing.nodes
             if not node.in_step
         ]
-        total = len(found.nodes)
-        print(f"\nrevision {found.revision}: {total - len(apart)} of {total} nodes{clean(''.join(apart))}")
+        total = len(listing.nodes)
+        print(
+            f"\nrevision {listing.revision}: {total - len(out_of_step)} of {total} "
+            f"nodes{sanitize_text(''.join(out_of_step))}"
+        )
 
 
-def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show a setting: its value, its default, its meaning, and who changed it when.
 
     For example:
 
         collect config get tasks.retry
     """
-    found = call(endpoint, lambda client: client.get_setting(key))
-    row = {**_row(found), "default": _text(found.default), "about": found.about}
+    setting = call_mesh(endpoint, lambda client: client.get_setting(key))
+    row = {**_build_setting_row(setting), "default": _format_value(setting.default), "about": setting.about}
     if output == "table":
-        print(facts(row))
+        print(format_pairs(row))
     else:
-        emit(found, [row], output)
+        print_result(setting, [row], output)
 
 
 def set_settings(
@@ -61,7 +64,7 @@ def set_settings(
     plan: Plan = False,
     if_revision: IfRevision = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Change settings on all nodes, without a restart. If one value is wrong, nothing changes.
 
@@ -75,9 +78,9 @@ def set_settings(
     """
     pairs = [list(words)] if len(words) == 2 and "=" not in words[0] else [word.split("=", 1) for word in words]
     if {len(pair) for pair in pairs} != {2}:
-        raise Failure("name a key and its value, such as: collect config set limits.concurrency 16", USAGE)
-    changes = {key: _value(text) for key, text in pairs}
-    revision = call(
+        raise CommandError("name a key and its value, such as: collect config set limits.concurrency 16", USAGE)
+    changes = {key: _parse_value(text) for key, text in pairs}
+    revision = call_mesh(
         endpoint,
         lambda client: client.change_settings(changes, expires=lasts, plan=plan, if_match=if_revision),
     )
@@ -91,7 +94,7 @@ def unset(
     plan: Plan = False,
     if_revision: IfRevision = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Reset settings to their defaults.
 
@@ -100,7 +103,7 @@ def unset(
         collect config unset limits.concurrency
     """
     changes = dict.fromkeys((key, *keys))
-    revision = call(endpoint, lambda client: client.change_settings(changes, plan=plan, if_match=if_revision))
+    revision = call_mesh(endpoint, lambda client: client.change_settings(changes, plan=plan, if_match=if_revision))
     _print_revision(revision, output, plan=plan)
 
 
@@ -111,7 +114,7 @@ def rollback(
     plan: Plan = False,
     if_revision: IfRevision = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Give all settings the values that they had at a revision. This makes a new revision.
 
@@ -119,7 +122,7 @@ def rollback(
 
         collect config rollback 41 --plan
     """
-    result = call(endpoint, lambda client: client.roll_back_settings(revision, plan=plan, if_match=if_revision))
+    result = call_mesh(endpoint, lambda client: client.roll_back_settings(revision, plan=plan, if_match=if_revision))
     _print_revision(result, output, plan=plan)
 
 
@@ -128,7 +131,7 @@ def history(
     /,
     *,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """List the last 100 revisions: who changed what, and when.
 
@@ -136,22 +139,26 @@ def history(
 
         collect config history limits.concurrency
     """
-    found = call(endpoint, lambda client: client.list_setting_revisions(key))
-    emit(found, [row for revision in found for row in _rows(revision) if key in (None, row["key"])], output)
+    revisions = call_mesh(endpoint, lambda client: client.list_setting_revisions(key))
+    print_result(
+        revisions,
+        [row for revision in revisions for row in _build_revision_rows(revision) if key in (None, row["key"])],
+        output,
+    )
 
 
-def _print_revision(revision: SettingRevision, output: Format, *, plan: bool) -> None:
+def _print_revision(revision: SettingRevision, output: OutputFormat, *, plan: bool) -> None:
     if output != "table":
-        emit(revision, _rows(revision), output)
+        print_result(revision, _build_revision_rows(revision), output)
         return
-    for row in _rows(revision):
-        print(clean(f"{row['key']}: {row['before']} -> {row['after']}"))
+    for row in _build_revision_rows(revision):
+        print(sanitize_text(f"{row['key']}: {row['before']} -> {row['after']}"))
     summary = f"revision {revision.revision}" + (f", until {revision.until}" if revision.until else "")
     print(summary if revision.changes and not plan else "nothing was changed", file=sys.stderr)
 
 
-def _value(text: str) -> Any:
-    """JSON, or a list or table of TOML. Anything else is text."""
+def _parse_value(text: str) -> Any:
+    """Parse JSON, or a TOML list or table. Anything else is text."""
     try:
         return msgspec.json.decode(text)
     except msgspec.DecodeError:
@@ -161,27 +168,27 @@ def _value(text: str) -> Any:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
         remedy = """put text in double quotes, such as '{delay = "5s"}'"""
-        raise Failure(f"{clean(text)} is neither TOML nor JSON; {remedy}", USAGE) from None
+        raise CommandError(f"{sanitize_text(text)} is neither TOML nor JSON; {remedy}", USAGE) from None
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if value is None:
         return "not set"
     return value if value and isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def _row(setting: SettingValue) -> dict[str, Any]:
+def _build_setting_row(setting: SettingValue) -> dict[str, Any]:
     change = {name: getattr(setting, name) for name in ("revision", "who", "at", "until")}
-    return {"key": setting.key, "value": _text(setting.value), **change}
+    return {"key": setting.key, "value": _format_value(setting.value), **change}
 
 
-def _rows(revision: SettingRevision) -> list[dict[str, Any]]:
+def _build_revision_rows(revision: SettingRevision) -> list[dict[str, Any]]:
     return [
         {
             **{name: getattr(revision, name) for name in ("revision", "at", "who", "node")},
             "key": change.key,
-            "before": _text(change.before),
-            "after": _text(change.after),
+            "before": _format_value(change.before),
+            "after": _format_value(change.after),
             "until": revision.until,
             "lost_to": change.lost_to,
         }

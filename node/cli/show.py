@@ -9,31 +9,41 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.tasks import NO_NODE, QUARANTINED, ForecastRange, Run, Task, TaskPage
-from node.cli.failures import USAGE, Failure, clean
-from node.cli.output import colourful, emit, facts, table
-from node.cli.session import DEFAULT, Endpoint, Flag, Many, Output, Ref, Tenant, call, confirm
-from node.error_summary import causes
-from node.spec.units import duration_text
+from node.cli.failures import USAGE, CommandError, sanitize_text
+from node.cli.output import format_pairs, format_table, print_result, should_use_colour
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Flag,
+    Output,
+    Ref,
+    RepeatedOption,
+    Tenant,
+    ask_confirmation,
+    call_mesh,
+)
+from node.error_summary import summarize_errors
+from node.spec.units import format_duration
 
-PAGE = 1000
-NAMED = 8
+PAGE_SIZE = 1000
+MAX_LISTED_FIELDS = 8
 """Maximum new fields listed in a table."""
 
 T = TypeVar("T")
-Names = dict[str, str]
-Ending = Literal["succeeded", "partial", "failed", "cancelled"]
+NodeNames = dict[str, str]
+RunOutcome = Literal["succeeded", "partial", "failed", "cancelled"]
 
 
 def list_tasks(
     *,
-    state: Many = (),
+    state: RepeatedOption = (),
     tenant: str | None = None,
     name: str | None = None,
-    last_run: Ending | None = None,
+    last_run: RunOutcome | None = None,
     sort: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None,
     limit: int = 100,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """List tasks.
 
@@ -54,8 +64,8 @@ def list_tasks(
         limit: Show at most this many tasks; 0 shows all.
     """
     filters = {"state": state, "tenant": tenant, "name": name, "last_run": last_run, "sort": sort}
-    found, last = call(endpoint, lambda client: _fetch(client, limit, filters))
-    emit_tasks(found, output)
+    tasks, last = call_mesh(endpoint, lambda client: _fetch_tasks(client, limit, filters))
+    print_tasks(tasks, output)
     if last.next is not None:
         print(f"there are more than {limit:,} tasks; use --limit 0 to list all", file=sys.stderr)
     if last.unsorted:
@@ -65,19 +75,19 @@ def list_tasks(
         print(f"tasks may be missing: no node answered for {slots}", file=sys.stderr)
 
 
-async def _fetch(client: Client, limit: int, filters: dict[str, Any]) -> tuple[list[Task], TaskPage]:
-    """At most `limit` tasks, and the last page. That page lists the slots that are missing in any page."""
-    found: list[Task] = []
+async def _fetch_tasks(client: Client, limit: int, filters: dict[str, Any]) -> tuple[list[Task], TaskPage]:
+    """Fetch at most `limit` tasks. Also returns the last page, with the slots that were missing in any page."""
+    tasks: list[Task] = []
     missing: list[str] = []
     cursor: str | None = None
     while True:
-        size = min(PAGE, limit - len(found)) if limit else PAGE
+        size = min(PAGE_SIZE, limit - len(tasks)) if limit else PAGE_SIZE
         page = await client.list_tasks(**filters, limit=size, cursor=cursor)
-        found += page.items
+        tasks += page.items
         missing += page.missing
         cursor = page.next
-        if cursor is None or (limit and len(found) >= limit):
-            return found, msgspec.structs.replace(page, missing=missing)
+        if cursor is None or (limit and len(tasks) >= limit):
+            return tasks, msgspec.structs.replace(page, missing=missing)
 
 
 def show(
@@ -90,7 +100,7 @@ def show(
     spec: Flag = False,
     tenant: Tenant = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Show one task: its state, runs, shards, coverage or specification.
 
@@ -105,53 +115,53 @@ def show(
         coverage: Show which ranges are collected, which are missing, and which were collected twice.
         spec: Show its specification as JSON.
     """
-    asked = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage}
-    parts = [part for part, wanted in asked.items() if wanted] or ["task"]
+    flags = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage}
+    parts = [part for part, wanted in flags.items() if wanted] or ["task"]
     if len(parts) > 1 and output != "table":
-        raise Failure(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}", USAGE)
+        raise CommandError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}", USAGE)
     for part in parts:
         if len(parts) > 1:
             print(f"\n{part}:" if part != parts[0] else f"{part}:")
-        PARTS[part](ref, tenant, output, endpoint)
+        SECTION_PRINTERS[part](ref, tenant, output, endpoint)
 
 
 def _show_task(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    (task, *others), names = call(endpoint, with_names(lambda client: client.find_tasks(ref, tenant=tenant)))
+    (task, *others), names = call_mesh(endpoint, with_node_names(lambda client: client.find_tasks(ref, tenant=tenant)))
     if others:
-        emit_tasks([task, *others], output)
+        print_tasks([task, *others], output)
     elif output == "table":
-        print(task_text(task, names))
+        print(format_task(task, names))
         for warning in task.warnings:
-            print(f"warning: {clean(warning)}", file=sys.stderr)
+            print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
     else:
-        emit(task, [task_row(task)], output)
+        print_result(task, [build_task_row(task)], output)
 
 
 def _show_spec(ref: str, tenant: str | None, _output: Output, endpoint: Endpoint) -> None:
-    task = call(endpoint, lambda client: client.get_task(ref, tenant=tenant))
-    emit(task.spec, [], "json")
+    task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
+    print_result(task.spec, [], "json")
 
 
 def _show_runs(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    found = call(endpoint, lambda client: client.list_runs(ref, tenant=tenant))
-    emit(found, [run_row(run) for run in found], output)
+    runs = call_mesh(endpoint, lambda client: client.list_runs(ref, tenant=tenant))
+    print_result(runs, [build_run_row(run) for run in runs], output)
 
 
 def _show_shards(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    found, names = call(endpoint, with_names(lambda client: client.list_shards(ref, tenant=tenant)))
-    rows = [shard_row(msgspec.to_builtins(shard)) for shard in found]
+    shards, names = call_mesh(endpoint, with_node_names(lambda client: client.list_shards(ref, tenant=tenant)))
+    rows = [build_shard_row(msgspec.to_builtins(shard)) for shard in shards]
     if output == "table":
         rows = [{**row, "node": names.get(row["node"], row["node"])} for row in rows]
-    emit(found, rows, output)
+    print_result(shards, rows, output)
 
 
-def with_names(ask: Callable[[Client], Awaitable[T]]) -> Callable[[Client], Awaitable[tuple[T, Names]]]:
-    """The answer, and the names of the nodes by their ids."""
+def with_node_names(fetch: Callable[[Client], Awaitable[T]]) -> Callable[[Client], Awaitable[tuple[T, NodeNames]]]:
+    """Wrap a request so that it also returns the names of the nodes by id."""
 
-    async def work(client: Client) -> tuple[T, Names]:
-        return await ask(client), {node.id: node.name for node in (await client.get_cluster()).nodes}
+    async def fetch_with_names(client: Client) -> tuple[T, NodeNames]:
+        return await fetch(client), {node.id: node.name for node in (await client.get_cluster()).nodes}
 
-    return work
+    return fetch_with_names
 
 
 def why(
@@ -160,7 +170,7 @@ def why(
     *,
     tenant: Tenant = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Explain why a task does or does not progress.
 
@@ -168,19 +178,19 @@ def why(
 
         collect why weather
     """
-    answer = call(endpoint, lambda client: client.explain_task(ref, tenant=tenant))
+    answer = call_mesh(endpoint, lambda client: client.explain_task(ref, tenant=tenant))
     if output != "table":
-        emit(
+        print_result(
             answer,
             [{"task": answer.task, "state": answer.state, "reason": r} for r in answer.reasons],
             output,
         )
         return
-    print(facts({"task": answer.task, "state": answer.state}, colour=colourful()))
+    print(format_pairs({"task": answer.task, "state": answer.state}, colour=should_use_colour()))
     for reason in answer.reasons:
-        print(f"- {clean(reason)}")
+        print(f"- {sanitize_text(reason)}")
     if any(node["reasons"] for node in answer.nodes):
-        print(table([{"node": n["name"], "why not": ", ".join(n["reasons"]) or None} for n in answer.nodes]))
+        print(format_table([{"node": n["name"], "why not": ", ".join(n["reasons"]) or None} for n in answer.nodes]))
 
 
 def errors(
@@ -192,7 +202,7 @@ def errors(
     yes: Flag = False,
     tenant: Tenant = None,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Show the errors of a task, one line for each cause, or its dead letters.
 
@@ -213,51 +223,55 @@ def errors(
     if dead_letters:
         _print_letters(ref, tenant, output, endpoint)
         return
-    found = call(endpoint, lambda client: client.list_errors(ref, tenant=tenant))
+    entries = call_mesh(endpoint, lambda client: client.list_errors(ref, tenant=tenant))
     if output == "table":
-        print("\n".join(map(clean, causes(found))) or "no errors")
+        print("\n".join(map(sanitize_text, summarize_errors(entries))) or "no errors")
     else:
-        emit(found, [_error_row(msgspec.to_builtins(entry)) for entry in found], output)
+        print_result(entries, [_build_error_row(msgspec.to_builtins(entry)) for entry in entries], output)
 
 
 def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> None:
-    task = call(endpoint, lambda client: client.get_task(ref, tenant=tenant))
+    task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
     if task.dead_letters and not yes:
-        confirm(f"delete the {task.dead_letters:,} dead letters of {ref}? Their records will never be delivered.")
-    call(endpoint, lambda client: client.discard_dead_letters(task.id))
+        ask_confirmation(
+            f"delete the {task.dead_letters:,} dead letters of {ref}? Their records will never be delivered."
+        )
+    call_mesh(endpoint, lambda client: client.discard_dead_letters(task.id))
     print(f"dead letters discarded: {task.dead_letters:,}")
 
 
 def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
     """Print dead letters as JSON lines unless another format is asked for, so that they can be edited."""
 
-    async def fetch(client: Client) -> list[Any]:
+    async def fetch_letters(client: Client) -> list[Any]:
         letters: list[Any] = []
         cursor: str | None = None
         while True:
-            page = await client.list_dead_letters(ref, tenant=tenant, cursor=cursor, limit=PAGE)
+            page = await client.list_dead_letters(ref, tenant=tenant, cursor=cursor, limit=PAGE_SIZE)
             letters += page.items
             cursor = page.next
             if cursor is None:
                 return letters
 
-    letters = call(endpoint, fetch)
-    emit(letters, [msgspec.to_builtins(letter) for letter in letters], "jsonl" if output == "table" else output)
+    letters = call_mesh(endpoint, fetch_letters)
+    print_result(letters, [msgspec.to_builtins(letter) for letter in letters], "jsonl" if output == "table" else output)
 
 
-def emit_tasks(tasks: list[Task], output: Output) -> None:
-    emit(tasks, [(task_line if output == "table" else task_row)(task) for task in tasks], output)
+def print_tasks(tasks: list[Task], output: Output) -> None:
+    print_result(
+        tasks, [(build_short_task_row if output == "table" else build_task_row)(task) for task in tasks], output
+    )
 
 
-def task_line(task: Task) -> dict[str, Any]:
-    """A task in a table, which should fit 80 columns."""
+def build_short_task_row(task: Task) -> dict[str, Any]:
+    """Build the row of a task for a table, which should fit 80 columns."""
     scheduled = task.spec.get("schedule") is not None
     return {
         "task": task.name or task.id,
         "tenant": None if task.tenant == "default" else task.tenant,
         "state": task.state,
         "last run": task.last_run if scheduled else None,
-        "progress": percent(task.run),
+        "progress": format_progress(task.run),
         "records": task.run.records.written if task.run else None,
         "dead letters": task.dead_letters or None,
         "next run": task.next_run_at and f"{task.next_run_at[:16]}Z",
@@ -265,7 +279,7 @@ def task_line(task: Task) -> dict[str, Any]:
     }
 
 
-def task_row(task: Task) -> dict[str, Any]:
+def build_task_row(task: Task) -> dict[str, Any]:
     run = task.run
     return {
         "id": task.id,
@@ -274,7 +288,7 @@ def task_row(task: Task) -> dict[str, Any]:
         "state": task.state,
         "mode": task.mode,
         "priority": task.priority,
-        "progress": percent(run),
+        "progress": format_progress(run),
         "records": run.records.written if run else None,
         "steward": task.steward,
         "next_run": task.next_run_at,
@@ -283,12 +297,12 @@ def task_row(task: Task) -> dict[str, Any]:
     }
 
 
-def percent(run: Run | None) -> str | None:
+def format_progress(run: Run | None) -> str | None:
     return None if run is None or run.progress is None else f"{run.progress:.0%}"
 
 
-def task_text(task: Task, names: Names) -> str:
-    """A task as lines of names and values. `names`: node id -> name."""
+def format_task(task: Task, names: NodeNames) -> str:
+    """Format a task as lines of names and values. `names`: node id -> name."""
     run = task.run
     head = {
         "id": task.id,
@@ -308,44 +322,44 @@ def task_text(task: Task, names: Names) -> str:
     if run is not None:
         head |= {
             "run": run.id,
-            **{f"run {k}": v for k, v in run_row(run).items() if k != "run" and v is not None},
+            **{f"run {k}": v for k, v in build_run_row(run).items() if k != "run" and v is not None},
         }
     if pruned := task.pruned:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {pruned.records.written:,} records written"
-    return facts(head | _outlook(task), colour=colourful())
+    return format_pairs(head | _describe_forecast(task), colour=should_use_colour())
 
 
-def _outlook(task: Task) -> dict[str, str | None]:
-    """Whether the task is on time, and what its earlier runs predict."""
+def _describe_forecast(task: Task) -> dict[str, str | None]:
+    """Say whether the task is on time, and what its earlier runs predict."""
     times = {"lag": task.lag_s, "late by": task.late_s}
-    found = {name: duration_text(seconds) if seconds else None for name, seconds in times.items()}
+    delays = {name: format_duration(seconds) if seconds else None for name, seconds in times.items()}
     if (forecast := task.forecast) is None:
-        return found
-    return found | {
-        "expected records": _band(forecast.records, "{:,.0f}".format),
-        "expected duration": _band(forecast.seconds, duration_text),
-        "expected end": f"in {_band(forecast.ends_in, duration_text)}" if forecast.ends_in else None,
+        return delays
+    return delays | {
+        "expected records": _format_band(forecast.records, "{:,.0f}".format),
+        "expected duration": _format_band(forecast.seconds, format_duration),
+        "expected end": f"in {_format_band(forecast.ends_in, format_duration)}" if forecast.ends_in else None,
         "anomalies": "still learning" if forecast.learning else None,
     }
 
 
-def _band(band: ForecastRange, text: Callable[[float], str]) -> str:
+def _format_band(band: ForecastRange, text: Callable[[float], str]) -> str:
     return f"{text(band.expected)} ({text(band.low)} to {text(band.high)})"
 
 
-def run_row(run: Run) -> dict[str, Any]:
+def build_run_row(run: Run) -> dict[str, Any]:
     records = run.records
     return {
         "run": run.id,
         "state": run.state,
-        "progress": percent(run),
+        "progress": format_progress(run),
         "read": records.read,
         "written": records.written,
         "skipped": records.skipped,
         "dead": records.dead,
         "left out": "; ".join(f"{count:,}: {why}" for why, count in records.dropped.items()) or None,
-        "new fields": _named(run.new_fields),
+        "new fields": _format_new_fields(run.new_fields),
         "rate": None if run.rate is None else f"{run.rate:,.0f}/s",
         "eta": None if run.eta_s is None else f"{run.eta_s:,.0f} s",
         "shards": " ".join(f"{count} {state}" for state, count in run.shards.items()) or None,
@@ -356,38 +370,38 @@ def run_row(run: Run) -> dict[str, Any]:
     }
 
 
-def _named(fields: Mapping[str, Sequence[str]]) -> str | None:
-    """The first of the fields, with their streams."""
-    names = [f"{stream}.{name}" if stream else name for stream, found in fields.items() for name in found]
-    more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
-    return ", ".join(names[:NAMED]) + more or None
+def _format_new_fields(fields: Mapping[str, Sequence[str]]) -> str | None:
+    """List the first fields, with their streams."""
+    names = [f"{stream}.{name}" if stream else name for stream, new_fields in fields.items() for name in new_fields]
+    more = f" and {len(names) - MAX_LISTED_FIELDS} more" if len(names) > MAX_LISTED_FIELDS else ""
+    return ", ".join(names[:MAX_LISTED_FIELDS]) + more or None
 
 
-def shard_row(shard: dict[str, Any]) -> dict[str, Any]:
+def build_shard_row(shard: dict[str, Any]) -> dict[str, Any]:
     records = shard["records"]
-    kept = ("id", "state", "node", "attempt", "from", "to", "position")
-    return {**{name: shard[name] for name in kept}, "written": records["written"], "error": shard["error"]}
+    columns = ("id", "state", "node", "attempt", "from", "to", "position")
+    return {**{name: shard[name] for name in columns}, "written": records["written"], "error": shard["error"]}
 
 
-def _error_row(entry: dict[str, Any]) -> dict[str, Any]:
+def _build_error_row(entry: dict[str, Any]) -> dict[str, Any]:
     names = ("run", "shard", "step", "code", "count", "attempt", "at", "retry_at", "node", "reason")
     return {name: entry[name] for name in names}
 
 
 def _show_coverage(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    answer = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
+    answer = call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     kinds = (("covered", answer.covered), ("gap", answer.gaps), ("overlap", answer.overlaps))
     rows = [{"kind": kind, "from": span[0], "to": span[1]} for kind, spans in kinds for span in spans]
     if output != "table":
-        emit(answer, rows, output)
+        print_result(answer, rows, output)
         return
     wanted = None if answer.wanted is None else f"{answer.wanted[0]} .. {answer.wanted[1]}"
     cursor = None if answer.cursor is None else str(answer.cursor)
-    print(facts({"task": answer.task, "field": answer.field, "wanted": wanted, "cursor": cursor}))
-    print(table([{name: str(value) for name, value in row.items()} for row in rows]))
+    print(format_pairs({"task": answer.task, "field": answer.field, "wanted": wanted, "cursor": cursor}))
+    print(format_table([{name: str(value) for name, value in row.items()} for row in rows]))
 
 
-PARTS = {
+SECTION_PRINTERS = {
     "task": _show_task,
     "spec": _show_spec,
     "runs": _show_runs,

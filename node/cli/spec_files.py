@@ -7,42 +7,43 @@ from typing import Any
 
 import msgspec
 
-from node.cli.failures import USAGE, Failure
-from node.spec.toml import plain
+from node.cli.failures import USAGE, CommandError
+from node.spec.toml import to_json_types
 
-KINDS = {".toml": "TOML", ".yaml": "YAML", ".yml": "YAML", ".json": "JSON"}
+FORMATS = {".toml": "TOML", ".yaml": "YAML", ".yml": "YAML", ".json": "JSON"}
 
 
 def read_specs(name: str) -> list[tuple[str, dict[str, Any]]]:
-    """The tasks in a file, each with a label for messages. `-` reads standard input.
+    """Read the tasks in a file, each with a label for messages. `-` reads standard input.
 
-    A JSON list, or a YAML file with several documents, holds several tasks. Raises Failure with the file and
-    the place.
+    A JSON list, or a YAML file with several documents, holds several tasks. Raises CommandError with the location.
     """
-    text = _read(name)
-    kind = KINDS.get(Path(name).suffix.lower()) or _guess(text)
+    text = _read_text(name)
+    kind = FORMATS.get(Path(name).suffix.lower()) or _guess_format(text)
     try:
-        found = _parse(kind, text)
-        tasks = found if isinstance(found, list) else [found]
+        document = _parse_text(kind, text)
+        tasks = document if isinstance(document, list) else [document]
         if not tasks or not all(isinstance(task, dict) for task in tasks):
-            raise Failure(f"{name}: a task file is a table with a source and a sink, or a list of such tables", USAGE)
+            raise CommandError(
+                f"{name}: a task file is a table with a source and a sink, or a list of such tables", USAGE
+            )
         labels = [f"{name}[{i}]" for i in range(len(tasks))] if len(tasks) > 1 else [name]
-        return [(label, plain(task)) for label, task in zip(labels, tasks, strict=True)]
+        return [(label, to_json_types(task)) for label, task in zip(labels, tasks, strict=True)]
     except (ValueError, RecursionError) as error:
-        raise Failure(f"{name}: not valid {kind}: {error}", USAGE) from None
+        raise CommandError(f"{name}: not valid {kind}: {error}", USAGE) from None
 
 
-def _read(name: str) -> str:
+def _read_text(name: str) -> str:
     try:
         return sys.stdin.read() if name == "-" else Path(name).read_text(encoding="utf-8")
     except UnicodeDecodeError as error:
-        raise Failure(f"{name}: not UTF-8 text (byte {error.start})", USAGE) from None
+        raise CommandError(f"{name}: not UTF-8 text (byte {error.start})", USAGE) from None
     except OSError as error:
-        raise Failure(f"{name}: cannot be read: {error.strerror}", USAGE) from None
+        raise CommandError(f"{name}: cannot be read: {error.strerror}", USAGE) from None
 
 
-def _guess(text: str) -> str:
-    """The format of a text without a known file extension."""
+def _guess_format(text: str) -> str:
+    """Guess the format of a text without a known file extension."""
     if text.lstrip().startswith("{"):
         return "JSON"
     try:
@@ -52,7 +53,7 @@ def _guess(text: str) -> str:
     return "TOML"
 
 
-def _parse(kind: str, text: str) -> Any:
+def _parse_text(kind: str, text: str) -> Any:
     if kind == "TOML":
         return tomllib.loads(text)
     if kind == "JSON":

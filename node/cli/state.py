@@ -12,19 +12,19 @@ from collect_node import Client
 from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
 from node.cli.control import Yes
-from node.cli.failures import USAGE, Failure
-from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Ref, Tenant, call, confirm, parse_value
+from node.cli.failures import USAGE, CommandError
+from node.cli.output import print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, ask_confirmation, call_mesh, parse_value
 
 
-def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> None:
+def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Print the state of a task as JSON: its cursor, and the ranges that it has collected.
 
     For example:
 
         collect state get orders > orders.json
     """
-    emit(call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant)), [], "json")
+    print_result(call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant)), [], "json")
 
 
 def set_cursor(
@@ -35,7 +35,7 @@ def set_cursor(
     file: Path | None = None,
     tenant: Tenant = None,
     yes: Yes = False,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Move the cursor of an incremental task. Its next run continues from there.
 
@@ -49,25 +49,25 @@ def set_cursor(
         file: Take the cursor from this output of `collect state get`.
     """
     if (cursor is None) == (file is None):
-        raise Failure("give either a cursor or --file, such as: collect state set orders 2024-03-01", USAGE)
-    value = _read(file) if file else parse_value(cursor or "")
-    before = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
+        raise CommandError("give either a cursor or --file, such as: collect state set orders 2024-03-01", USAGE)
+    value = _read_cursor(file) if file else parse_value(cursor or "")
+    before = call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     if not yes:
-        confirm(f"move the cursor of {ref} from {before.cursor!r} to {value!r}?")
+        ask_confirmation(f"move the cursor of {ref} from {before.cursor!r} to {value!r}?")
     _change_state(endpoint, before, lambda client: client.set_cursor(before.task, value))
     print(f"{ref}: cursor: {before.cursor!r} -> {value!r}")
 
 
-def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT) -> None:
+def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Make a task forget its cursor and its ranges. Its next run collects everything, and replaces the result.
 
     For example:
 
         collect state reset orders
     """
-    before = call(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
+    before = call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     if not yes:
-        confirm(f"let the next run of {ref} start over, and replace everything it has collected?")
+        ask_confirmation(f"let the next run of {ref} start over, and replace everything it has collected?")
     _change_state(endpoint, before, lambda client: client.reset_state(before.task))
     print(f"{ref}: the next run starts over; `collect run {ref}` starts it now")
 
@@ -79,13 +79,13 @@ def _change_state(endpoint: Endpoint, before: Coverage, change: Callable[[Client
         copy.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         copy.write_bytes(msgspec.json.encode(before))
     except OSError as error:
-        raise Failure(f"cannot keep a copy of the state: {error}; set XDG_STATE_HOME to another folder") from None
-    call(endpoint, change)
+        raise CommandError(f"cannot keep a copy of the state: {error}; set XDG_STATE_HOME to another folder") from None
+    call_mesh(endpoint, change)
     print(f"the previous state is saved in {copy}", file=sys.stderr)
 
 
-def _read(file: Path) -> Any:
+def _read_cursor(file: Path) -> Any:
     try:
         return msgspec.json.decode(file.read_bytes(), type=Coverage).cursor
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
-        raise Failure(f"{file} is not output of `collect state get`: {error}", USAGE) from None
+        raise CommandError(f"{file} is not output of `collect state get`: {error}", USAGE) from None

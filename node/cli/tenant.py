@@ -7,17 +7,17 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
-from node.cli.failures import USAGE, Failure
-from node.cli.output import emit, facts
-from node.cli.session import DEFAULT, Endpoint, Output, call, parse_value
-from node.spec.tenant_grants import own_folder
+from node.cli.failures import USAGE, CommandError
+from node.cli.output import format_pairs, print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh, parse_value
+from node.spec.tenant_grants import get_tenant_folder
 
 KEYS = TenantPolicy.__struct_fields__
 Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]
 Change = Annotated[str, Parameter(name="key=value", help=f"The keys: {', '.join(KEYS)}.")]
 
 
-def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Create a tenant. Its new tasks use only its own folder, its own secrets and public addresses.
 
     For example:
@@ -25,10 +25,10 @@ def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
         collect tenant create sales weight=3 tasks=1000 bytes_per_day=50GB
     """
     policy = _parse_policy(changes, TenantPolicy)
-    _print(call(endpoint, lambda client: client.create_tenant(name, policy)), output)
+    _print_tenant(call_mesh(endpoint, lambda client: client.create_tenant(name, policy)), output)
 
 
-def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Change what a tenant may use. `none` removes a quota or empties a list, and `+=` adds to a list.
 
     For example:
@@ -37,40 +37,40 @@ def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
         collect tenant set sales roots=crm,exports networks+=10.1.0.0/16
     """
     if not changes:
-        raise Failure(f"name at least one change, such as: collect tenant set {name} weight=3", USAGE)
-    policy = _parse_policy(changes, lambda: call(endpoint, lambda client: client.get_tenant(name)).policy)
-    _print(call(endpoint, lambda client: client.update_tenant(name, policy)), output)
+        raise CommandError(f"name at least one change, such as: collect tenant set {name} weight=3", USAGE)
+    policy = _parse_policy(changes, lambda: call_mesh(endpoint, lambda client: client.get_tenant(name)).policy)
+    _print_tenant(call_mesh(endpoint, lambda client: client.update_tenant(name, policy)), output)
 
 
-def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show what a tenant may use, and what it uses.
 
     For example:
 
         collect tenant show sales
     """
-    _print(call(endpoint, lambda client: client.get_tenant(name)), output)
+    _print_tenant(call_mesh(endpoint, lambda client: client.get_tenant(name)), output)
 
 
-def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the tenants, with their quotas and their use.
 
     For example:
 
         collect tenant list
     """
-    found = call(endpoint, Client.list_tenants)
-    emit(found, [_row(tenant) for tenant in found], output)
+    tenants = call_mesh(endpoint, Client.list_tenants)
+    print_result(tenants, [_build_tenant_row(tenant) for tenant in tenants], output)
 
 
-def delete(name: Name, *, endpoint: Endpoint = DEFAULT) -> None:
+def delete(name: Name, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Delete a tenant that has no tasks, and revoke its tokens. Its folder and its secrets stay.
 
     For example:
 
         collect tenant delete sales
     """
-    print(f"{call(endpoint, lambda client: client.delete_tenant(name)).name}: deleted")
+    print(f"{call_mesh(endpoint, lambda client: client.delete_tenant(name)).name}: deleted")
 
 
 def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> dict[str, Any]:
@@ -82,7 +82,7 @@ def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy])
             key = key[:-1]
             policy[key] = sorted({*(policy.get(key) or getattr(current(), key)), *value.split(",")})
         elif not value or key not in KEYS:
-            raise Failure(f"{text!r}: write key=value, with one of the keys {', '.join(KEYS)}", USAGE)
+            raise CommandError(f"{text!r}: write key=value, with one of the keys {', '.join(KEYS)}", USAGE)
         elif value == "none":
             policy[key] = None
         else:
@@ -90,24 +90,24 @@ def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy])
     return policy
 
 
-def _print(tenant: Tenant, output: Output) -> None:
+def _print_tenant(tenant: Tenant, output: Output) -> None:
     if output == "table":
-        folder = None if tenant.name == "default" else own_folder(tenant.name)
+        folder = None if tenant.name == "default" else get_tenant_folder(tenant.name)
         grants = {key: ", ".join(getattr(tenant.policy, key)) or None for key in GRANTS}
-        print(facts({**_row(tenant), "folder": folder, **grants, "held": tenant.held}))
+        print(format_pairs({**_build_tenant_row(tenant), "folder": folder, **grants, "held": tenant.held}))
     else:
-        emit(tenant, [_row(tenant)], output)
+        print_result(tenant, [_build_tenant_row(tenant)], output)
 
 
-def _row(tenant: Tenant) -> dict[str, Any]:
+def _build_tenant_row(tenant: Tenant) -> dict[str, Any]:
     return {
         "name": tenant.name,
         "weight": f"{tenant.policy.weight:g}",
-        **{quota: _use(tenant, quota) for quota in QUOTAS},
+        **{quota: _format_usage(tenant, quota) for quota in QUOTAS},
     }
 
 
-def _use(tenant: Tenant, quota: str) -> str | None:
+def _format_usage(tenant: Tenant, quota: str) -> str | None:
     used, limit = tenant.used.get(quota), getattr(tenant.policy, quota)
     if quota == "submit_rate":
         return None if limit is None else f"{limit:g}/s"

@@ -8,30 +8,31 @@ from cyclopts import Parameter
 from collect_node import Client
 from collect_node.client import tokens
 from collect_node.schema.access import JoinToken, Revocation
-from node.cli.contexts import target
-from node.cli.failures import FAILED, Failure
-from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
+from node.cli.contexts import resolve_target
+from node.cli.failures import FAILED, CommandError
+from node.cli.output import print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 Name = Annotated[str, Parameter(name="node", help="The node: its name, its id, or a unique prefix of the id.")]
 
 
-def api(*, endpoint: Endpoint = DEFAULT) -> None:
+def api(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Print the token of the API, for other programs. It works on all nodes of the mesh.
 
     For example, to use it with curl:
 
         collect token api > api.token
     """
-    aim = target(endpoint.url, endpoint.token_file, endpoint.context)
-    found = aim.token or next(filter(None, map(tokens.find_token, aim.urls)), None)
-    if found is None:
-        raise Failure(
-            f"no token for {', '.join(aim.urls)}: run this as the user of a node that runs on this host, or copy "
+    connection = resolve_target(endpoint.url, endpoint.token_file, endpoint.context)
+    api_token = connection.token or next(filter(None, map(tokens.find_token, connection.urls)), None)
+    if api_token is None:
+        raise CommandError(
+            f"no token for {', '.join(connection.urls)}: "
+            "run this as the user of a node that runs on this host, or copy "
             "api.token from its data directory and name it with --token-file",
             FAILED,
         )
-    print(found)
+    print(api_token)
 
 
 def join(
@@ -39,7 +40,7 @@ def join(
     expires: Annotated[str, Parameter(help='When it expires, such as "10m" or "1d"; at most 30d.')] = "1h",
     uses: Annotated[int, Parameter(help="How many nodes can join with it; at most 100.")] = 1,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Create a one-time token, and print the command that starts a new node with it.
 
@@ -47,31 +48,31 @@ def join(
 
         collect token join --expires 1d --uses 3
     """
-    issued = call(endpoint, lambda client: client.create_join_token(expires=expires, uses=uses))
+    issued = call_mesh(endpoint, lambda client: client.create_join_token(expires=expires, uses=uses))
     if output == "table":
         print(issued.command)
         nodes = "one node" if issued.uses == 1 else f"{issued.uses} nodes"
         print(f"token {issued.id}: for {nodes}, until {issued.expires_at}", file=sys.stderr)
     else:
-        emit(issued, [{**_row(issued), "command": issued.command}], output)
+        print_result(issued, [{**_build_token_row(issued), "command": issued.command}], output)
 
 
-def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the one-time tokens: open, used, expired and withdrawn.
 
     For example:
 
         collect token list
     """
-    found = call(endpoint, Client.list_join_tokens)
-    emit(found, [_row(token) for token in found], output)
+    join_tokens = call_mesh(endpoint, Client.list_join_tokens)
+    print_result(join_tokens, [_build_token_row(token) for token in join_tokens], output)
 
 
 def withdraw(
     token: Annotated[str, Parameter(name="token", help="The id of the token; `collect token list` shows it.")],
     *,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Withdraw a one-time token. Nodes that joined with it stay.
 
@@ -79,19 +80,19 @@ def withdraw(
 
         collect token withdraw 4f1c
     """
-    answer = call(endpoint, lambda client: client.withdraw_join_token(token))
-    emit(answer, [_row(answer)], output)
+    answer = call_mesh(endpoint, lambda client: client.withdraw_join_token(token))
+    print_result(answer, [_build_token_row(answer)], output)
 
 
-def rotate(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def rotate(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Replace the key of the mesh. Nodes stay; old key files and tokens stop working.
 
     For example:
 
         collect token rotate
     """
-    key = call(endpoint, Client.rotate_key)
-    emit(key, [{"mesh": key.mesh, "generation": key.generation}], output)
+    key = call_mesh(endpoint, Client.rotate_key)
+    print_result(key, [{"mesh": key.mesh, "generation": key.generation}], output)
 
 
 def revoke_node(
@@ -99,7 +100,7 @@ def revoke_node(
     *,
     keep_key: Annotated[Flag, Parameter(help="Do not rotate the key.")] = False,
     output: Output = "table",
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Shut a node out of the mesh, for example a stolen one.
 
@@ -107,33 +108,33 @@ def revoke_node(
 
         collect token revoke-node berlin
     """
-    answer = call(endpoint, lambda client: client.revoke_node(node, keep_key=keep_key))
-    emit(answer, [_verdict(answer)], output)
+    answer = call_mesh(endpoint, lambda client: client.revoke_node(node, keep_key=keep_key))
+    print_result(answer, [_build_revocation_row(answer)], output)
 
 
-def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Let a node back in that was shut out.
 
     For example:
 
         collect token readmit-node berlin
     """
-    answer = call(endpoint, lambda client: client.readmit_node(node))
-    emit(answer, [_verdict(answer)], output)
+    answer = call_mesh(endpoint, lambda client: client.readmit_node(node))
+    print_result(answer, [_build_revocation_row(answer)], output)
 
 
-def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT) -> None:
+def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the nodes that are shut out.
 
     For example:
 
         collect token revoked
     """
-    found = call(endpoint, Client.list_revoked_nodes)
-    emit(found, [_verdict(verdict) for verdict in found], output)
+    verdicts = call_mesh(endpoint, Client.list_revoked_nodes)
+    print_result(verdicts, [_build_revocation_row(verdict) for verdict in verdicts], output)
 
 
-def _row(token: JoinToken) -> dict[str, Any]:
+def _build_token_row(token: JoinToken) -> dict[str, Any]:
     return {
         "id": token.id,
         "state": token.state,
@@ -144,7 +145,7 @@ def _row(token: JoinToken) -> dict[str, Any]:
     }
 
 
-def _verdict(verdict: Revocation) -> dict[str, Any]:
+def _build_revocation_row(verdict: Revocation) -> dict[str, Any]:
     return {
         "id": verdict.node,
         "name": verdict.name,

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from cyclopts import Parameter
 
-from node.cli.failures import FAILED, OK, USAGE, Failure, clean, problem_text
-from node.cli.output import emit, facts, table
+from node.cli.failures import FAILED, OK, USAGE, CommandError, format_problem, sanitize_text
+from node.cli.output import format_pairs, format_table, print_result
 from node.cli.session import Output
 from node.cli.spec_files import read_specs
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from node.config.config import Config
     from node.execution.plugins import JobPlugins
     from node.execution.trial import Sample
-    from node.spec.check import Checked
+    from node.spec.check import CheckedSpec
 
-WITHIN = 60.0
+TRIAL_TIMEOUT = 60.0
 """Seconds that the source has to deliver its records."""
-WIDE = 6
+MAX_COLUMNS = 6
 """Columns that a table of records shows."""
 
 
@@ -44,32 +44,32 @@ def try_task(
 
         collect try weather.toml
     """
-    from node.config.config import ConfigError, load
-    from node.spec.sinks import destinations
+    from node.config.config import ConfigError, load_config
+    from node.spec.sinks import describe_destinations
 
     (label, spec), *more = read_specs(file)
     if more:
-        raise Failure(f"{file} holds {1 + len(more)} tasks; try one at a time", USAGE)
+        raise CommandError(f"{file} holds {1 + len(more)} tasks; try one at a time", USAGE)
     try:
-        settings = load(config, os.environ, {})
+        settings = load_config(config, os.environ, {})
     except ConfigError as error:
-        raise Failure(str(error), USAGE) from None
-    tasks = _checked(label, spec, settings)
+        raise CommandError(str(error), USAGE) from None
+    tasks = _check_spec(label, spec, settings)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
-        print(f"warning: {label}: {clean(hint)}", file=sys.stderr)
-    seen = asyncio.run(_try(tasks[0], settings, max(1, records)))
+        print(f"warning: {label}: {sanitize_text(hint)}", file=sys.stderr)
+    result = asyncio.run(_run_trial(tasks[0], settings, max(1, records)))
     folders = {name: str(root.path) for name, root in settings.roots.items()}
-    seen.sinks = [line for task in tasks for line in destinations(task.spec, folders)]
+    result.sinks = [line for task in tasks for line in describe_destinations(task.spec, folders)]
     if output == "table":
-        _show(seen)
+        _print_sample(result)
     else:
-        emit(seen, seen.records, output)
-    return OK if seen.records else FAILED
+        print_result(result, result.records, output)
+    return OK if result.records else FAILED
 
 
-def _checked(label: str, spec: dict[str, Any], config: "Config") -> list["Checked"]:
+def _check_spec(label: str, spec: dict[str, Any], config: "Config") -> list["CheckedSpec"]:
     from node.execution.secrets import Secrets
-    from node.problems import invalid
+    from node.problems import build_validation_error
     from node.spec.check import SpecChecker
     from node.spec.model import SpecContext
     from node.spec.problems import InvalidSpec
@@ -79,75 +79,77 @@ def _checked(label: str, spec: dict[str, Any], config: "Config") -> list["Checke
     context = SpecContext(
         roots={name: root.shared for name, root in config.roots.items()},
         folders={name: str(root.path) for name, root in config.roots.items()},
-        secrets=Secrets(config.node.data_dir / "secrets").names(),
+        secrets=Secrets(config.node.data_dir / "secrets").list_names(),
         nodes=frozenset(),
         programs=frozenset(config.exec.programs),
     )
     try:
         wanted = {key: value for key, value in spec.items() if key not in placed}
-        return SpecChecker(Registry.installed(), context).check_file(wanted)
+        return SpecChecker(Registry.from_entry_points(), context).check_file(wanted)
     except InvalidSpec as error:
-        raise Failure(f"{label}: {problem_text(invalid(error.items, 'the task').problem)}", USAGE) from None
+        raise CommandError(
+            f"{label}: {format_problem(build_validation_error(error.items, 'the task').problem)}", USAGE
+        ) from None
 
 
-async def _try(checked: "Checked", config: "Config", most: int) -> "Sample":
-    from node.execution.job import failure, where
-    from node.execution.trial import sample
+async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int) -> "Sample":
+    from node.execution.job import classify_error, locate_error
+    from node.execution.trial import read_sample
 
-    async with _plugins(checked, config) as job:
+    async with _open_plugins(checked, config) as job:
         try:
-            return await sample(job, most, within=WITHIN, queues=True)
+            return await read_sample(job, max_records, timeout=TRIAL_TIMEOUT, queues=True)
         except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
-            fault = failure(error, f"source {job.source}", job.secret_values)
-            place = "" if fault.expected else f"\n  at {where(error)}"
-            raise Failure(clean(fault.message) + place) from None
+            fault = classify_error(error, f"source {job.source}", job.secret_values)
+            location = "" if fault.expected else f"\n  at {locate_error(error)}"
+            raise CommandError(sanitize_text(fault.message) + location) from None
 
 
 @contextlib.asynccontextmanager
-async def _plugins(checked: "Checked", config: "Config") -> AsyncIterator["JobPlugins"]:
-    """The plugins of the task, as a node that starts here would run them."""
-    from node.execution.loop import Turn
-    from node.execution.plugin_context import Tally
+async def _open_plugins(checked: "CheckedSpec", config: "Config") -> AsyncIterator["JobPlugins"]:
+    """Provide the plugins of the task, as a node that starts here would run them."""
+    from node.execution.loop import TimeSlice
+    from node.execution.plugin_context import PluginCounters
     from node.execution.plugins import JobPlugins, PluginHost
-    from node.execution.programs import programs_of
-    from node.execution.roots import roots_of
+    from node.execution.programs import list_programs
+    from node.execution.roots import build_roots
     from node.execution.secrets import Secrets
-    from node.execution.trial import trial_job
-    from node.security.data_keys import secrets_cipher
-    from plugins.http.session import Web
+    from node.execution.trial import build_trial_job
+    from node.security.data_keys import load_secrets_cipher
+    from plugins.http.session import SessionPool
     from plugins.net import NetworkRules
     from plugins.registry import Registry
 
     rules = NetworkRules(**msgspec.structs.asdict(config.network))
-    web = Web(rules)
+    web = SessionPool(rules)
     host = PluginHost(
-        registry=Registry.installed(),
-        roots=roots_of(config),
-        secrets=Secrets(config.node.data_dir / "secrets", cipher=secrets_cipher(config)),
-        metrics=Tally().for_plugin,
+        registry=Registry.from_entry_points(),
+        roots=build_roots(config),
+        secrets=Secrets(config.node.data_dir / "secrets", cipher=load_secrets_cipher(config)),
+        metrics=PluginCounters().get_metrics,
         clock=time.time,
         monotonic=time.monotonic,
         log=lambda *_, **__: None,
-        turn=Turn(time.monotonic),
-        http=web.session,
+        turn=TimeSlice(time.monotonic),
+        http=web.get_session,
         network=rules,
-        programs=programs_of(config),
+        programs=list_programs(config),
     )
     try:
-        yield JobPlugins(trial_job(checked.data), host)
+        yield JobPlugins(build_trial_job(checked.data), host)
     finally:
         await web.close()
 
 
-def _show(seen: "Sample") -> None:
-    print(facts({"source": seen.source, "shards": seen.shards, "would write to": ", ".join(seen.sinks)}))
-    if not seen.records:
+def _print_sample(result: "Sample") -> None:
+    print(format_pairs({"source": result.source, "shards": result.shards, "would write to": ", ".join(result.sinks)}))
+    if not result.records:
         print("\nthe source has no records for this task")
     else:
-        print(f"\n{table([{'field': name, 'type': kind} for name, kind in seen.fields.items()])}")
-        shown = list(seen.fields)[:WIDE]
-        print(f"\n{table([{name: record.get(name) for name in shown} for record in seen.records])}")
-    for reason, count in seen.left_out.items():
-        print(f"left out: {count:,} {clean(reason)}")
-    if seen.note:
-        print(seen.note)
+        print(f"\n{format_table([{'field': name, 'type': kind} for name, kind in result.fields.items()])}")
+        columns = list(result.fields)[:MAX_COLUMNS]
+        print(f"\n{format_table([{name: record.get(name) for name in columns} for record in result.records])}")
+    for reason, count in result.left_out.items():
+        print(f"left out: {count:,} {sanitize_text(reason)}")
+    if result.note:
+        print(result.note)

@@ -5,13 +5,15 @@ from typing import Any
 
 from collect_node import Client
 from collect_node.schema.tasks import Finding, VerifyLine, VerifySummary
-from node.cli.failures import Failure, choose_exit_code
-from node.cli.output import emit
-from node.cli.session import DEFAULT, Endpoint, Flag, Output, call
-from node.cli.show import Names, with_names
+from node.cli.failures import CommandError, choose_exit_code
+from node.cli.output import print_result
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
+from node.cli.show import NodeNames, with_node_names
 
 
-def verify(*, repair: Flag = False, deep: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT) -> int:
+def verify(
+    *, repair: Flag = False, deep: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> int:
     """Compare the logs, replicas and published files of the whole mesh, and repair differences.
 
     Only sinks that are folders are read. Others, such as S3, SQL and MongoDB, are listed as not checked, and so are
@@ -27,64 +29,64 @@ def verify(*, repair: Flag = False, deep: Flag = False, output: Output = "table"
         repair: Repair logs from memory, archives from other replicas, and manifests from the commit records.
         deep: Read every published file and compare its checksum.
     """
-    lines, names = call(endpoint, with_names(lambda client: _all(client, repair=repair, deep=deep)))
+    lines, names = call_mesh(endpoint, with_node_names(lambda client: _fetch_results(client, repair=repair, deep=deep)))
     findings = [line.finding for line in lines if line.finding is not None]
     summary = lines[-1].summary if lines else None
     if summary is None:
-        raise Failure("the verification was interrupted; run it again")
-    rows = [_row(finding) for finding in findings]
+        raise CommandError("the verification was interrupted; run it again")
+    rows = [_build_finding_row(finding) for finding in findings]
     if output == "table":
         if rows:
-            named = [{column: _named(value, names) for column, value in row.items()} for row in rows]
-            emit(findings, named, output)
+            named = [{column: _substitute_node_names(value, names) for column, value in row.items()} for row in rows]
+            print_result(findings, named, output)
         for remedy in sorted({finding.remedy for finding in findings if finding.remedy and not finding.repaired}):
             print(f"remedy: {remedy}")
         if summary.parts and not deep:
             print("note: only the sizes of published files were compared; --deep checks their content")
-        print(_summary_line(summary))
+        print(_format_summary(summary))
     else:
-        emit({"findings": findings, "summary": summary} if output == "json" else findings, rows, output)
+        print_result({"findings": findings, "summary": summary} if output == "json" else findings, rows, output)
     return choose_exit_code(failed=summary.differences > 0, partly=summary.unchecked > 0)
 
 
-async def _all(client: Client, *, repair: bool, deep: bool) -> list[VerifyLine]:
-    """All lines except progress, which is shown on a terminal."""
-    kept = []
-    shown = sys.stderr.isatty()
+async def _fetch_results(client: Client, *, repair: bool, deep: bool) -> list[VerifyLine]:
+    """Return all lines except those about progress, which are shown on a terminal."""
+    results = []
+    show_progress = sys.stderr.isatty()
     async for line in client.verify_data(repair=repair, deep=deep):
         if line.finding is not None or line.summary is not None:
-            kept.append(line)
-        elif shown:
+            results.append(line)
+        elif show_progress:
             print(
                 f"\r{line.stage:<12} {line.done:>6,} of {line.total:,}\x1b[K",
                 end="",
                 file=sys.stderr,
                 flush=True,
             )
-    if shown:
+    if show_progress:
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
-    return kept
+    return results
 
 
-def _row(finding: Finding) -> dict[str, Any]:
-    place = finding.file if finding.offset is None else f"{finding.file} byte {finding.offset}"
+def _build_finding_row(finding: Finding) -> dict[str, Any]:
+    location = finding.file if finding.offset is None else f"{finding.file} byte {finding.offset}"
     return {
         "kind": finding.kind,
         "node": finding.node or None,
-        "where": " ".join(filter(None, (finding.task, finding.slot and f"slot {finding.slot}", place))) or None,
+        "where": " ".join(filter(None, (finding.task, finding.slot and f"slot {finding.slot}", location))) or None,
         "what": finding.what,
         "repaired": finding.repaired,
     }
 
 
-def _named(value: Any, names: Names) -> Any:
-    """A text with names in place of the ids of nodes. Other values stay."""
+def _substitute_node_names(value: Any, names: NodeNames) -> Any:
+    """Replace node ids in a text by their names. Other values stay as they are."""
     for node, name in names.items():
         value = value.replace(node, name) if isinstance(value, str) else value
     return value
 
 
-def _summary_line(summary: VerifySummary) -> str:
+def _format_summary(summary: VerifySummary) -> str:
     checked = (
         f"{summary.nodes} nodes, {summary.slots:,} slots, {summary.envelopes:,} envelopes, "
         f"{summary.archived:,} archived batches, "

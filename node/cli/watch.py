@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING, Literal
 
 from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.failures import FAILED, OK, PARTLY, USAGE, Failure, choose_exit_code, clean, problem_text
-from node.cli.session import DEFAULT, Endpoint, Ids, Ref, Tenant, call, seconds_of
+from node.cli.failures import FAILED, OK, PARTLY, USAGE, CommandError, choose_exit_code, format_problem, sanitize_text
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID
 
-POLL = 0.5
+POLL_INTERVAL = 0.5
 """Seconds between two requests for a task."""
-QUIET = 10.0
+REPRINT_INTERVAL = 10.0
 """Without a terminal: seconds after which a line is printed even if nothing changed."""
-PATIENCE = 60.0
+RESPONSE_TIMEOUT = 60.0
 """Seconds without an answer after which a command gives up."""
 
-State = Literal["pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled"]
+TaskStateName = Literal["pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled"]
 
 
-def watch(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int:
+def watch(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Follow tasks until they end, with progress, rate and ETA.
 
     Exit codes: 0 all succeeded, 1 a task failed or was cancelled, 3 a task has dead letters. For example:
@@ -35,18 +35,18 @@ def watch(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT) -> int
         collect watch weather sales
     """
     if not ids:
-        raise Failure("name at least one task, such as: collect watch weather", USAGE)
-    return call(endpoint, lambda client: follow(client, ids, tenant=tenant))
+        raise CommandError("name at least one task, such as: collect watch weather", USAGE)
+    return call_mesh(endpoint, lambda client: follow_tasks(client, ids, tenant=tenant))
 
 
 def wait(
     ref: Ref,
     /,
     *,
-    until: State = "succeeded",
+    until: TaskStateName = "succeeded",
     timeout: str | None = None,
     tenant: Tenant = None,
-    endpoint: Endpoint = DEFAULT,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
     """Wait until a task reaches a state.
 
@@ -59,82 +59,84 @@ def wait(
         until: The state to wait for.
         timeout: The longest wait, such as 60s or 5m. Without it there is no limit.
     """
-    limit = None if timeout is None else seconds_of("--timeout", timeout)
-    task = call(endpoint, lambda client: _wait(client, ref, until, limit, tenant))
-    print(f"{task.id} {task.state}{f': {clean(task.reason)}' if task.reason else ''}")
+    limit = None if timeout is None else parse_duration_flag("--timeout", timeout)
+    task = call_mesh(endpoint, lambda client: _wait_for_state(client, ref, until, limit, tenant))
+    print(f"{task.id} {task.state}{f': {sanitize_text(task.reason)}' if task.reason else ''}")
     if task.state == until:
         return OK
     return PARTLY if task.state == "partial" else FAILED
 
 
-async def follow(client: Client, refs: Sequence[str], *, tenant: str | None) -> int:
+async def follow_tasks(client: Client, refs: Sequence[str], *, tenant: str | None) -> int:
     """Show the progress of the tasks until all have ended. Returns the exit code."""
     await client.get_cluster()
     last: list[Task] = []
     last_answer = monotonic()
-    with closing(Bars() if can_draw_bars() else Lines()) as display:
+    with closing(TaskBars() if can_draw_bars() else TaskLines()) as display:
         while not last or any(task.state not in TERMINAL for task in last):
-            last, trouble = await _poll(client, refs, tenant, last, monotonic() - last_answer)
+            last, trouble = await _poll_tasks(client, refs, tenant, last, monotonic() - last_answer)
             last_answer = last_answer if trouble else monotonic()
             display.update(last, trouble)
             if any(task.state not in TERMINAL for task in last) or not last:
-                await asyncio.sleep(POLL)
+                await asyncio.sleep(POLL_INTERVAL)
     states = {task.state for task in last}
     return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
 
 
-async def _poll(
+async def _poll_tasks(
     client: Client, refs: Sequence[str], tenant: str | None, last: list[Task], silent: float
 ) -> tuple[list[Task], str | None]:
-    """The tasks now. If no node answers, the last known tasks and the reason, for up to `PATIENCE` seconds."""
+    """Fetch the tasks. If no node answers, return the last known ones and the error, for up to `RESPONSE_TIMEOUT`."""
     try:
         return [task for ref in refs for task in await client.find_tasks(ref, tenant=tenant)], None
     except Unreachable as error:
-        if silent > PATIENCE or not last:
+        if silent > RESPONSE_TIMEOUT or not last:
             raise
         return last, str(error)
     except ProblemError as error:
-        if error.problem.status < 500 or silent > PATIENCE or not last:
+        if error.problem.status < 500 or silent > RESPONSE_TIMEOUT or not last:
             raise
-        return last, problem_text(error.problem)
+        return last, format_problem(error.problem)
 
 
-async def _wait(client: Client, ref: str, until: str, limit: float | None, tenant: str | None) -> Task:
+async def _wait_for_state(client: Client, ref: str, until: str, limit: float | None, tenant: str | None) -> Task:
     await client.get_cluster()
     start = last_answer = monotonic()
     last: list[Task] = []
     while True:
-        last, trouble = await _poll(client, [ref], tenant, last, monotonic() - last_answer)
+        last, trouble = await _poll_tasks(client, [ref], tenant, last, monotonic() - last_answer)
         last_answer = last_answer if trouble else monotonic()
-        task = next((one for one in last if one.state != until), last[0])
+        task = next((candidate for candidate in last if candidate.state != until), last[0])
         if task.state == until or (task.state in TERMINAL and not trouble):
             return task
         if limit is not None and monotonic() - start >= limit:
-            raise Failure(f"{task.id} is {task.state}, not {until}, after {limit:g} s")
-        await asyncio.sleep(POLL if limit is None else min(POLL, max(0.0, limit - (monotonic() - start))))
+            raise CommandError(f"{task.id} is {task.state}, not {until}, after {limit:g} s")
+        await asyncio.sleep(
+            POLL_INTERVAL if limit is None else min(POLL_INTERVAL, max(0.0, limit - (monotonic() - start)))
+        )
 
 
-def label(task: Task) -> str:
-    return clean(task.name or task.id)
+def get_task_label(task: Task) -> str:
+    return sanitize_text(task.name or task.id)
 
 
-def _count(number: int, noun: str) -> str:
+def _format_count(number: int, noun: str) -> str:
     return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-def line(task: Task) -> str:
-    """A task in one line: state, progress, records, rate, ETA and what is wrong."""
+def format_task_line(task: Task) -> str:
+    """Format a task in one line: state, progress, records, rate, ETA and error."""
     run = task.run
-    parts = [f"{label(task)}  {task.state}"]
+    parts = [f"{get_task_label(task)}  {task.state}"]
     if run is not None:
         parts.append("" if run.progress is None else f"{run.progress:.0%}")
-        parts.append(_count(run.records.written, "record"))
+        parts.append(_format_count(run.records.written, "record"))
         if run.rate is not None and task.state not in TERMINAL:
             parts.append(f"{run.rate:,.0f}/s")
         if run.eta_s is not None and task.state not in TERMINAL:
             parts.append(f"eta {timedelta(seconds=round(run.eta_s))}")
-        parts.append(_count(run.records.dead, "dead letter") if run.records.dead else "")
-    parts.append(clean(task.reason or (run and run.error) or ""))
+        parts.append(_format_count(run.records.dead, "dead letter") if run.records.dead else "")
+    parts.append(sanitize_text(task.reason or (run and run.error) or ""))
     return "  ".join(filter(None, parts))
 
 
@@ -155,8 +157,8 @@ def start_progress(*columns: str) -> "Progress":
     return progress
 
 
-class Lines:
-    """Without a terminal: prints a line when a state changes, and every `QUIET` seconds."""
+class TaskLines:
+    """Without a terminal: prints a line when a state changes, and every `REPRINT_INTERVAL` seconds."""
 
     def __init__(self) -> None:
         self.printed: dict[str, tuple[str, float]] = {}
@@ -165,15 +167,15 @@ class Lines:
         now = monotonic()
         for task in tasks:
             state, at = self.printed.get(task.id, ("", 0.0))
-            if state != task.state or now - at >= QUIET:
+            if state != task.state or now - at >= REPRINT_INTERVAL:
                 self.printed[task.id] = (task.state, now)
-                print(f"{line(task)}  ({trouble})" if trouble else line(task), flush=True)
+                print(f"{format_task_line(task)}  ({trouble})" if trouble else format_task_line(task), flush=True)
 
     def close(self) -> None:
         """Nothing to do."""
 
 
-class Bars:
+class TaskBars:
     """On a terminal: one progress bar per task."""
 
     def __init__(self) -> None:
@@ -183,10 +185,12 @@ class Bars:
     def update(self, tasks: Sequence[Task], trouble: str | None) -> None:
         for task in tasks:
             if task.id not in self.rows:
-                self.rows[task.id] = self.progress.add_task(label(task), total=None, figures="")
+                self.rows[task.id] = self.progress.add_task(get_task_label(task), total=None, figures="")
             progress = task.run.progress if task.run else None
             share = 1.0 if task.state == "succeeded" else progress
-            figures = line(task).removeprefix(label(task)).strip() + (f"  ({trouble})" if trouble else "")
+            figures = format_task_line(task).removeprefix(get_task_label(task)).strip() + (
+                f"  ({trouble})" if trouble else ""
+            )
             total = None if share is None else 1.0
             self.progress.update(self.rows[task.id], total=total, completed=share or 0.0, figures=figures)
         self.progress.refresh()

@@ -19,11 +19,11 @@ from collect_node.plugin.options import about
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
 from node.config.keys import Flag, format_section, list_keys
-from node.config.sources import ConfigError, ConfigItem, Entry, current_folder, gather, is_there
+from node.config.sources import ConfigError, ConfigItem, RawSetting, gather_settings, get_current_folder, is_present
 from node.config.stores import STORES, StoreConfig
 from node.config.values import Address
 
-__all__ = ["Address", "Config", "ConfigError", "ConfigItem", "example_text", "load"]
+__all__ = ["Address", "Config", "ConfigError", "ConfigItem", "load_config", "read_example_config"]
 
 DAY = 86_400.0
 EXAMPLE_HEADER = """\
@@ -38,13 +38,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     name: Annotated[
         str,
         about("Name of this node in lists; by default the host name. Letters, digits and . _ -", "collector-1"),
-        v.text(r"[A-Za-z0-9._-]{1,63}", "1 to 63 letters, digits or . _ -"),
+        v.make_text_parser(r"[A-Za-z0-9._-]{1,63}", "1 to 63 letters, digits or . _ -"),
         Flag("--name", "NAME"),
     ] = ""
     data_dir: Annotated[
         Path,
         about("Folder for this node's keys, log and archive. Give each node its own."),
-        v.path,
+        v.parse_path,
         Flag("--data-dir", "DIR"),
     ] = Path("~/.local/share/collect-node")
     region: Annotated[
@@ -53,29 +53,29 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
             "Region of this node, in 1 to 9 lower-case letters or digits. Each task has a home region, whose nodes "
             "store and run it. A node in another region keeps one more copy, a few seconds old."
         ),
-        v.text(r"[a-z0-9]{1,9}", "1 to 9 lower-case letters or digits"),
+        v.make_text_parser(r"[a-z0-9]{1,9}", "1 to 9 lower-case letters or digits"),
         Flag("--region", "NAME"),
     ] = "local"
     zone: Annotated[
         str,
         about("Rack or availability zone of this node. The copies of a task are spread over zones."),
-        v.text(r"[A-Za-z0-9._-]{0,32}", "at most 32 letters, digits or . _ -"),
+        v.make_text_parser(r"[A-Za-z0-9._-]{0,32}", "at most 32 letters, digits or . _ -"),
         Flag("--zone", "NAME"),
     ] = ""
     weight: Annotated[
         float,
         about("This node's share of tasks and shards relative to other nodes, 0.01 to 100."),
-        v.number(0.01, 100),
+        v.make_float_parser(0.01, 100),
     ] = 1.0
     labels: Annotated[
-        dict[str, str], about('Labels for the [placement] of tasks, such as { disk = "ssd" }.'), v.labels
+        dict[str, str], about('Labels for the [placement] of tasks, such as { disk = "ssd" }.'), v.parse_labels
     ] = {}
     roles: Annotated[
         tuple[str, ...],
         about(
             'What this node does. "api" answers the HTTP API, "collect" runs sources and sinks, "store" keeps tasks.'
         ),
-        v.some_of(*NODE_ROLES),
+        v.make_subset_parser(*NODE_ROLES),
         Flag("--roles", "LIST"),
     ] = NODE_ROLES
 
@@ -86,13 +86,13 @@ class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
     bind: Annotated[
         Address,
         about("Address of the HTTP API; port 0 picks a free port and prints it."),
-        v.address("127.0.0.1"),
+        v.make_address_parser("127.0.0.1"),
         Flag("--http", "HOST:PORT"),
     ] = Address("127.0.0.1", 8700)
     advertise: Annotated[
         Address | None,
         about("Address at which others reach the HTTP API, if it differs (NAT, containers)."),
-        v.reachable(65535),
+        v.make_advertise_parser(65535),
         Flag("--advertise-http", "HOST:PORT"),
     ] = None
     token_file: Annotated[
@@ -101,17 +101,17 @@ class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
             "File with the bearer token that API clients must send. One line, mode 0600. Empty: all nodes share a "
             "token, which each writes to `api.token` in its data directory. `collect` finds it there."
         ),
-        v.existing_file,
+        v.parse_existing_file,
         Flag("--http-token-file", "FILE"),
     ] = None
     tls_cert: Annotated[
         Path | None,
         about("Certificate chain in PEM. A renewed file is loaded within seconds."),
-        v.existing_file,
+        v.parse_existing_file,
     ] = None
-    tls_key: Annotated[Path | None, about("Private key of the certificate, in PEM."), v.existing_file] = None
+    tls_key: Annotated[Path | None, about("Private key of the certificate, in PEM."), v.parse_existing_file] = None
     insecure: Annotated[
-        bool, about("Allow plain HTTP on any address, for example behind a proxy that handles TLS."), v.flag
+        bool, about("Allow plain HTTP on any address, for example behind a proxy that handles TLS."), v.parse_flag
     ] = False
 
 
@@ -121,22 +121,22 @@ class MeshConfig(msgspec.Struct, frozen=True, kw_only=True):
     bind: Annotated[
         Address,
         about("Address of the mesh port; the next two ports are used too. Port 0 picks three free ports."),
-        v.address("0.0.0.0", 65533),  # noqa: S104  (the mesh plane is encrypted and admits members only)
+        v.make_address_parser("0.0.0.0", 65533),  # noqa: S104  (the mesh plane is encrypted and admits members only)
         Flag("--mesh", "HOST:PORT"),
     ] = Address("0.0.0.0", v.MESH_PORT)  # noqa: S104
     advertise: Annotated[
         Address | None,
         about("Address at which other nodes reach the mesh port, if it differs."),
-        v.reachable(65533),
+        v.make_advertise_parser(65533),
         Flag("--advertise-mesh", "HOST:PORT"),
     ] = None
     seeds: Annotated[
         tuple[str, ...],
         about('Nodes to contact first. Each is "host:port" or a DNS name, of which all addresses are tried.'),
-        v.seeds,
+        v.parse_seeds,
         Flag("--seed", "HOST[:PORT]", repeatable=True),
     ] = ()
-    mdns: Annotated[bool, about("Search the local network for a mesh."), v.flag, Flag("--no-mdns")] = True
+    mdns: Annotated[bool, about("Search the local network for a mesh."), v.parse_flag, Flag("--no-mdns")] = True
     key_file: Annotated[
         Path | None,
         about(
@@ -145,7 +145,7 @@ class MeshConfig(msgspec.Struct, frozen=True, kw_only=True):
             "After `collect token rotate`, members get the new key automatically and ignore this file. To add more "
             "nodes with a key file, copy `cluster.key` again from a member's data directory."
         ),
-        v.file_or_pipe,
+        v.parse_file_or_pipe,
         Flag("--key-file", "FILE"),
     ] = None
 
@@ -156,7 +156,7 @@ class GossipConfig(msgspec.Struct, frozen=True, kw_only=True):
     profile: Annotated[
         str,
         about('Timing of failure detection: "local" (all nodes on one host), "lan" or "wan".'),
-        v.choice("local", "lan", "wan"),
+        v.make_choice_parser("local", "lan", "wan"),
         Flag("--profile", "NAME"),
     ] = "lan"
 
@@ -169,7 +169,7 @@ class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
         about(
             "Copies of each task in its region, 1 to 7. More survive more failures, but cost disk space and traffic."
         ),
-        v.integer(1, 7),
+        v.make_int_parser(1, 7),
     ] = 3
     durability: Annotated[
         int,
@@ -177,7 +177,7 @@ class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
             "Disks that a submit waits for, 1 or 2. If no second disk has the task within a second, the task is "
             "accepted on one. To be refused in that case, submit with `--durability 2`."
         ),
-        v.integer(1, 2),
+        v.make_int_parser(1, 2),
     ] = 2
     retention: Annotated[
         float,
@@ -186,7 +186,7 @@ class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
             "A task takes a few hundred bytes of disk space, or about 20 bytes if it is part of a bulk submit.",
             title="duration",
         ),
-        v.period(60.0),
+        v.make_duration_parser(60.0),
     ] = 30 * DAY
     region_takeover: Annotated[
         float,
@@ -195,12 +195,12 @@ class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
             "A region that is only cut off continues its tasks too, so a shorter time means more duplicate work.",
             title="duration",
         ),
-        v.period(1.0),
+        v.make_duration_parser(1.0),
     ] = 60.0
     audit_retention: Annotated[
         float,
         about('How long the audit log of this node is kept, at least "1m".', title="duration"),
-        v.period(60.0),
+        v.make_duration_parser(60.0),
     ] = 90 * DAY
 
 
@@ -213,13 +213,15 @@ class EncryptionConfig(msgspec.Struct, frozen=True, kw_only=True):
             'Where the key comes from: "file:PATH", "credential:NAME" of systemd, or "command:LINE". '
             "It needs at least 32 random characters."
         ),
-        v.key_source,
+        v.parse_key_source,
     ] = ""
-    old_key: Annotated[str, about("To change the key, name the previous one here for one start."), v.key_source] = ""
+    old_key: Annotated[
+        str, about("To change the key, name the previous one here for one start."), v.parse_key_source
+    ] = ""
     state: Annotated[
         bool,
         about("Also encrypt the log and the archive, which hold specs, cursors and dead letters."),
-        v.flag,
+        v.parse_flag,
     ] = False
 
     @property
@@ -236,10 +238,10 @@ class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
             'A folder that exists, or a bucket such as "s3://backups/collect". Empty: no backup. '
             "A bucket takes AWS_ENDPOINT_URL, AWS_REGION and its keys from the environment."
         ),
-        v.folder_or_bucket,
+        v.parse_folder_or_bucket,
     ] = ""
     recipients: Annotated[
-        tuple[str, ...], about("Public keys to encrypt to. `collect backup key` makes one."), v.recipients
+        tuple[str, ...], about("Public keys to encrypt to. `collect backup key` makes one."), v.parse_recipients
     ] = ()
     keep: Annotated[
         float,
@@ -247,7 +249,7 @@ class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
             'How long a folder keeps backups, at least "1d". A bucket keeps all, so give it a lifecycle rule.',
             title="duration",
         ),
-        v.period(DAY),
+        v.make_duration_parser(DAY),
     ] = 30 * DAY
 
 
@@ -257,7 +259,7 @@ class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
     workers: Annotated[
         int,
         about("Worker processes; 0 for one per CPU. Each serves one tenant; with more busy tenants, they take turns."),
-        v.integer(0, 256),
+        v.make_int_parser(0, 256),
     ] = 0
     worker_memory: Annotated[
         int,
@@ -265,12 +267,12 @@ class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
             'The most memory that one worker may use, such as "2GiB"; 0 for half of this host\'s memory. '
             "A worker that uses more is killed. Its shards continue from the last commit."
         ),
-        v.memory,
+        v.parse_memory,
     ] = 0
     concurrency: Annotated[
         int,
         about("Shards that run at once on this node, 1 to 10000. More shards need more memory and open files."),
-        v.integer(1, 10_000),
+        v.make_int_parser(1, 10_000),
     ] = 64
 
 
@@ -280,32 +282,32 @@ class RootConfig(msgspec.Struct, frozen=True, kw_only=True):
     but never a home folder or /, because tasks could read the keys there.
     """
 
-    path: Annotated[Path, about("The folder.", "/srv/collect"), v.folder]
+    path: Annotated[Path, about("The folder.", "/srv/collect"), v.parse_folder]
     shared: Annotated[
         bool,
         about("All nodes that declare this root see the same folder (NFS), so its tasks can move between them."),
-        v.flag,
+        v.parse_flag,
     ] = False
 
 
 class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How sources and sinks reach other hosts. `allow` and `deny` add to the built-in rules."""
 
-    allow: Annotated[tuple[str, ...], about("Networks (CIDR) that they may connect to."), v.networks] = ()
-    deny: Annotated[tuple[str, ...], about("Networks (CIDR) that they must not connect to."), v.networks] = ()
+    allow: Annotated[tuple[str, ...], about("Networks (CIDR) that they may connect to."), v.parse_networks] = ()
+    deny: Annotated[tuple[str, ...], about("Networks (CIDR) that they must not connect to."), v.parse_networks] = ()
     proxy: Annotated[
         str,
         about(
             'A proxy for HTTP requests, such as "http://proxy.example.com:3128". The proxy decides which addresses its '
             "requests reach. If its own address is private, add it to `allow`."
         ),
-        v.text(r"(https?://[^\s/]+/?)?", "the URL of a proxy, such as http://proxy.example.com:3128"),
+        v.make_text_parser(r"(https?://[^\s/]+/?)?", "the URL of a proxy, such as http://proxy.example.com:3128"),
     ] = ""
-    no_proxy: Annotated[tuple[str, ...], about("Domains that are reached without the proxy."), v.texts] = ()
+    no_proxy: Annotated[tuple[str, ...], about("Domains that are reached without the proxy."), v.parse_texts] = ()
     ca_file: Annotated[
         Path | None,
         about("More certificate authorities (PEM) that HTTP sources and sinks trust."),
-        v.authorities,
+        v.parse_ca_file,
     ] = None
     max_download: Annotated[
         int,
@@ -314,7 +316,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
             "`max_bytes`. The quotas `storage` and `bytes_per_day` of a tenant lower it for that tenant.",
             title="size",
         ),
-        v.positive_size,
+        v.parse_positive_size,
     ] = MAX_DOWNLOAD
 
 
@@ -327,7 +329,7 @@ class ExecConfig(msgspec.Struct, frozen=True, kw_only=True):
             "`collect connectors install NAME` installs a Singer or Airbyte program, and prints its line.",
             {"tap-mysql": ["tap-mysql"], "orders": ["python3", "./orders.py"]},
         ),
-        v.programs,
+        v.parse_programs,
     ] = {}
 
 
@@ -335,9 +337,11 @@ class LogConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The log, which goes to standard error."""
 
     level: Annotated[
-        str, about('"debug", "info", "warning" or "error".'), v.choice("debug", "info", "warning", "error")
+        str, about('"debug", "info", "warning" or "error".'), v.make_choice_parser("debug", "info", "warning", "error")
     ] = "info"
-    format: Annotated[str, about('"text" for people, "json" for programs.'), v.choice("text", "json")] = "text"
+    format: Annotated[str, about('"text" for people, "json" for programs.'), v.make_choice_parser("text", "json")] = (
+        "text"
+    )
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
@@ -366,30 +370,32 @@ SECTIONS = PLAIN_SECTIONS | {"roots.*": RootConfig} | {f"stores.{name}": kind fo
 KEYS = {f"{section}.{name}": key for section, kind in SECTIONS.items() for name, key in list_keys(kind).items()}
 
 
-def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any], *, cwd: Path | None = None) -> Config:
+def load_config(
+    path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any], *, cwd: Path | None = None
+) -> Config:
     """Return the configuration of this node. Raises ConfigError with every error.
 
     `flags`: "section.key" -> text or list of texts. `path` None: read `node.toml` in the current folder (`cwd`) if
     it exists. Relative paths in the file start at the file's folder, all others at `cwd`.
     """
-    cwd = cwd or current_folder()
-    if path is None and is_there(cwd / "node.toml"):
+    cwd = cwd or get_current_folder()
+    if path is None and is_present(cwd / "node.toml"):
         path = cwd / "node.toml"
-    entries, items = gather(path, environ, flags, known=KEYS, cwd=cwd)
-    values = _parse(entries, items)
-    items += _conflicts(values, entries)
+    entries, items = gather_settings(path, environ, flags, known=KEYS, cwd=cwd)
+    values = _parse_entries(entries, items)
+    items += _find_conflicts(values, entries)
     if items:
         raise ConfigError(items)
-    return _build(path, values, cwd)
+    return _build_config(path, values, cwd)
 
 
-def example_text() -> str:
+def read_example_config() -> str:
     """Return a commented node.toml with every key. Used unchanged, it keeps all defaults."""
     paragraphs = [text for name, section in SECTIONS.items() for text in format_section(name, section)]
     return "\n\n".join([EXAMPLE_HEADER, *paragraphs]) + "\n"
 
 
-def _parse(entries: Mapping[str, Entry], items: list[ConfigItem]) -> dict[str, Any]:
+def _parse_entries(entries: Mapping[str, RawSetting], items: list[ConfigItem]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for key, entry in entries.items():
         section, *_, name = key.split(".")
@@ -401,10 +407,10 @@ def _parse(entries: Mapping[str, Entry], items: list[ConfigItem]) -> dict[str, A
     return values
 
 
-def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[ConfigItem]:
+def _find_conflicts(values: Mapping[str, Any], entries: Mapping[str, RawSetting]) -> list[ConfigItem]:
     """Errors in combinations of keys whose values are each valid on their own."""
 
-    def item(key: str, message: str) -> ConfigItem:
+    def build_error(key: str, message: str) -> ConfigItem:
         entry = entries.get(key)
         where = entry.where if entry else "default"
         value = values.get(key)
@@ -415,54 +421,54 @@ def _conflicts(values: Mapping[str, Any], entries: Mapping[str, Entry]) -> list[
     effective = {name: key.default for name, key in KEYS.items()} | dict(values)
     replicas, durability = effective["state.replicas"], effective["state.durability"]
     if replicas < durability:
-        mistakes.append(item("state.replicas", f"must be at least state.durability, which is {durability}"))
-    for one, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
-        if values.get(one) and not _given(entries, other):
-            mistakes.append(item(one, f"needs {other} as well"))
-    if values.get("encryption.state") and not _given(entries, "encryption.key"):
-        mistakes.append(item("encryption.state", "needs encryption.key as well"))
+        mistakes.append(build_error("state.replicas", f"must be at least state.durability, which is {durability}"))
+    for first, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
+        if values.get(first) and not _is_set(entries, other):
+            mistakes.append(build_error(first, f"needs {other} as well"))
+    if values.get("encryption.state") and not _is_set(entries, "encryption.key"):
+        mistakes.append(build_error("encryption.state", "needs encryption.key as well"))
     if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
-        mistakes.append(item("backup.url", "needs backup.recipients as well; `collect backup key` makes one"))
+        mistakes.append(build_error("backup.url", "needs backup.recipients as well; `collect backup key` makes one"))
     bind, mesh = effective["http.bind"], effective["mesh.bind"]
-    if not (bind.loopback or _given(entries, "http.tls_cert") or values.get("http.insecure")):
+    if not (bind.loopback or _is_set(entries, "http.tls_cert") or values.get("http.insecure")):
         remedy = "set http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
-        mistakes.append(item("http.bind", f"is not a loopback address: {remedy}"))
-    if mesh.port and 0 <= bind.port - mesh.port < v.MESH_PORTS and _one_host(bind, mesh):
+        mistakes.append(build_error("http.bind", f"is not a loopback address: {remedy}"))
+    if mesh.port and 0 <= bind.port - mesh.port < v.MESH_PORTS and _is_same_host(bind, mesh):
         ports = f"mesh.bind uses ports {mesh.port} to {mesh.port + v.MESH_PORTS - 1}"
         blame_http = "http.bind" in values or "mesh.bind" not in values
         mistakes.append(
-            item("http.bind", f"is in the way: {ports}; choose a port outside this range")
+            build_error("http.bind", f"is in the way: {ports}; choose a port outside this range")
             if blame_http
-            else item("mesh.bind", f"overlaps with http.bind {bind}: {ports}; choose other ports")
+            else build_error("mesh.bind", f"overlaps with http.bind {bind}: {ports}; choose other ports")
         )
     mistakes += [
-        item(key, f"needs roots.{key.split('.')[1]}.path as well")
+        build_error(key, f"needs roots.{key.split('.')[1]}.path as well")
         for key in values
         if key.endswith(".shared") and key.removesuffix("shared") + "path" not in entries
     ]
     mistakes += [
-        item(key, f"needs {url} as well")
+        build_error(key, f"needs {url} as well")
         for key in values
         if key.startswith("stores.") and (url := key.rpartition(".")[0] + ".url") not in entries
     ]
     return mistakes
 
 
-def _one_host(one: Address, other: Address) -> bool:
+def _is_same_host(first: Address, second: Address) -> bool:
     """Whether the same port would collide on both addresses. Two names for one host are not recognised."""
-    hosts = {"127.0.0.1" if address.host == "localhost" else address.host for address in (one, other)}
-    return len(hosts) == 1 or any(address.wild for address in (one, other))
+    hosts = {"127.0.0.1" if address.host == "localhost" else address.host for address in (first, second)}
+    return len(hosts) == 1 or any(address.is_wildcard for address in (first, second))
 
 
-def _given(entries: Mapping[str, Entry], key: str) -> bool:
+def _is_set(entries: Mapping[str, RawSetting], key: str) -> bool:
     """Whether the user set `key`. An invalid value counts; it is reported separately."""
     return key in entries and entries[key].raw != ""
 
 
-def _build(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
+def _build_config(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
     """Group the parsed values into their sections, and fill in the defaults that depend on this host."""
     host_defaults = {
-        "node.name": _host_name(),
+        "node.name": _get_host_name(),
         "node.data_dir": KEYS["node.data_dir"].default.expanduser(),
         "resources.workers": os.cpu_count() or 1,
         "resources.worker_memory": psutil.virtual_memory().total // 2,
@@ -494,6 +500,6 @@ def is_home(folder: Path) -> bool:
     return (folder / ".ssh").exists() or folder == home
 
 
-def _host_name() -> str:
+def _get_host_name() -> str:
     name = "".join(c if c.isascii() and (c.isalnum() or c in "._-") else "-" for c in socket.gethostname())
     return name[:63] or "node"

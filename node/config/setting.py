@@ -10,14 +10,14 @@ import msgspec
 
 from collect_node.schema.access import TenantPolicy
 from node.spec import units
-from node.spec.check import convert_value, is_struct, type_parts
-from node.spec.problems import Problems, escape
+from node.spec.check import convert_value, is_struct, walk_type
+from node.spec.problems import SpecProblems, escape_pointer
 
 T_co = TypeVar("T_co", covariant=True)
 
-MEMBER = re.compile(r"[A-Za-z0-9._:@-]{1,128}")
+WILDCARD_PART = re.compile(r"[A-Za-z0-9._:@-]{1,128}")
 """What may stand for the * of a key."""
-AMOUNTS = {"duration": units.duration, "size": units.size, "rate": units.rate}
+AMOUNT_PARSERS = {"duration": units.parse_duration, "size": units.parse_size, "rate": units.parse_rate}
 """The title of a type in `collect_node.schema` -> the parser for its text."""
 
 
@@ -41,37 +41,37 @@ class Setting(Generic[T_co]):
     def prefix(self) -> str:
         return self.key.removesuffix("*")
 
-    def covers(self, key: str) -> bool:
+    def matches_key(self, key: str) -> bool:
         if self.prefix == self.key:
             return key == self.key
-        return key.startswith(self.prefix) and MEMBER.fullmatch(key.removeprefix(self.prefix)) is not None
+        return key.startswith(self.prefix) and WILDCARD_PART.fullmatch(key.removeprefix(self.prefix)) is not None
 
-    def read(self, key: str, given: Any, problems: Problems) -> T_co:
+    def parse_value(self, key: str, given: Any, problems: SpecProblems) -> T_co:
         """Convert a JSON value to the setting's type. If it is invalid, report the problems and return the default."""
-        pointer, known = f"/{escape(key)}", len(problems.items)
-        plain = _with_numbers(self.shape, given, pointer, problems)
+        pointer, errors_before = f"/{escape_pointer(key)}", len(problems.items)
+        plain = _parse_amounts(self.shape, given, pointer, problems)
         try:
-            if len(problems.items) == known:
+            if len(problems.items) == errors_before:
                 _, value = convert_value(self.shape, plain, pointer, problems)
-            if len(problems.items) == known and self.check is not None:
+            if len(problems.items) == errors_before and self.check is not None:
                 self.check(value)
         except ValueError as error:
             problems.add(pointer, str(error), value=given)
-        return cast("T_co", value) if len(problems.items) == known else self.default
+        return cast("T_co", value) if len(problems.items) == errors_before else self.default
 
 
-def _with_numbers(shape: Any, value: Any, pointer: str, problems: Problems) -> Any:
-    """The value with a number for each duration, size and rate."""
-    for part in type_parts(shape):
+def _parse_amounts(shape: Any, value: Any, pointer: str, problems: SpecProblems) -> Any:
+    """Replace each duration, size and rate in the value by a number."""
+    for part in walk_type(shape):
         if is_struct(part) and isinstance(value, dict):
             shapes = {field.encode_name: field.type for field in msgspec.structs.fields(part)}
             return {
-                name: _with_numbers(shapes.get(name), inner, f"{pointer}/{escape(name)}", problems)
+                name: _parse_amounts(shapes.get(name), inner, f"{pointer}/{escape_pointer(name)}", problems)
                 for name, inner in value.items()
             }
-        if isinstance(part, msgspec.Meta) and part.title in AMOUNTS and isinstance(value, str | int | float):
+        if isinstance(part, msgspec.Meta) and part.title in AMOUNT_PARSERS and isinstance(value, str | int | float):
             try:
-                return AMOUNTS[part.title](value)
+                return AMOUNT_PARSERS[part.title](value)
             except ValueError as error:
                 problems.add(pointer, str(error), value=value)
     return value

@@ -10,18 +10,18 @@ from typing import Any
 import msgspec
 
 from node.config.keys import ConfigKey
-from node.config.values import shown
+from node.config.values import quote_value
 
 PREFIX = "COLLECT_"
-SECRETS = "COLLECT_SECRET_"
-MAX_FILE = 1 << 20
+SECRET_PREFIX = "COLLECT_SECRET_"  # noqa: S105 -- begins the names of variables
+MAX_FILE_BYTES = 1 << 20
 """Bytes. A larger file is not a configuration file."""
 PASSWORD = re.compile(r"^(\S{1,20}://[^:/]*:).*@")
 """Matches the password in a URL, so that messages can hide it."""
 ROOT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
-class Entry(msgspec.Struct, frozen=True):
+class RawSetting(msgspec.Struct, frozen=True):
     """One value as written. `where`: its place for messages (`node.toml:12`). `base`: the folder that
     relative paths start from.
     """
@@ -41,7 +41,7 @@ class ConfigItem(msgspec.Struct, frozen=True, kw_only=True):
 
     def __str__(self) -> str:
         given = PASSWORD.sub(r"\1***@", self.value) if isinstance(self.value, str) else self.value
-        value = f" = {shown(given)}" if given is not None else ""
+        value = f" = {quote_value(given)}" if given is not None else ""
         return f"{self.where}: {self.key}{value} {self.message}" if self.key else f"{self.where}: {self.message}"
 
 
@@ -53,7 +53,7 @@ class ConfigError(Exception):
         self.items = list(items)
 
 
-def current_folder() -> Path:
+def get_current_folder() -> Path:
     """Return the current folder. Raises ConfigError if it was deleted."""
     try:
         return Path.cwd()
@@ -62,7 +62,7 @@ def current_folder() -> Path:
         raise ConfigError([ConfigItem(where="collect-node", key="", message=message)]) from None
 
 
-def is_there(path: Path) -> bool:
+def is_present(path: Path) -> bool:
     """Whether `path` exists, even as a broken link or an unreadable file: those must be reported, not ignored."""
     try:
         path.lstat()
@@ -71,29 +71,31 @@ def is_there(path: Path) -> bool:
     return True
 
 
-def gather(
+def gather_settings(
     path: Path | None,
     environ: Mapping[str, str],
     flags: Mapping[str, Any],
     *,
     known: Mapping[str, ConfigKey],
     cwd: Path,
-) -> tuple[dict[str, Entry], list[ConfigItem]]:
+) -> tuple[dict[str, RawSetting], list[ConfigItem]]:
     """Return the winning entry of each known key, and the errors: an unreadable file, unknown keys."""
     items: list[ConfigItem] = []
     sections = {name.split(".")[0] for name in known}
-    written = [*_from_file(path, items, sections), *_from_environ(environ, cwd)]
-    written += [(key, Entry(raw, f"flag {flag.name}", cwd)) for key, raw in flags.items() if (flag := known[key].flag)]
-    entries: dict[str, Entry] = {}
+    written = [*_read_file(path, items, sections), *_read_environ(environ, cwd)]
+    written += [
+        (key, RawSetting(raw, f"flag {flag.name}", cwd)) for key, raw in flags.items() if (flag := known[key].flag)
+    ]
+    entries: dict[str, RawSetting] = {}
     for key, entry in written:
-        if _shape(key) in known:
+        if _generalize_key(key) in known:
             entries[key] = entry
         else:
-            items.append(ConfigItem(where=entry.where, key=key, message=_unknown(key, list(known))))
+            items.append(ConfigItem(where=entry.where, key=key, message=_explain_unknown_key(key, list(known))))
     return entries, items
 
 
-def _shape(key: str) -> str:
+def _generalize_key(key: str) -> str:
     """`roots.NAME.path` -> `roots.*.path`. A key with an invalid root name stays as it is, and is then unknown."""
     parts = key.split(".")
     if len(parts) == 3 and parts[0] == "roots" and ROOT_NAME.fullmatch(parts[1]):
@@ -101,7 +103,7 @@ def _shape(key: str) -> str:
     return ".".join(parts)
 
 
-def _unknown(key: str, known: Sequence[str]) -> str:
+def _explain_unknown_key(key: str, known: Sequence[str]) -> str:
     parts = key.split(".")
     if parts[0] == "roots" and len(parts) == 3 and not ROOT_NAME.fullmatch(parts[1]):
         return "is not a root name: use 1 to 32 lower-case letters, digits, _ or -"
@@ -112,23 +114,25 @@ def _unknown(key: str, known: Sequence[str]) -> str:
         return f"is a section, not a value; its keys are {key}.NAME"
     if parts[0] in sections:
         names = [name for name in known if name.startswith(parts[0] + ".")]
-        near = difflib.get_close_matches(_shape(key), names, n=1, cutoff=0.0)[0]
+        near = difflib.get_close_matches(_generalize_key(key), names, n=1, cutoff=0.0)[0]
         return f"is unknown; the nearest key is {near}"
     near_keys = difflib.get_close_matches(key, known, n=1, cutoff=0.5)
     hint = f"the nearest key is {near_keys[0]}" if near_keys else f"sections: {', '.join(sections)}"
     return f"is unknown; {hint}"
 
 
-def _from_file(path: Path | None, items: list[ConfigItem], sections: Container[str]) -> list[tuple[str, Entry]]:
+def _read_file(path: Path | None, items: list[ConfigItem], sections: Container[str]) -> list[tuple[str, RawSetting]]:
     if path is None:
         return []
     try:
         with path.open("rb") as file:
-            data = file.read(MAX_FILE + 1)
-        if len(data) <= MAX_FILE:
+            data = file.read(MAX_FILE_BYTES + 1)
+        if len(data) <= MAX_FILE_BYTES:
             text = data.decode("utf-8-sig")
-            values, lines = _flatten(tomllib.loads(text), sections), _lines(text)
-            return [(key, Entry(raw, _place(path, key, lines), path.absolute().parent)) for key, raw in values]
+            values, lines = _flatten_table(tomllib.loads(text), sections), _index_lines(text)
+            return [
+                (key, RawSetting(raw, _locate_key(path, key, lines), path.absolute().parent)) for key, raw in values
+            ]
         message = "is larger than 1 MiB, so it is not a configuration file"
     except OSError as error:
         message = f"cannot be read: {error.strerror}"
@@ -143,7 +147,7 @@ def _from_file(path: Path | None, items: list[ConfigItem], sections: Container[s
     return []
 
 
-def _flatten(table: Mapping[str, Any], sections: Container[str]) -> list[tuple[str, Any]]:
+def _flatten_table(table: Mapping[str, Any], sections: Container[str]) -> list[tuple[str, Any]]:
     """`[section] key` -> `section.key`, `[roots.NAME] key` -> `roots.NAME.key`; deeper tables are values.
 
     An empty table counts as a value unless it is one of `sections`, so that a misspelt section is reported.
@@ -161,7 +165,7 @@ def _flatten(table: Mapping[str, Any], sections: Container[str]) -> list[tuple[s
     return values
 
 
-def _lines(text: str) -> dict[str, int]:
+def _index_lines(text: str) -> dict[str, int]:
     """Map each dotted key or section to its line, because tomllib does not. A key missed here is
     reported without a line.
     """
@@ -176,17 +180,17 @@ def _lines(text: str) -> dict[str, int]:
     return lines
 
 
-def _place(path: Path, key: str, lines: Mapping[str, int]) -> str:
+def _locate_key(path: Path, key: str, lines: Mapping[str, int]) -> str:
     """Return `file:line` of the key, else of the table that holds it, else the file."""
     while key and key not in lines:
         key = key.rpartition(".")[0]
     return f"{path}:{lines[key]}" if key else str(path)
 
 
-def _from_environ(environ: Mapping[str, str], cwd: Path) -> list[tuple[str, Entry]]:
+def _read_environ(environ: Mapping[str, str], cwd: Path) -> list[tuple[str, RawSetting]]:
     values = []
     for name, text in sorted(environ.items()):
-        if name.startswith(PREFIX) and "__" in name and not name.startswith(SECRETS):
+        if name.startswith(PREFIX) and "__" in name and not name.startswith(SECRET_PREFIX):
             key = name.removeprefix(PREFIX).lower().replace("__", ".")
-            values.append((key, Entry(text, f"environment {name}", cwd)))
+            values.append((key, RawSetting(text, f"environment {name}", cwd)))
     return values

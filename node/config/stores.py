@@ -21,22 +21,22 @@ class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     """How to reach one store. Its password is not a secret of the mesh, because any task could refer to one."""
 
     url: str
-    password_file: Annotated[Path | None, about("A file with the password."), v.existing_file] = None
+    password_file: Annotated[Path | None, about("A file with the password."), v.parse_existing_file] = None
     tls: str = "auto"
 
-    def password(self) -> str | None:
-        """Read it for each connection, so that a new password needs no restart. Raises OSError."""
+    def read_password(self) -> str | None:
+        """Read the password. Call it for each connection, so that a new password needs no restart. Raises OSError."""
         if self.password_file is None:
             return None
         return self.password_file.read_text(encoding="utf-8", errors="replace").rstrip("\r\n")
 
 
 def _check_sql_url(url: str) -> None:
-    from plugins.sql.url import OpenPassword, parse
+    from plugins.sql.url import PasswordInUrl, parse_database_url
 
     try:
-        parse(url)
-    except OpenPassword:
+        parse_database_url(url)
+    except PasswordInUrl:
         raise ValueError("without the parameter password: put it into the file that password_file names") from None
     except ValueError as error:
         raise ValueError(f"corrected, because it {error}") from None
@@ -48,7 +48,7 @@ def _declare_store(store: str, purpose: str, pattern: str, example: str) -> type
     is_sql = store in ("mysql", "postgresql")
 
     def parse_url(raw: Any, base: Path) -> str:
-        url: str = v.text(pattern, f"a URL like {example}")(raw, base)
+        url: str = v.make_text_parser(pattern, f"a URL like {example}")(raw, base)
         if urlsplit(url).password is not None:
             raise ValueError(f"without the password: put it into the file stores.{store}.password_file")
         if store in EXTRAS and find_spec(EXTRAS[store][0]) is None:
@@ -66,7 +66,7 @@ def _declare_store(store: str, purpose: str, pattern: str, example: str) -> type
         tls: Annotated[
             str,
             about('"on" always encrypts; "verify" also checks the certificate.'),
-            v.choice("auto", "on", "verify"),
+            v.make_choice_parser("auto", "on", "verify"),
         ] = "auto"
 
     return SqlSection if is_sql else Section

@@ -16,16 +16,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from collect_node.plugin.hosts import is_loopback
-from node.spec.units import DURATION_FORM, duration, size
+from node.spec.units import DURATION_FORM, parse_duration, parse_size
 
 MESH_PORT = 8701
 MESH_PORTS = 3
 """A node uses this many ports, starting with the port in `mesh.bind`."""
 
-LEAST_MEMORY = 256 << 20
+MIN_WORKER_MEMORY = 256 << 20
 """Bytes. With less, a worker could not run a small task."""
 
-SHOWN = 200
+MAX_QUOTED_LENGTH = 200
 """Characters of a value that a message quotes."""
 
 PROGRAM = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -49,7 +49,7 @@ class Address(NamedTuple):
         return is_loopback(self.host)
 
     @property
-    def wild(self) -> bool:
+    def is_wildcard(self) -> bool:
         """Whether this means every address of the host."""
         try:
             return self.host == "*" or ipaddress.ip_address(self.host).is_unspecified
@@ -57,11 +57,11 @@ class Address(NamedTuple):
             return False
 
 
-def address(default_host: str, last_port: int = 65535) -> Parser:
+def make_address_parser(default_host: str, last_port: int = 65535) -> Parser:
     """Parse `host:port`, `[v6]:port`, or `:port` for the default host."""
 
     def parse(raw: Any, _base: Path) -> Address:
-        value = _address(raw, last_port, default_host)
+        value = _parse_address(raw, last_port, default_host)
         if value is None:
             raise ValueError(f'"host:port" with a port from 0 to {last_port}, such as "{default_host}:0"')
         return value
@@ -69,14 +69,14 @@ def address(default_host: str, last_port: int = 65535) -> Parser:
     return parse
 
 
-def reachable(last_port: int) -> Parser:
+def make_advertise_parser(last_port: int) -> Parser:
     """Parse an address that others dial. It needs a port and one specific host. Empty: None."""
 
     def parse(raw: Any, _base: Path) -> Address | None:
         if raw == "":
             return None
-        value = _address(raw, last_port)
-        if value is None or not value.host or not value.port or value.wild:
+        value = _parse_address(raw, last_port)
+        if value is None or not value.host or not value.port or value.is_wildcard:
             raise ValueError(
                 f'"host:port" that others can reach, with a port from 1 to {last_port}, such as "10.0.0.5:8700"'
             )
@@ -85,17 +85,17 @@ def reachable(last_port: int) -> Parser:
     return parse
 
 
-def _address(raw: Any, last_port: int, default_host: str = "") -> Address | None:
+def _parse_address(raw: Any, last_port: int, default_host: str = "") -> Address | None:
     """None if `raw` is not an address."""
     form = r"(\[[0-9a-fA-F:.]+\]|[^:\[\]\s]*):([0-9]{1,5})"
     match = re.fullmatch(form, raw) if isinstance(raw, str) else None
-    if match is None or int(match[2]) > last_port or (match[1] and not _host(match[1])):
+    if match is None or int(match[2]) > last_port or (match[1] and not _is_valid_host(match[1])):
         return None
     return Address(match[1].strip("[]") or default_host, int(match[2]))
 
 
-def _host(text: str) -> bool:
-    """Whether `text` is a valid host: an IPv4 address, an IPv6 address in brackets, or a DNS name (RFC 1035)."""
+def _is_valid_host(text: str) -> bool:
+    """Check whether `text` is a valid host: an IPv4 address, an IPv6 address in brackets, or a DNS name (RFC 1035)."""
     if text[0] == "[" or re.fullmatch(r"[0-9.]+", text):
         try:
             return ipaddress.ip_address(text.strip("[]")).version == (6 if text[0] == "[" else 4)
@@ -105,21 +105,21 @@ def _host(text: str) -> bool:
     return len(text) <= 253 and all(0 < len(label) <= 63 for label in labels)
 
 
-def seeds(raw: Any, base: Path) -> tuple[str, ...]:
+def parse_seeds(raw: Any, base: Path) -> tuple[str, ...]:
     """Parse a list of `host:port`, `host` (with port 8701), or service names `_service._proto.domain`."""
-    return tuple(_seed(value) for value in texts(raw, base))
+    return tuple(_parse_seed(value) for value in parse_texts(raw, base))
 
 
-def _seed(value: str) -> str:
-    if re.fullmatch(r"_[A-Za-z0-9-]+(\.[A-Za-z0-9_-]+){2,}\.?", value) and _host(value):
+def _parse_seed(value: str) -> str:
+    if re.fullmatch(r"_[A-Za-z0-9-]+(\.[A-Za-z0-9_-]+){2,}\.?", value) and _is_valid_host(value):
         return value
     match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9._-]+)(?::([1-9][0-9]{0,4}))?", value)
-    if match is None or value.startswith("_") or int(match[2] or 0) > 65535 or not _host(match[1]):
-        raise ValueError(f'a list of "host" or "host:port", not {shown(value)}')
+    if match is None or value.startswith("_") or int(match[2] or 0) > 65535 or not _is_valid_host(match[1]):
+        raise ValueError(f'a list of "host" or "host:port", not {quote_value(value)}')
     return value if match[2] else f"{value}:{MESH_PORT}"
 
 
-def text(pattern: str, allowed: str) -> Parser:
+def make_text_parser(pattern: str, allowed: str) -> Parser:
     compiled = re.compile(pattern)
 
     def parse(raw: Any, _base: Path) -> str:
@@ -130,7 +130,7 @@ def text(pattern: str, allowed: str) -> Parser:
     return parse
 
 
-def choice(*allowed: str) -> Parser:
+def make_choice_parser(*allowed: str) -> Parser:
     def parse(raw: Any, _base: Path) -> str:
         if raw not in allowed:
             raise ValueError("one of " + ", ".join(f'"{name}"' for name in allowed))
@@ -139,9 +139,9 @@ def choice(*allowed: str) -> Parser:
     return parse
 
 
-def some_of(*allowed: str) -> Parser:
+def make_subset_parser(*allowed: str) -> Parser:
     def parse(raw: Any, base: Path) -> tuple[str, ...]:
-        chosen = set(texts(raw, base))
+        chosen = set(parse_texts(raw, base))
         if not chosen or not chosen.issubset(allowed):
             raise ValueError("a list with one or more of " + ", ".join(f'"{name}"' for name in allowed))
         return tuple(sorted(chosen))
@@ -149,7 +149,7 @@ def some_of(*allowed: str) -> Parser:
     return parse
 
 
-def integer(low: int, high: int) -> Parser:
+def make_int_parser(low: int, high: int) -> Parser:
     def parse(raw: Any, _base: Path) -> int:
         value = int(raw) if isinstance(raw, str) and re.fullmatch(r"-?[0-9]{1,12}", raw) else raw
         if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
@@ -159,7 +159,7 @@ def integer(low: int, high: int) -> Parser:
     return parse
 
 
-def number(low: float, high: float) -> Parser:
+def make_float_parser(low: float, high: float) -> Parser:
     def parse(raw: Any, _base: Path) -> float:
         try:
             value = float("nan") if isinstance(raw, bool) else float(raw)
@@ -179,47 +179,47 @@ def _parse_amount(raw: Any, parse: Callable[[Any], float], *kinds: type) -> floa
     return -1
 
 
-def memory(raw: Any, _base: Path) -> float:
+def parse_memory(raw: Any, _base: Path) -> float:
     """Parse a size into bytes. 0 stands for a default that depends on the host."""
-    if (value := _parse_amount(raw, size, int)) and value < LEAST_MEMORY:
-        raise ValueError(f'0, or a size of at least {LEAST_MEMORY >> 20} MiB, such as "2GiB"')
+    if (value := _parse_amount(raw, parse_size, int)) and value < MIN_WORKER_MEMORY:
+        raise ValueError(f'0, or a size of at least {MIN_WORKER_MEMORY >> 20} MiB, such as "2GiB"')
     return value
 
 
-def positive_size(raw: Any, _base: Path) -> float:
+def parse_positive_size(raw: Any, _base: Path) -> float:
     """Parse a size into bytes."""
-    if (value := _parse_amount(raw, size, int)) <= 0:
+    if (value := _parse_amount(raw, parse_size, int)) <= 0:
         raise ValueError('a size above 0, such as "10GiB"')
     return value
 
 
-def period(least: float) -> Parser:
-    """Parse a duration into seconds. `least`: the shortest one allowed, in seconds."""
+def make_duration_parser(minimum: float) -> Parser:
+    """Parse a duration into seconds. `minimum`: the shortest one allowed, in seconds."""
 
     def parse(raw: Any, _base: Path) -> float:
-        if (value := _parse_amount(raw, duration, int, float)) < least:
-            raise ValueError(f"{DURATION_FORM}, at least {least:g} s")
+        if (value := _parse_amount(raw, parse_duration, int, float)) < minimum:
+            raise ValueError(f"{DURATION_FORM}, at least {minimum:g} s")
         return value
 
     return parse
 
 
-def flag(raw: Any, _base: Path) -> bool:
+def parse_flag(raw: Any, _base: Path) -> bool:
     value = {"true": True, "false": False}.get(raw.lower(), raw) if isinstance(raw, str) else raw
     if not isinstance(value, bool):
         raise ValueError("true or false")  # noqa: TRY004  (one kind of error for one kind of mistake)
     return value
 
 
-def texts(raw: Any, _base: Path) -> tuple[str, ...]:
+def parse_texts(raw: Any, _base: Path) -> tuple[str, ...]:
     values = [part.strip() for part in raw.split(",") if part.strip()] if isinstance(raw, str) else raw
     if not isinstance(values, list) or not all(isinstance(value, str) and value for value in values):
         raise ValueError("a list of texts")
     return tuple(values)
 
 
-def networks(raw: Any, base: Path) -> tuple[str, ...]:
-    values = texts(raw, base)
+def parse_networks(raw: Any, base: Path) -> tuple[str, ...]:
+    values = parse_texts(raw, base)
     for value in values:
         try:
             ipaddress.ip_network(value)
@@ -228,8 +228,8 @@ def networks(raw: Any, base: Path) -> tuple[str, ...]:
     return values
 
 
-def labels(raw: Any, base: Path) -> dict[str, str]:
-    pairs = dict(part.partition("=")[::2] for part in texts(raw, base)) if isinstance(raw, str) else raw
+def parse_labels(raw: Any, base: Path) -> dict[str, str]:
+    pairs = dict(part.partition("=")[::2] for part in parse_texts(raw, base)) if isinstance(raw, str) else raw
     word = re.compile(r"[A-Za-z0-9._/-]{1,63}")
     if not isinstance(pairs, dict) or not all(
         isinstance(value, str) and word.fullmatch(key) and word.fullmatch(value) for key, value in pairs.items()
@@ -238,11 +238,11 @@ def labels(raw: Any, base: Path) -> dict[str, str]:
     return dict(pairs)
 
 
-def programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
+def parse_programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
     """Parse name -> command. A word that begins with ./ or ../ is a path from `base`."""
     if isinstance(raw, str):
-        raw = {name: command.split() for name, _, command in (part.partition("=") for part in texts(raw, base))}
-    if not isinstance(raw, dict) or not all(PROGRAM.fullmatch(name) and _command(raw[name]) for name in raw):
+        raw = {name: command.split() for name, _, command in (part.partition("=") for part in parse_texts(raw, base))}
+    if not isinstance(raw, dict) or not all(PROGRAM.fullmatch(name) and _is_valid_command(raw[name]) for name in raw):
         raise ValueError('a table of names with their commands, such as { orders = ["python3", "./orders.py"] }')
     return {
         name: tuple(str(base / word) if word.startswith(("./", "../")) else word for word in words)
@@ -250,12 +250,12 @@ def programs(raw: Any, base: Path) -> dict[str, tuple[str, ...]]:
     }
 
 
-def _command(words: Any) -> bool:
+def _is_valid_command(words: Any) -> bool:
     return isinstance(words, list) and bool(words) and all(isinstance(w, str) and "\0" not in w for w in words)
 
 
-def path(raw: Any, base: Path) -> Path | None:
-    """An absolute path; relative ones start at `base`, `~` is the home folder. Empty: None."""
+def parse_path(raw: Any, base: Path) -> Path | None:
+    """Return an absolute path, or None for "". Relative paths start at `base`, and `~` is the home folder."""
     if not isinstance(raw, str) or "\0" in raw:
         raise ValueError("a path, as text")
     try:
@@ -264,26 +264,26 @@ def path(raw: Any, base: Path) -> Path | None:
         raise ValueError("a path; that user has no known home folder here") from None
 
 
-def authorities(raw: Any, base: Path) -> Path | None:
+def parse_ca_file(raw: Any, base: Path) -> Path | None:
     """Parse the name of a file with certificates in PEM."""
-    file = existing_file(raw, base)
+    file = parse_existing_file(raw, base)
     if file is not None:
         try:
             ssl.create_default_context(cafile=str(file))
         except (OSError, ssl.SSLError):
-            raise ValueError(f"a file with certificates in PEM, not {shown(raw)}") from None
+            raise ValueError(f"a file with certificates in PEM, not {quote_value(raw)}") from None
     return file
 
 
-def file_or_pipe(raw: Any, base: Path) -> Path | None:
+def parse_file_or_pipe(raw: Any, base: Path) -> Path | None:
     """Parse the path of a file that is read once, so it may be a pipe: `--key-file <(...)`."""
-    return existing_file(raw, base, pipe=True)
+    return parse_existing_file(raw, base, pipe=True)
 
 
-def existing_file(raw: Any, base: Path, *, pipe: bool = False) -> Path | None:
-    value: Path | None = path(raw, base)
+def parse_existing_file(raw: Any, base: Path, *, pipe: bool = False) -> Path | None:
+    value: Path | None = parse_path(raw, base)
     if value is not None:
-        mode = _mode(value, "a file that exists")
+        mode = _read_file_mode(value, "a file that exists")
         if not (stat.S_ISREG(mode) or (pipe and stat.S_ISFIFO(mode))):
             raise ValueError("the path of a file that exists")
         if not os.access(value, os.R_OK):
@@ -291,37 +291,39 @@ def existing_file(raw: Any, base: Path, *, pipe: bool = False) -> Path | None:
     return value
 
 
-def folder(raw: Any, base: Path) -> Path:
-    value: Path | None = path(raw, base)
-    if value is None or not stat.S_ISDIR(_mode(value, "a folder that exists; create it first")):
+def parse_folder(raw: Any, base: Path) -> Path:
+    value: Path | None = parse_path(raw, base)
+    if value is None or not stat.S_ISDIR(_read_file_mode(value, "a folder that exists; create it first")):
         raise ValueError("the path of a folder that exists; create it first")
     return value
 
 
-def key_source(raw: Any, base: Path) -> str:
+def parse_key_source(raw: Any, base: Path) -> str:
     """Parse `file:PATH`, `credential:NAME` for systemd, or `command:LINE` for a shell. Empty: none."""
-    parse = text(r"((file|command):[^\0]+|credential:[\w.-]+)?", '"file:PATH", "credential:NAME" or "command:LINE"')
+    parse = make_text_parser(
+        r"((file|command):[^\0]+|credential:[\w.-]+)?", '"file:PATH", "credential:NAME" or "command:LINE"'
+    )
     kind, _, place = parse(raw, base).partition(":")
-    return f"file:{path(place, base)}" if kind == "file" else str(raw)
+    return f"file:{parse_path(place, base)}" if kind == "file" else str(raw)
 
 
-def folder_or_bucket(raw: Any, base: Path) -> str:
+def parse_folder_or_bucket(raw: Any, base: Path) -> str:
     """The folder need not exist: an unavailable network share must not keep a node from starting."""
     if not isinstance(raw, str) or ("://" in raw and not re.fullmatch(r"s3://[\w.-]+(/\S*)?", raw)):
         raise ValueError('a folder, or a bucket such as "s3://backups/collect"')
-    return raw if "://" in raw else str(path(raw, base) or "")
+    return raw if "://" in raw else str(parse_path(raw, base) or "")
 
 
-def recipients(raw: Any, base: Path) -> tuple[str, ...]:
+def parse_recipients(raw: Any, base: Path) -> tuple[str, ...]:
     from pyrage import RecipientError, x25519
 
     try:
-        return tuple(str(x25519.Recipient.from_str(key)) for key in texts(raw, base))
+        return tuple(str(x25519.Recipient.from_str(key)) for key in parse_texts(raw, base))
     except (RecipientError, ValueError):
         raise ValueError('a list of public keys such as ["age1..."]; `collect backup key` makes one') from None
 
 
-def _mode(value: Path, what: str) -> int:
+def _read_file_mode(value: Path, what: str) -> int:
     """Raise ValueError if nothing exists at this path, or this user has no access to it."""
     try:
         return value.stat().st_mode
@@ -329,7 +331,7 @@ def _mode(value: Path, what: str) -> int:
         raise ValueError(f"the path of {what} ({error.strerror})") from None
 
 
-def shown(value: Any) -> str:
-    """Quote a value in a message, as written in code and shortened to `SHOWN` characters."""
+def quote_value(value: Any) -> str:
+    """Quote a value in a message, as written in code and shortened to `MAX_QUOTED_LENGTH` characters."""
     text = repr(value)
-    return text if len(text) <= SHOWN else f"{text[:SHOWN]}... ({len(text)} characters)"
+    return text if len(text) <= MAX_QUOTED_LENGTH else f"{text[:MAX_QUOTED_LENGTH]}... ({len(text)} characters)"

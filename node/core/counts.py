@@ -13,10 +13,10 @@ from node.core.machine import Core
 from node.core.task_view import TaskReader
 from sharding.ids import TaskId
 from state import merge
-from state.entries import Batch
+from state.entries import TaskGroup
 
 
-def counting(
+def count_tasks(
     core: Core, archived: Mapping[int, Mapping[tuple[str, str], int]], into: Counter[tuple[str, str]]
 ) -> Iterator[int]:
     """Add to `into` the number of tasks by (tenant, state), for the slots that this node stewards.
@@ -26,37 +26,37 @@ def counting(
     that are no longer in memory.
     """
     for slot, states in list(archived.items()):
-        if core.steward_of(slot) == core.me:
+        if core.find_steward(slot) == core.me:
             into.update(states)
-    singles: dict[tuple[int, str], list[int]] = {}
-    for slot, name, index in core.table.tasks:
-        singles.setdefault((slot, name), []).append(index)
+    live_indices: dict[tuple[int, str], list[int]] = {}
+    for slot, name, index in core.scheduler.tasks:
+        live_indices.setdefault((slot, name), []).append(index)
     for slot, ledger in list(core.replicator.ledgers.items()):
-        if not ledger.batches or core.steward_of(slot) != core.me:
+        if not ledger.batches or core.find_steward(slot) != core.me:
             continue
-        for name, entry in list(ledger.batches.items()):
+        for name, task_group in list(ledger.batches.items()):
             if name in ledger.batches:
-                yield _count_batch(core, slot, name, entry, singles.get((slot, name), ()), into)
+                yield _count_batch(core, slot, name, task_group, live_indices.get((slot, name), ()), into)
 
 
 def _count_batch(
-    core: Core, slot: int, name: str, entry: Batch, singles: Iterable[int], into: Counter[tuple[str, str]]
+    core: Core, slot: int, name: str, task_group: TaskGroup, live_indices: Iterable[int], into: Counter[tuple[str, str]]
 ) -> int:
-    special = BitMap(entry.tasks)
-    plain = entry.present - special
-    for state, amount in entry.packed(plain).items():
-        into[entry.tenant, state] += amount
-    left = plain - entry.done
-    leased = min(len(left), sum(len(group.leased) for group in core.table.bulk.get((slot, name), ())))
-    special |= BitMap(singles)
-    into[entry.tenant, "running"] += leased
-    into[entry.tenant, "pending"] += max(0, len(left - special) - leased)
-    special &= entry.present
-    for index in special:
-        reader = TaskReader(core, TaskId(slot, name, index), core.table.wall_ms)
+    individual = BitMap(task_group.tasks)
+    bulk = task_group.present - individual
+    for state, amount in task_group.count_outcomes(bulk).items():
+        into[task_group.tenant, state] += amount
+    unfinished = bulk - task_group.done
+    leased = min(len(unfinished), sum(len(group.leased) for group in core.scheduler.bulk.get((slot, name), ())))
+    individual |= BitMap(live_indices)
+    into[task_group.tenant, "running"] += leased
+    into[task_group.tenant, "pending"] += max(0, len(unfinished - individual) - leased)
+    individual &= task_group.present
+    for index in individual:
+        reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
         if not reader.desired.deleted:
-            into[entry.tenant, reader.counted_state()] += 1
-    return len(special)
+            into[task_group.tenant, reader.get_counted_state()] += 1
+    return len(individual)
 
 
 class BatchEnd(NamedTuple):
@@ -70,33 +70,33 @@ class BatchEnd(NamedTuple):
     states: dict[str, int]
 
 
-def batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
-    """When and how the batch ended; None while a task of it may still change without a user's request."""
-    entry = core.replicator.ledgers[slot].batches[name]
-    if not entry.parts or len(entry.present) < entry.count or (slot, name) in core.table.bulk:
+def find_batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
+    """Return when and how the batch ended; None while one of its tasks may still change without a user's request."""
+    task_group = core.replicator.ledgers[slot].batches[name]
+    if not task_group.parts or len(task_group.present) < task_group.count or (slot, name) in core.scheduler.bulk:
         return None
-    special = BitMap(entry.tasks)
-    plain = entry.present - special
-    if not plain.issubset(entry.done):
+    individual = BitMap(task_group.tasks)
+    bulk = task_group.present - individual
+    if not bulk.issubset(task_group.done):
         return None
-    states = entry.packed(plain)
-    ended = [entry.created_ms, *(outcome.at_ms for outcome in entry.outcomes)]
+    states = task_group.count_outcomes(bulk)
+    ended = [task_group.created_ms, *(outcome.at_ms for outcome in task_group.outcomes)]
     lasting = False
-    for index in special & entry.present:
-        if (slot, name, index) in core.table.tasks:
+    for index in individual & task_group.present:
+        if (slot, name, index) in core.scheduler.tasks:
             return None
-        reader = TaskReader(core, TaskId(slot, name, index), core.table.wall_ms)
-        state = reader.state()[0]
-        if reader.work.scheduled or state not in merge.TERMINAL:
+        reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
+        state = reader.get_state()[0]
+        if reader.live_task.scheduled or state not in merge.TERMINAL:
             return None
-        ended += [reader.desired.updated_ms, *_finished(entry, index)]
+        ended += [reader.desired.updated_ms, *_list_finish_times(task_group, index)]
         if not reader.desired.deleted:
             states[state] = states.get(state, 0) + 1
-            lasting |= entry.name is not None
-            if merge.listed_letter_ids(reader.facts):
+            lasting |= task_group.name is not None
+            if merge.collect_letter_ids(reader.facts):
                 states.setdefault("partial", 0)
-    return BatchEnd(max(ended), lasting or (entry.name is not None and bool(plain)), states)
+    return BatchEnd(max(ended), lasting or (task_group.name is not None and bool(bulk)), states)
 
 
-def _finished(entry: Batch, index: int) -> list[int]:
-    return [fact.finished_ms for run in entry.tasks[index].runs.values() for fact in run.facts.values()]
+def _list_finish_times(task_group: TaskGroup, index: int) -> list[int]:
+    return [fact.finished_ms for run in task_group.tasks[index].runs.values() for fact in run.facts.values()]

@@ -1,8 +1,9 @@
 """The history of a batch: all facts about its tasks, outside of a mesh. A restore and a move bring it into one.
 
-A node may write only keys with its own name, and the tokens of one mesh mean nothing in another. So `History.rewritten`
-keeps the facts that count by the rules of `state.merge`, under one writer and with the smallest token. The ids of tasks
-and runs stay. Therefore the sinks recognise them, and an interrupted run continues from its last commit.
+A node may write only keys with its own name, and the tokens of one mesh mean nothing in another. So
+`TaskGroupHistory.rewrite_facts` keeps the facts that count by the rules of `state.merge`, under one writer and with the
+smallest token. The ids of tasks and runs stay. Therefore the sinks recognise them, and an interrupted run continues
+from its last commit.
 """
 
 import hashlib
@@ -12,114 +13,121 @@ from typing import Any
 from msgspec.structs import replace
 
 from node.core.scheduling.task import LiveTask
-from node.core.user_facts import FactOf
-from node.spec.effective import check, effective
+from node.core.user_facts import FactWrite
+from node.spec.effective import apply_changes, validate_fact
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
 from state.envelope import Writer
-from state.facts import Fact, Finished, Part, Progress, build_plan_facts, split_into_pieces
+from state.facts import Fact, FinishedShards, RunProgress, SubmitPart, build_plan_facts, split_into_pieces
 from state.ledger import Ledger
-from state.snapshot import Kept, batch_of
-from state.summaries import EVERY_WRITER, is_past
+from state.snapshot import StoredFact, parse_batch_name
+from state.summaries import ALL_WRITERS, is_pruned
 
-ENDS_IN_A_FACT = 200
+MAX_SHARDS_PER_FACT = 200
 """Finished shards per fact. With their positions and errors they stay far below the 1 MiB of an envelope."""
 
 
-class History:
+class TaskGroupHistory:
     """Raises ValueError if the facts lack a task of the batch. Facts that cannot be read are left out."""
 
-    def __init__(self, slot: int, batch: str, facts: Iterable[Kept]) -> None:
+    def __init__(self, slot: int, batch: str, facts: Iterable[StoredFact]) -> None:
         self.id = TaskId(slot, batch, 0)
-        self.ledger = Ledger(slot, lambda: 1, check)
-        self.ledger.unarchive(fact for fact in facts if batch_of(fact.key) == batch)
-        entry = self.ledger.batches.get(batch)
-        if entry is None or 0 not in entry.present or len(entry.present) < entry.count:
+        self.ledger = Ledger(slot, lambda: 1, validate_fact)
+        self.ledger.restore_batch(fact for fact in facts if parse_batch_name(fact.key) == batch)
+        task_group = self.ledger.batches.get(batch)
+        if task_group is None or 0 not in task_group.present or len(task_group.present) < task_group.count:
             raise ValueError("the submit of the task is missing")
-        self.entry = entry
+        self.group = task_group
 
-    def task(self, index: int = 0) -> LiveTask:
-        facts = self.entry.tasks.get(index)
-        desired = merge.desired(facts.commands if facts else ())
-        spec = effective(self.ledger.spec(self.id.batch, index), desired)
-        return LiveTask(self.id._replace(place=index), self.entry, spec, desired)
+    def build_task(self, index: int = 0) -> LiveTask:
+        facts = self.group.tasks.get(index)
+        desired = merge.merge_commands(facts.commands if facts else ())
+        spec = apply_changes(self.ledger.get_spec(self.id.batch, index), desired)
+        return LiveTask(self.id._replace(group_index=index), self.group, spec, desired)
 
-    def count(self) -> int:
-        """How many tasks are not deleted."""
-        return self.entry.count - sum(merge.desired(task.commands).deleted for task in self.entry.tasks.values())
+    def count_tasks(self) -> int:
+        """Count the tasks that are not deleted."""
+        return self.group.count - sum(merge.merge_commands(task.commands).deleted for task in self.group.tasks.values())
 
-    def unfinished(self) -> list[LiveTask]:
-        """The tasks that have a run to do, now or by their schedule."""
-        entry = self.entry
-        tasks = (self.task(index) for index in entry.present if index in entry.tasks or index not in entry.done)
-        return [task for task in tasks if not task.desired.deleted and (task.scheduled or task.next_request())]
+    def list_unfinished(self) -> list[LiveTask]:
+        """Return the tasks that have a run to do, now or by their schedule."""
+        task_group = self.group
+        tasks = (
+            self.build_task(index)
+            for index in task_group.present
+            if index in task_group.tasks or index not in task_group.done
+        )
+        return [task for task in tasks if not task.desired.deleted and (task.scheduled or task.find_next_request())]
 
-    def same_submit(self, other: "History") -> bool:
-        """Whether both began with one submit. Otherwise they only share a name."""
-        return (self.entry.key, self.entry.created_ms) == (other.entry.key, other.entry.created_ms)
+    def has_same_submit(self, other: "TaskGroupHistory") -> bool:
+        """Check whether both began with one submit. Otherwise they only share a name."""
+        return (self.group.key, self.group.created_ms) == (other.group.key, other.group.created_ms)
 
-    def includes(self, other: "History") -> bool:
-        """Whether this history has all runs of the other, and all its user requests."""
-        tasks, missing = self.entry.tasks, other.runs() - self.runs()
-        pruned = all(index in tasks and is_past(tasks[index].summaries, run) for index, run in missing)
-        return self.same_submit(other) and other.entry.heard <= self.entry.heard and pruned
+    def is_superset(self, other: "TaskGroupHistory") -> bool:
+        """Check whether this history has all runs of the other, and all its user requests."""
+        tasks, missing = self.group.tasks, other.collect_run_ids() - self.collect_run_ids()
+        pruned = all(index in tasks and is_pruned(tasks[index].summaries, run) for index, run in missing)
+        return self.has_same_submit(other) and other.group.command_names <= self.group.command_names and pruned
 
-    def for_every_writer(self) -> None:
+    def generalize_summaries(self) -> None:
         """Make the summaries apply to all writers, because each mesh knows the same runs under other writers."""
-        for task in self.entry.tasks.values():
-            late = [name for name in sorted(task.runs) if is_past(task.summaries, name)]
+        for task in self.group.tasks.values():
+            late = [name for name in sorted(task.runs) if is_pruned(task.summaries, name)]
             task.summaries = tuple(
-                replace(one, through={**one.through, EVERY_WRITER: one.last}, unfinished=late) for one in task.summaries
+                replace(summary, through={**summary.through, ALL_WRITERS: summary.last}, unfinished=late)
+                for summary in task.summaries
             )
 
-    def runs(self) -> set[tuple[int, str]]:
-        return {(index, run) for index, task in self.entry.tasks.items() for run in task.runs}
+    def collect_run_ids(self) -> set[tuple[int, str]]:
+        return {(index, run) for index, task in self.group.tasks.items() for run in task.runs}
 
-    def rewritten(self, writer: Writer, *, origin: str, roots: Mapping[str, str]) -> Iterator[FactOf]:
-        """The facts as this writer may write them. `origin`, `roots`: see `Part`."""
-        for kept in self.ledger.facts():
-            kind, _, *place = kept.key.split("|")
-            fact = model.decode(kept.key, kept.value)
-            if isinstance(fact, Part):
-                if self.entry.parts[fact.start].key == kept.key:
-                    yield self._fact(replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer)
+    def rewrite_facts(self, writer: Writer, *, origin: str, roots: Mapping[str, str]) -> Iterator[FactWrite]:
+        """Yield the facts under keys that this writer may write. `origin`, `roots`: see `SubmitPart`."""
+        for stored in self.ledger.iter_facts():
+            kind, _, *key_parts = stored.key.split("|")
+            fact = model.decode_fact(stored.key, stored.value)
+            if isinstance(fact, SubmitPart):
+                if self.group.parts[fact.start].key == stored.key:
+                    yield self._build_write(replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer)
             elif kind == "w":
-                yield self._fact(fact, kind, place[0], writer, _name(fact))
+                yield self._build_write(fact, kind, key_parts[0], writer, _hash_fact(fact))
             elif kind == "o":
-                yield self._fact(fact, kind, writer, _name(fact))
+                yield self._build_write(fact, kind, writer, _hash_fact(fact))
             elif kind in "lx":
-                yield self._fact(fact, kind, *place[:2], writer, _name(fact))
-        for index, task in self.entry.tasks.items():
+                yield self._build_write(fact, kind, *key_parts[:2], writer, _hash_fact(fact))
+        for index, task in self.group.tasks.items():
             for summary in task.summaries:
-                key = model.key_of("s", self.id.batch, index, summary.name, writer)
-                yield from ((self.id.batch, *piece) for piece in split_into_pieces(key, summary))
+                key = model.make_key("s", self.id.batch, index, summary.name, writer)
+                yield from ((self.id.batch, *fragment) for fragment in split_into_pieces(key, summary))
             for name, run in task.runs.items():
-                yield from self._run(run, index, name, writer)
+                yield from self._rewrite_run(run, index, name, writer)
 
-    def _run(self, run: RunFacts, *place: object) -> Iterator[FactOf]:
-        if known := merge.run_fact(run.facts):
-            yield self._fact(_without_token(known), "r", *place)
-        if plan := merge.plan_of(run):
-            for key, fact in build_plan_facts(_without_token(plan), self.id.batch, *place):
+    def _rewrite_run(self, run: RunFacts, *key_parts: object) -> Iterator[FactWrite]:
+        if known := merge.pick_run_fact(run.facts):
+            yield self._build_write(_clear_token(known), "r", *key_parts)
+        if plan := merge.pick_plan(run):
+            for key, fact in build_plan_facts(_clear_token(plan), self.id.batch, *key_parts):
                 yield self.id.batch, key, fact
-        if running := merge.live_shards(run):
-            yield self._fact(Progress({key: _without_token(live) for key, live in running.items()}), "q", *place)
-        ends = [_without_token(end) for end in run.ended.values()]
-        for start in range(0, len(ends), ENDS_IN_A_FACT):
-            finished = Finished(ends[start : start + ENDS_IN_A_FACT])
-            yield self._fact(finished, "d", *place, _name(finished))
+        if running := merge.merge_live_shards(run):
+            yield self._build_write(
+                RunProgress({key: _clear_token(live) for key, live in running.items()}), "q", *key_parts
+            )
+        ends = [_clear_token(end) for end in run.ended.values()]
+        for start in range(0, len(ends), MAX_SHARDS_PER_FACT):
+            finished = FinishedShards(ends[start : start + MAX_SHARDS_PER_FACT])
+            yield self._build_write(finished, "d", *key_parts, _hash_fact(finished))
 
-    def _fact(self, fact: Fact, kind: str, *place: object) -> FactOf:
-        return self.id.batch, model.key_of(kind, self.id.batch, *place), fact
+    def _build_write(self, fact: Fact, kind: str, *key_parts: object) -> FactWrite:
+        return self.id.batch, model.make_key(kind, self.id.batch, *key_parts), fact
 
 
-def _without_token(fact: Any) -> Any:
+def _clear_token(fact: Any) -> Any:
     return replace(fact, token=NO_TOKEN)
 
 
-def _name(fact: Fact) -> str:
-    """A hash that ends the key of an immutable fact, so that equal facts get the same key."""
-    return hashlib.blake2b(model.encode(fact), digest_size=8).hexdigest()
+def _hash_fact(fact: Fact) -> str:
+    """Return the hash that ends the key of an immutable fact, so that equal facts get the same key."""
+    return hashlib.blake2b(model.encode_fact(fact), digest_size=8).hexdigest()

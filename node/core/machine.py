@@ -10,33 +10,33 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from gossip.member import Member, State
-from gossip.versions import OLDEST, PROTOCOL, spoken
+from gossip.member import Member, MemberState
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL, negotiate_protocol
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import BundleReport, Report
+from node.core.protocol.jobs import BundleReport, JobReport
 from node.core.protocol.leases import LeaseToken
-from node.core.protocol.messages import Message
+from node.core.protocol.messages import ReplicaMessage
 from node.core.quorum.permit import RunPermits
-from node.core.quorum.quorum import LeaseConfig, Leases
-from node.core.quorum.request import Result
+from node.core.quorum.quorum import LeaseConfig, QuorumLeases
+from node.core.quorum.request import LeaseResult
 from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward
-from node.spec.effective import check
-from sharding.ids import parse
+from node.spec.effective import validate_fact
+from sharding.ids import parse_task_id
 from sharding.ownership import NO_TOKEN, Ownership, OwnershipConfig, Token
 from sharding.placement import Candidate, Placement
-from sharding.slots import LOCAL, SLOTS, slot_in, valid
-from state.envelope import Writer, writer_of
+from sharding.slots import DEFAULT_REGION, SLOTS, is_valid_slot, make_slot
+from state.envelope import Writer, make_writer
 from state.facts import Fact
-from state.ledger import Change
+from state.ledger import FactChange
 from state.replication.antientropy import FAR_INTERVAL, SyncSchedule
 from state.replication.copies import CopyTracker
 from state.replication.lag import ReplicationLag
-from state.replication.messages import Send, Settled
+from state.replication.messages import Send, WriteSettled
 from state.replication.replicator import Replicator
-from state.snapshot import Kept, batch_of
+from state.snapshot import StoredFact, parse_batch_name
 
 
 class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,7 +45,7 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     region. `protocol`: the newest protocol version that this node speaks; only the simulator sets an older one.
     """
 
-    region: str = LOCAL
+    region: str = DEFAULT_REGION
     replicas: int = 3
     slots: int = SLOTS
     concurrency: int = 8
@@ -72,47 +72,49 @@ class Core:
         rng: random.Random,
         client_id: Callable[[], int],
         sharded: Callable[[str], bool],
-        load_archived: Callable[[int, str], Sequence[Kept]] = lambda _slot, _batch: (),
+        load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _batch: (),
         founded: bool = False,
     ) -> None:
         self.me = me
         self.boot = boot
         self.config = config
-        self.writer = writer_of(me, boot)
+        self.writer = make_writer(me, boot)
         self.ownership = Ownership(me, config.ownership, config.region)
         sync = SyncSchedule(me, config.far_interval)
-        self.replicator = Replicator(me, self.writer, client_id, self._changed, self._gone, sync, check)
-        self.leases = Leases(
+        self.replicator = Replicator(
+            me, self.writer, client_id, self._on_facts_changed, self._on_batches_removed, sync, validate_fact
+        )
+        self.leases = QuorumLeases(
             me, boot, config.leases, replicas=config.replicas, slots=config.slots, rng=rng, founded=founded
         )
-        mine: dict[int, Token | None] = {}
-        self.copies = CopyTracker(self.replicator, self.ownership, mine.__contains__)
-        self.table = SchedulerState(
+        owned_slots: dict[int, Token | None] = {}
+        self.copies = CopyTracker(self.replicator, self.ownership, owned_slots.__contains__)
+        self.scheduler = SchedulerState(
             self.replicator,
             self.ownership,
             boot=boot,
             region=config.region,
             rng=rng,
-            mine=mine,
-            has_all=self.copies.holds,
-            region_has_no_voters=self.leases.maps.region_has_no_voters,
+            owned_slots=owned_slots,
+            has_all=self.copies.has_confirmed,
+            is_region_empty=self.leases.electorates.is_region_empty,
         )
         self.executor = Executor(
             me,
             concurrency=config.concurrency,
-            steward_of=self.steward_of_task,
-            gate=RunPermits(config.leases.ttl),
+            steward_of=self.find_task_steward,
+            permits=RunPermits(config.leases.ttl),
         )
         self.steward = Steward(
-            self.table,
+            self.scheduler,
             sharded=sharded,
             executor=self.executor,
             slot_leases=self.leases.slot_leases,
         )
         self.replication_lag = ReplicationLag(self.replicator)
-        self.listeners: list[Callable[[int, list[Change], Writer], None]] = []
-        self._archived = load_archived
-        self.strangers: set[tuple[int, str]] = set()
+        self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
+        self._read_archived = load_archived
+        self.orphan_batches: set[tuple[int, str]] = set()
         """(slot, batch) for each batch that has facts here, but neither specs nor a row in the archive."""
         self._boots: dict[NodeId, Boot] = {}
         self._now = 0.0
@@ -130,91 +132,93 @@ class Core:
         """The newest protocol version that the whole mesh speaks. Dead members count: they may come back with the
         same version.
         """
-        known = [m.meta for m in self.ownership.members.values() if m.state is not State.LEFT]
-        return spoken(known, self.config.protocol)
+        known = [m.meta for m in self.ownership.members.values() if m.state is not MemberState.LEFT]
+        return negotiate_protocol(known, self.config.protocol)
 
-    def protocol_of(self, node: NodeId) -> int:
-        """The newest protocol version that both nodes speak; the oldest one if `node` is unknown."""
+    def get_peer_protocol(self, node: NodeId) -> int:
+        """Return the newest protocol version that both nodes speak; the oldest one if `node` is unknown."""
         member = self.ownership.members.get(node)
-        return OLDEST if member is None else min(self.config.protocol, member.meta.protocol)
+        return OLDEST_PROTOCOL if member is None else min(self.config.protocol, member.meta.protocol)
 
-    def steward_of(self, slot: int) -> NodeId | None:
-        return self.ownership.steward(slot, self._claim(slot), self._now)
+    def find_steward(self, slot: int) -> NodeId | None:
+        return self.ownership.find_steward(slot, self._get_claim(slot), self._now)
 
-    def stewards(self) -> list[NodeId | None]:
-        """The steward of each slot of this node's region, by slot number."""
-        return self.stewards_in(self.config.region)
+    def list_stewards(self) -> list[NodeId | None]:
+        """Return the steward of each slot of this node's region, by slot number."""
+        return self.list_region_stewards(self.config.region)
 
-    def stewards_in(self, region: str) -> list[NodeId | None]:
-        """The steward of each slot of the region, by slot number."""
-        first = slot_in(region, 0)
-        claims = {slot: ledger.claim() for slot, ledger in self.replicator.ledgers.items()}
-        return self.ownership.stewards(range(first, first + self.config.slots), claims, self._now)
+    def list_region_stewards(self, region: str) -> list[NodeId | None]:
+        """Return the steward of each slot of the region, by slot number."""
+        first = make_slot(region, 0)
+        claims = {slot: ledger.get_claim() for slot, ledger in self.replicator.ledgers.items()}
+        return self.ownership.find_stewards(range(first, first + self.config.slots), claims, self._now)
 
-    def _claim(self, slot: int) -> Token:
+    def _get_claim(self, slot: int) -> Token:
         ledger = self.replicator.ledgers.get(slot)
-        return ledger.claim() if ledger is not None else NO_TOKEN
+        return ledger.get_claim() if ledger is not None else NO_TOKEN
 
-    def voters_in(self, region: str) -> int:
-        """How many nodes vote on a slot of the region. Nodes that have just joined count, because they enter the
-        electorate within moments.
+    def count_voters(self, region: str) -> int:
+        """Count the nodes that vote on a slot of the region. Nodes that have just joined count, because they enter
+        the electorate within moments.
         """
-        soon = self.ownership.placement.owners(slot_in(region, 0))
-        return max(self.leases.maps.voters_in(region), len(soon))
+        replicas = self.ownership.placement.get_replicas(make_slot(region, 0))
+        return max(self.leases.electorates.count_voters(region), len(replicas))
 
-    def steward_of_task(self, task: str) -> NodeId | None:
-        found = parse(task)
-        return self.steward_of(found.slot) if found is not None else None
+    def find_task_steward(self, task: str) -> NodeId | None:
+        task_id = parse_task_id(task)
+        return self.find_steward(task_id.slot) if task_id is not None else None
 
-    def replicates(self, slot: int) -> bool:
-        """Whether this node stores the slot, as a replica or as the copy in another region."""
-        return self.me in self.ownership.placement.holders(slot)
+    def is_holder(self, slot: int) -> bool:
+        """Check whether this node stores the slot, as a replica or as the copy in another region."""
+        return self.me in self.ownership.placement.get_holders(slot)
 
     # ---- events
 
-    def load(self, data: bytes) -> tuple[int, str, int] | None:
+    def load_envelope(self, data: bytes) -> tuple[int, str, int] | None:
         """Apply an envelope from this node's log at start. Returns `(slot, author, seq)`, or None if it cannot be
         applied.
         """
-        item = self.replicator.load(data)
+        item = self.replicator.load_envelope(data)
         return None if item is None else (item.slot, str(item.author), item.seq)
 
     def start(self, now: float, wall_ms: int) -> None:
-        """The log has been read. From now on changes take effect."""
+        """Start acting on changes. Call it once the log has been replayed."""
         self._loading = False
-        self._clock(now, wall_ms)
-        self.strangers = {
+        self._set_time(now, wall_ms)
+        self.orphan_batches = {
             (slot, name)
             for slot, ledger in self.replicator.ledgers.items()
-            for name, entry in ledger.batches.items()
-            if not entry.parts
+            for name, task_group in ledger.batches.items()
+            if not task_group.parts
         }
         self.leases.start(now)
-        self.steward.members(())
+        self.steward.on_members_changed(())
 
-    def members(self, members: Mapping[NodeId, Member], now: float, wall_ms: int) -> None:
-        """Gossip reports the current members."""
-        self._clock(now, wall_ms)
-        gone = [node for node, boot in self._boots.items() if not _same_life(members.get(node), boot)]
-        self._boots = {node: m.boot for node, m in members.items() if m.state in (State.ALIVE, State.SUSPECT)}
+    def update_members(self, members: Mapping[NodeId, Member], now: float, wall_ms: int) -> None:
+        """Apply the current member list from gossip."""
+        self._set_time(now, wall_ms)
+        lost_nodes = [node for node, boot in self._boots.items() if not _is_same_live_boot(members.get(node), boot)]
+        self._boots = {
+            node: m.boot for node, m in members.items() if m.state in (MemberState.ALIVE, MemberState.SUSPECT)
+        }
         self.ownership.members = members
-        self.ownership.damping.observe(members, now)
-        self.ownership.regions.observe(members, now)
-        placement = self._place(members, now)
+        self.ownership.damping.observe_members(members, now)
+        self.ownership.regions.observe_members(members, now)
+        placement = self._compute_placement(members, now)
         if placement != self.ownership.placement:
             self.ownership.placement = placement
-        live = self.ownership.live()
-        self.leases.members(members, now)
+        live = self.ownership.get_live_nodes()
+        self.leases.update_members(members, now)
         far = frozenset(node for node in live if members[node].meta.region != self.config.region)
-        self.replicator.members(self.ownership.placement, live, now, far)
-        self.table.catch_up.members(live, now)
-        self.copies.placed(self.ownership.placement, live)
-        self.executor.members(live)
-        self.steward.members(sorted(gone))
-        for node in gone:
+        self.replicator.update_members(self.ownership.placement, live, now, far)
+        self.scheduler.catch_up.update_members(live, now)
+        self.copies.update_placement(self.ownership.placement, live)
+        self.executor.update_members(live)
+        self.steward.on_members_changed(sorted(lost_nodes))
+        for node in lost_nodes:
             self.steward.leasing.credit.pop(node, None)
 
-    def _place(self, members: Mapping[NodeId, Member], now: float) -> Placement:
+    def _compute_placement(self, members: Mapping[NodeId, Member], now: float) -> Placement:
         """Place the slots on live members, and on members that died recently, so that a restart moves no data.
         Drained members have weight 0 and get no slots, unless no other live member is left.
         """
@@ -222,96 +226,97 @@ class Core:
         ranked = [
             Candidate(member.id, member.meta.weight, member.meta.zone, member.meta.region)
             for member in members.values()
-            if member.state in (State.ALIVE, State.SUSPECT)
-            or (member.state is State.DEAD and now < member.since + after)
+            if member.state in (MemberState.ALIVE, MemberState.SUSPECT)
+            or (member.state is MemberState.DEAD and now < member.since + after)
         ]
-        if not any(candidate.weight for candidate in ranked if candidate.id in self.ownership.live()):
+        if not any(candidate.weight for candidate in ranked if candidate.id in self.ownership.get_live_nodes()):
             ranked = [candidate._replace(weight=1.0) for candidate in ranked]
         return Placement(ranked, replicas=self.config.replicas, slots=self.config.slots)
 
-    def receive(self, sender: NodeId, message: Message, now: float, wall_ms: int) -> None:
-        self._clock(now, wall_ms)
-        self._dispatch(sender, message)
+    def handle_message(self, sender: NodeId, message: ReplicaMessage, now: float, wall_ms: int) -> None:
+        self._set_time(now, wall_ms)
+        self._dispatch_message(sender, message)
 
-    def _dispatch(self, sender: NodeId, message: Message) -> None:
+    def _dispatch_message(self, sender: NodeId, message: ReplicaMessage) -> None:
         match message:
-            case messages.Envelopes() | messages.Stored() | messages.Digest():  # the most frequent first
-                self.replicator.receive(sender, message, self._now)
-            case messages.Lease(jobs) | messages.LeaseBundle(jobs):
-                self.executor.lease(sender, jobs, self._now)
-            case messages.Revoke(keys, token, drain):
-                self.executor.revoke(keys, token, drain=drain)
+            case messages.Envelopes() | messages.StoredAck() | messages.Digest():  # the most frequent first
+                self.replicator.handle_message(sender, message, self._now)
+            case messages.LeaseJobs(jobs) | messages.LeaseBundle(jobs):
+                self.executor.accept_jobs(sender, jobs, self._now)
+            case messages.RevokeJobs(keys, token, drain):
+                self.executor.revoke_jobs(keys, token, drain=drain)
             case messages.Rates(rates, token):
-                self.executor.pace(rates, token)
+                self.executor.update_rates(rates, token)
             case messages.Reports(reports, credit):
                 self.steward.leasing.credit[sender] = Credit(*credit)
-                self.steward.reports(sender, reports)
-            case messages.Succeeded():
-                self.steward.succeeded(sender, message)
-            case messages.Holding(keys):
-                self.steward.leasing.holding(sender, keys)
+                self.steward.handle_reports(sender, reports)
+            case messages.BundleSucceeded():
+                self.steward.handle_bundle_success(sender, message)
+            case messages.HeldJobs(keys):
+                self.steward.leasing.reconcile_jobs(sender, keys)
             case messages.Acknowledged(keys):
-                self.executor.acknowledged(keys)
-            case messages.PauseAsk(jobs=jobs):
-                self.leases.asked(sender, message, self.steward.leasing.not_leased_here(sender, jobs), self._now)
-            case messages.PauseTold():
-                self.executor.may_go_on(sender, message, self._now)
-            case messages.LeaseAsk() | messages.LeaseTold() | messages.LeaseMaps():
-                self.leases.receive(sender, message, self._now)
+                self.executor.handle_ack(keys)
+            case messages.PermitRequest(jobs=jobs):
+                self.leases.handle_permit_request(
+                    sender, message, self.steward.leasing.find_unleased_jobs(sender, jobs), self._now
+                )
+            case messages.PermitReply():
+                self.executor.handle_permit_reply(sender, message, self._now)
+            case messages.VoteRequests() | messages.VoteReplies() | messages.ElectorateSync():
+                self.leases.handle_message(sender, message, self._now)
             case messages.Handover(slots):
-                self.steward.handover([slot for slot in slots if valid(slot, self.config.slots)])
-            case messages.Hold():
-                self.copies.asked(sender, message)
-            case messages.Held():
-                self.copies.answered(sender, message)
+                self.steward.accept_handover([slot for slot in slots if is_valid_slot(slot, self.config.slots)])
+            case messages.CopyQuery():
+                self.copies.handle_query(sender, message)
+            case messages.CopyReply():
+                self.copies.handle_reply(sender, message)
             case messages.Heads(slots, answer):
-                self._heads(sender, slots, answer=answer)
+                self._handle_heads(sender, slots, answer=answer)
             case messages.NodeFacts():
-                self.steward.leasing.facts[sender] = message
+                self.steward.leasing.node_facts[sender] = message
             case _:
-                self.replicator.receive(sender, message, self._now)
+                self.replicator.handle_message(sender, message, self._now)
 
-    def _heads(self, sender: NodeId, slots: dict[int, dict[str, int]], *, answer: bool) -> None:
-        """Another replica reports which envelopes it has. Send it what it lacks; in slots that this node wants, also
-        ask for what this node lacks.
+    def _handle_heads(self, sender: NodeId, slots: dict[int, dict[str, int]], *, answer: bool) -> None:
+        """Send a replica the envelopes that its heads lack. In slots that this node still fetches, also request
+        the envelopes that this node lacks.
         """
-        self.replication_lag.heard(sender, slots, self._now)
-        wanted = {slot: heads for slot, heads in slots.items() if self.copies.fetched(slot)}
+        self.replication_lag.record_heads(sender, slots, self._now)
+        wanted = {slot: heads for slot, heads in slots.items() if self.copies.should_fetch(slot)}
         if len(wanted) < len(slots):
             rest = {slot: heads for slot, heads in slots.items() if slot not in wanted}
-            self.replicator.receive(sender, messages.Heads(rest, answer=False), self._now)
-        self.replicator.receive(sender, messages.Heads(wanted, answer=answer), self._now)
+            self.replicator.handle_message(sender, messages.Heads(rest, answer=False), self._now)
+        self.replicator.handle_message(sender, messages.Heads(wanted, answer=answer), self._now)
 
-    def appended(self, batch: int, now: float, wall_ms: int) -> None:
-        self._clock(now, wall_ms)
-        self.replicator.appended(batch)
-        self.copies.appended(batch)
-        self.steward.appended(batch)
+    def on_appended(self, batch: int, now: float, wall_ms: int) -> None:
+        self._set_time(now, wall_ms)
+        self.replicator.on_appended(batch)
+        self.copies.on_appended(batch)
+        self.steward.on_appended(batch)
 
-    def kept(self, batch: int, now: float, wall_ms: int) -> None:
-        """The promises that this node made as a voter are on disk."""
-        self._clock(now, wall_ms)
-        self.leases.kept(batch)
+    def on_promises_saved(self, batch: int, now: float, wall_ms: int) -> None:
+        """Continue now that this node's promises as a voter are on disk."""
+        self._set_time(now, wall_ms)
+        self.leases.on_promises_saved(batch)
 
-    def reported(self, reports: Iterable[Report | BundleReport], now: float, wall_ms: int) -> None:
-        """This node's runner reports on its jobs."""
-        self._clock(now, wall_ms)
+    def handle_runner_reports(self, reports: Iterable[JobReport | BundleReport], now: float, wall_ms: int) -> None:
+        self._set_time(now, wall_ms)
         for report in reports:
-            if isinstance(report, Report):
-                self.executor.report(report, now)
+            if isinstance(report, JobReport):
+                self.executor.handle_report(report, now)
                 continue
-            for success in self.executor.report_bundle(report, now):
-                self.steward.results.succeeded(self.me, success)
+            for success in self.executor.handle_bundle_report(report, now):
+                self.steward.results.handle_bundle_success(self.me, success)
 
     def tick(self, now: float, wall_ms: int) -> None:
-        self._clock(now, wall_ms)
+        self._set_time(now, wall_ms)
         self.replicator.tick(now)
         self.leases.tick(now)
         self.copies.tick(now)
         self.executor.tick(now)
         self.steward.tick()
 
-    def write(
+    def write_facts(
         self,
         slot: int,
         facts: Sequence[tuple[str | None, str, Fact]],
@@ -320,69 +325,69 @@ class Core:
         *,
         disks: int = 2,
     ) -> int:
-        """Write a user's facts. Returns the id that a later `Settled` effect names."""
-        self._clock(now, wall_ms)
+        """Write a user's facts. Returns the id that a later `WriteSettled` effect names."""
+        self._set_time(now, wall_ms)
         return self.replicator.write(slot, facts, now, disks=disks)
 
-    def propose(
+    def propose_lease(
         self,
         kind: str,
         name: str,
         slot: int,
         token: LeaseToken,
-        done: Callable[[Result], None],
+        done: Callable[[LeaseResult], None],
         *,
         ttl: float,
         note: str,
         now: float,
         wall_ms: int,
     ) -> None:
-        """Ask the voters of a slot for a lease; see `Leases.propose`."""
-        self._clock(now, wall_ms)
-        self.leases.propose(kind, name, slot, token, done, ttl=ttl, note=note, now=now)
+        """Ask the voters of a slot for a lease; see `QuorumLeases.propose_lease`."""
+        self._set_time(now, wall_ms)
+        self.leases.propose_lease(kind, name, slot, token, done, ttl=ttl, note=note, now=now)
 
     # ---- inside
 
-    def _clock(self, now: float, wall_ms: int) -> None:
-        self._now = self.table.now = now
-        self.table.wall_ms = wall_ms
-        self.table.catch_up.clock(now)
+    def _set_time(self, now: float, wall_ms: int) -> None:
+        self._now = self.scheduler.now = now
+        self.scheduler.wall_ms = wall_ms
+        self.scheduler.catch_up.advance_clock(now)
 
-    def _changed(self, slot: int, changes: list[Change], author: Writer) -> set[str]:
+    def _on_facts_changed(self, slot: int, changes: list[FactChange], author: Writer) -> set[str]:
         if self._loading:
             return set()
         newer = self._load_archived(slot, changes)
         if newer:
             changes = [change for change in changes if change[0] not in newer]
-        self.steward.changed(slot, changes, author)
+        self.steward.on_facts_changed(slot, changes, author)
         for listener in self.listeners:
             listener(slot, changes, author)
         return newer
 
-    def _load_archived(self, slot: int, changes: list[Change]) -> set[str]:
+    def _load_archived(self, slot: int, changes: list[FactChange]) -> set[str]:
         """Load archived batches to which new facts refer, before these are mistaken for facts of a new batch. Returns
         the keys of the loaded facts, which are never older than the new ones.
         """
         ledger = self.replicator.ledgers[slot]
-        about = [
+        batches = [
             batch
             for key, _ in changes
-            if (batch := batch_of(key)) and (key[0] == "b" or not ledger.batches[batch].parts)
+            if (batch := parse_batch_name(key)) and (key[0] == "b" or not ledger.batches[batch].parts)
         ]
-        back: set[str] = set()
-        for batch in dict.fromkeys(about):
-            facts = self._archived(slot, batch)
+        restored_keys: set[str] = set()
+        for batch in dict.fromkeys(batches):
+            facts = self._read_archived(slot, batch)
             if facts:
-                back |= self.replicator.unarchive(slot, facts)
+                restored_keys |= self.replicator.restore_batch(slot, facts)
             elif not ledger.batches[batch].parts:
-                self.strangers.add((slot, batch))
-        return back
+                self.orphan_batches.add((slot, batch))
+        return restored_keys
 
-    def _gone(self, slot: int, batches: list[str]) -> None:
-        self.steward.forget(slot, batches)
+    def _on_batches_removed(self, slot: int, batches: list[str]) -> None:
+        self.steward.forget_batches(slot, batches)
 
     def flush(self) -> list[Effect]:
-        """All effects since the last flush, in order. Call it after each event or small group of events."""
+        """Return all effects since the last flush, in order. Call it after each event or small group of events."""
         out: list[Effect] = []
         while True:
             effects = self.steward.flush()
@@ -393,21 +398,21 @@ class Core:
             effects += self.copies.flush()
             local = bool(reports)
             if reports:
-                self.steward.reports(self.me, reports)
+                self.steward.handle_reports(self.me, reports)
             for effect in effects:
                 if isinstance(effect, Send) and effect.to == self.me:
-                    self._dispatch(self.me, effect.message)
+                    self._dispatch_message(self.me, effect.message)
                     local = True
                     continue
-                if isinstance(effect, Send) and effect.message.since > self.protocol_of(effect.to):
+                if isinstance(effect, Send) and effect.message.since > self.get_peer_protocol(effect.to):
                     continue
-                if isinstance(effect, Settled) and effect.write_id in self.steward.results.waiting:
-                    self.steward.settled(effect.write_id, effect.level)
+                if isinstance(effect, WriteSettled) and effect.write_id in self.steward.results.awaiting_write:
+                    self.steward.on_write_settled(effect.write_id, effect.level)
                     local = True
                 out.append(effect)
             if not local:
                 return out
 
 
-def _same_life(member: Member | None, boot: Boot) -> bool:
-    return member is not None and member.boot == boot and member.state in (State.ALIVE, State.SUSPECT)
+def _is_same_live_boot(member: Member | None, boot: Boot) -> bool:
+    return member is not None and member.boot == boot and member.state in (MemberState.ALIVE, MemberState.SUSPECT)

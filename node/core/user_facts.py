@@ -8,23 +8,23 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from node.spec.schedule import instant_name
-from sharding.ids import TaskId, batch_name, ids_in
-from sharding.slots import GROUP_LINES, SLOTS, group_digest, slot_in, slot_of, task_digest
+from node.spec.schedule import format_run_instant
+from sharding.ids import TaskId, derive_batch_name, format_task_ids
+from sharding.slots import GROUP_LINES, SLOTS, digest_to_slot, hash_submit_group, hash_task_name, make_slot
 from state import facts as model
 from state.commands import Command, encode_command
-from state.entries import Batch, TaskFacts
+from state.entries import TaskFacts, TaskGroup
 from state.envelope import Writer, chunk_by_size
-from state.facts import Cleared, Fact, Part
+from state.facts import ClearedLetters, Fact, SubmitPart
 from state.ledger import CHUNK_BYTES, Ledger
 
-FactOf = tuple[str | None, str, Fact]
+FactWrite = tuple[str | None, str, Fact]
 
-INSTANT = len("20130101T000000Z")
-"""Length of what `instant_name` returns."""
+TIMESTAMP_LENGTH = len("20130101T000000Z")
+"""Length of what `format_run_instant` returns."""
 
 
-class Origin(msgspec.Struct, frozen=True, kw_only=True):
+class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """The node that accepts a submit: its id, its writer, and the fingerprints of the roots that the specs use."""
 
     node: str
@@ -44,7 +44,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     name: str | None = None
 
 
-def group(
+def split_submit(
     specs: Sequence[bytes], *, tenant: str, key: str, region: str, name: str | None = None, slots: int = SLOTS
 ) -> list[Submission]:
     """Divide a submit into groups. Task ids derive from tenant, key and line; for a named task from tenant, name and
@@ -53,21 +53,23 @@ def group(
     groups = []
     for number, start in enumerate(range(0, len(specs), GROUP_LINES)):
         part = list(specs[start : start + GROUP_LINES])
-        digest = task_digest(tenant, name) if name else group_digest(tenant, key, number)
-        slot, batch = slot_in(region, slot_of(digest, slots)), batch_name(digest)
-        ids = ids_in(slot, batch, range(len(part)))
+        digest = hash_task_name(tenant, name) if name else hash_submit_group(tenant, key, number)
+        slot, batch = make_slot(region, digest_to_slot(digest, slots)), derive_batch_name(digest)
+        ids = format_task_ids(slot, batch, range(len(part)))
         content = hashlib.blake2b(b"\n".join(part), digest_size=12).hexdigest()
         groups.append(Submission(slot=slot, batch=batch, ids=ids, specs=part, content=content, name=name))
     return groups
 
 
-def submit_facts(submission: Submission, origin: Origin, *, tenant: str, key: str, now_ms: int) -> list[FactOf]:
-    """The facts that create the group's tasks."""
-    facts: list[FactOf] = []
+def build_submit_facts(
+    submission: Submission, origin: SubmitOrigin, *, tenant: str, key: str, now_ms: int
+) -> list[FactWrite]:
+    """Return the facts that create the group's tasks."""
+    facts: list[FactWrite] = []
     start = 0
     fits = sum(map(len, submission.specs)) <= CHUNK_BYTES  # the usual case, and much cheaper to check
     for specs in [submission.specs] if fits else chunk_by_size(submission.specs, len, CHUNK_BYTES):
-        part = Part(
+        part = SubmitPart(
             tenant=tenant,
             key=key,
             created_ms=now_ms,
@@ -79,7 +81,7 @@ def submit_facts(submission: Submission, origin: Origin, *, tenant: str, key: st
             name=submission.name,
             roots=dict(origin.roots),
         )
-        facts.append((submission.batch, model.key_of("b", submission.batch, start, origin.writer), part))
+        facts.append((submission.batch, model.make_key("b", submission.batch, start, origin.writer), part))
         start += len(specs)
     return facts
 
@@ -94,45 +96,47 @@ def build_command_fact(
     key: str,
     now_ms: int,
     by: str = "",
-) -> FactOf:
+) -> FactWrite:
     """Build the fact for a command about existing tasks. Its revision is one above all known ones about these tasks.
 
-    `key`: the key of the user's request. Repeating the request gives the same fact; see `already_requested`.
+    `key`: the key of the user's request. Repeating the request gives the same fact; see `is_duplicate_command`.
     """
     tasks = ledger.batches[batch].tasks
     known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
     fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=indices, by=by)
-    return (batch, model.key_of("w", batch, name_command(command.kind, key, indices), writer), fact)
+    return (batch, model.make_key("w", batch, derive_command_name(command.kind, key, indices), writer), fact)
 
 
-def erase_letters(task: TaskId, facts: TaskFacts, ids: Iterable[str], *, writer: Writer, key: str) -> list[FactOf]:
+def build_erase_facts(
+    task: TaskId, facts: TaskFacts, ids: Iterable[str], *, writer: Writer, key: str
+) -> list[FactWrite]:
     """Return the facts that take these dead letters off the list and delete their records. `key`: a unique word."""
     run = max(facts.runs, default=model.FIRST_RUN)
     return [
         (
             task.batch,
-            model.key_of("x", task.batch, task.place, run, writer, f"{key}-{number}"),
-            Cleared(chunk, erased=True),
+            model.make_key("x", task.batch, task.group_index, run, writer, f"{key}-{number}"),
+            ClearedLetters(chunk, erased=True),
         )
         for number, chunk in enumerate(chunk_by_size(sorted(ids), len, CHUNK_BYTES))
     ]
 
 
-def name_command(kind: str, key: str, indices: list[int]) -> str:
+def derive_command_name(kind: str, key: str, indices: list[int]) -> str:
     return hashlib.blake2b(f"{kind}|{key}|{indices}".encode(), digest_size=8).hexdigest()
 
 
-def already_requested(batch: Batch, kind: str, key: str, indices: list[int]) -> bool:
-    """Whether this request was already made, through any node."""
-    return name_command(kind, key, indices) in batch.heard
+def is_duplicate_command(batch: TaskGroup, kind: str, key: str, indices: list[int]) -> bool:
+    """Check whether this request was already made, through any node."""
+    return derive_command_name(kind, key, indices) in batch.command_names
 
 
-def run_name(kind: str, tenant: str, key: str, *, now_ms: int, revision: int, known: Iterable[str] = ()) -> str:
-    """The id of a run that a user starts: a timestamp, the revision of the wish, and a hash of the request's key.
+def derive_run_id(kind: str, tenant: str, key: str, *, now_ms: int, revision: int, known: Iterable[str] = ()) -> str:
+    """Return the id of a run that a user starts: a timestamp, the command's revision, and a hash of the request's key.
 
-    Run ids sort by age, because sinks let a later run replace an earlier one. So the timestamp is never before that
-    of a run in `known`, even if a clock is wrong. For equal timestamps the revision decides.
+    Run ids sort by age, because sinks let a later run replace an earlier one. So the timestamp is never before that of
+    a run in `known`, even if a clock is wrong. For equal timestamps the revision decides.
     """
     digest = hashlib.blake2b(f"{tenant}|{key}".encode(), digest_size=6).hexdigest()
-    instant = max(instant_name(now_ms), max(known, default="")[:INSTANT])
+    instant = max(format_run_instant(now_ms), max(known, default="")[:TIMESTAMP_LENGTH])
     return f"{instant}-{revision:06d}-{kind}-{digest}"

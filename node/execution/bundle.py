@@ -23,20 +23,20 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Source
-from node.core.protocol.jobs import Bundle, Counts, JobKey, Report
-from node.execution.job import failed
-from node.execution.loop import Control, StopReason
-from node.execution.pipeline import finish
+from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
+from node.execution.job import build_failure_fields
+from node.execution.loop import JobControl, StopReason
+from node.execution.pipeline import close_stream
 from node.execution.plugins import JobPlugins, PluginHost
 from node.execution.sink_check import SinkConflict, verify_sink
-from node.spec.effective import Shape
+from node.spec.effective import SpecShape
 
-_EMPTY = Batch("", [], None, None)
+_EMPTY_BATCH = Batch("", [], None, None)
 
 
-def is_simple(plugins: JobPlugins, host: PluginHost) -> bool:
-    """Whether a job of this shape can do without a pipeline."""
-    acknowledges = host.registry.collector(plugins.source).acknowledge is not Source.acknowledge
+def can_skip_pipeline(plugins: JobPlugins, host: PluginHost) -> bool:
+    """Check whether a job of this shape can run without a pipeline."""
+    acknowledges = host.registry.get_source(plugins.source).acknowledge is not Source.acknowledge
     return len(plugins.spec.sink) == 1 and not plugins.spec.transform and plugins.replayable and not acknowledges
 
 
@@ -49,9 +49,9 @@ class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """
 
     number: int
-    done: list[tuple[Counts, list[JobKey]]] = []
+    done: list[tuple[JobCounts, list[JobKey]]] = []
     seconds: float = 0.0
-    left: dict[JobKey, Report | None] = {}
+    left: dict[JobKey, JobReport | None] = {}
     last: bool = False
     slow: bool = False
 
@@ -64,95 +64,95 @@ class BundleRun:
     interrupts it.
     """
 
-    def __init__(self, number: int, bundle: Bundle, host: PluginHost) -> None:
-        """Raises CollectError if the first member cannot run here."""
+    def __init__(self, number: int, bundle: JobBundle, host: PluginHost) -> None:
+        """Raise CollectError if the first member cannot run here."""
         self.number, self.tenant, self._host = number, bundle.first.tenant, host
         self.waiting = dict(bundle.specs)
         self.current: JobKey | None = None
-        self.control = Control()
+        self.control = JobControl()
         self.plugins = plugins = JobPlugins(bundle.first, host)
-        self._collector = host.registry.collector(plugins.source)
-        self._shape = Shape(bundle.first.spec, self._collector)
-        self._sink, self._sink_setup = plugins.sink_setup(0)
-        self._source_setup = plugins.source_setup()[1]
-        self._to_open = plugins.sink_context(0)
-        self._to_collect = plugins.collect_context(self._collector, None)
-        self._to_publish = plugins.summary(0, ("0",), 0)
-        self._committed = _EMPTY
-        self._began = host.monotonic()
+        self._source_class = host.registry.get_source(plugins.source)
+        self._shape = SpecShape(bundle.first.spec, self._source_class)
+        self._sink_class, self._sink_setup = plugins.prepare_sink(0)
+        self._source_setup = plugins.prepare_source()[1]
+        self._sink_context = plugins.build_sink_context(0)
+        self._collect_context = plugins.build_collect_context(self._source_class, None)
+        self._run_summary = plugins.build_summary(0, ("0",), 0)
+        self._committed = _EMPTY_BATCH
+        self._turn_started = host.monotonic()
         self._done: dict[tuple[int, int], list[JobKey]] = {}
         self._left: list[JobKey] = []
 
-    def progress(self, *, last: bool = False, slow: bool = False) -> BundleProgress:
-        """The progress since the previous call. `last`: all members that have not begun leave."""
-        done = [(Counts(records, records, bytes=size), keys) for (records, size), keys in self._done.items()]
+    def take_progress(self, *, last: bool = False, slow: bool = False) -> BundleProgress:
+        """Return the progress since the previous call. With `last`, all members that have not started leave."""
+        done = [(JobCounts(records, records, bytes=size), keys) for (records, size), keys in self._done.items()]
         left, self._left, self._done = self._left, [], {}
         if last:
             left += self.waiting
             self.waiting.clear()
-        seconds = self._host.monotonic() - self._began
+        seconds = self._host.monotonic() - self._turn_started
         return BundleProgress(self.number, done, seconds, dict.fromkeys(left), last, slow)
 
-    def mean_seconds(self) -> float:
-        """Mean seconds per member in this turn."""
-        return (self._host.monotonic() - self._began) / max(1, sum(map(len, self._done.values())))
+    def measure_mean_seconds(self) -> float:
+        """Return the mean time per member in this turn."""
+        return (self._host.monotonic() - self._turn_started) / max(1, sum(map(len, self._done.values())))
 
-    async def take_turn(self) -> Report | None:
+    async def run_turn(self) -> JobReport | None:
         """Run members until the turn is over. Members of another shape leave.
 
         A member that is interrupted, fails or is not ordinary ends the turn and stays `current`. The result is then its
         last report, or None if it must start again.
         """
-        self._began, over = self._host.monotonic(), self._host.turn.over
+        self._turn_started, is_over = self._host.monotonic(), self._host.turn.is_over
         for key in list(self.waiting):
-            found = self._shape.source_of(self.waiting.pop(key))
-            if found is None:
+            parsed = self._shape.parse_source(self.waiting.pop(key))
+            if parsed is None:
                 self._left.append(key)
                 continue
-            source, options = found
-            last = await self._run(key, str(source.get("stream", "")), options)
-            if self.current is not None or over():
-                return last
+            source, options = parsed
+            final_report = await self._run_member(key, str(source.get("stream", "")), options)
+            if self.current is not None or is_over():
+                return final_report
         return None
 
-    async def _run(self, key: JobKey, stream: str, options: Any) -> Report | None:
+    async def _run_member(self, key: JobKey, stream: str, options: Any) -> JobReport | None:
         self.current = self.plugins.key = key
-        self._committed, control = _EMPTY, self.control
+        self._committed, control = _EMPTY_BATCH, self.control
         try:
-            if not await self._collect(key.task, stream, options):
+            if not await self._collect_member(key.task, stream, options):
                 return None
             if control.stop_reason is StopReason.STOP:
-                return self._last(key, state="stopped")
+                return self._build_final_report(key, state="stopped")
             records = len(self._committed.records)
-            await self._publish(key.task, records)
+            await self._publish_member(key.task, records)
         except asyncio.CancelledError:
-            if not control.absorb():
+            if not control.absorb_cancellation():
                 raise
             return None
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
             step = f"sink {self.plugins.spec.sink[0]['plugin']}"
-            return self._last(key, **failed(error, step, self.plugins, self._host))
+            return self._build_final_report(key, **build_failure_fields(error, step, self.plugins, self._host))
         if control.stop_reason is not None:
-            return self._last(key, state="done")
+            return self._build_final_report(key, state="done")
         self._done.setdefault((records, self._committed.bytes), []).append(key)
         self.current, control.shielded = None, False
         return None
 
-    async def _collect(self, task: str, stream: str, options: Any) -> bool:
+    async def _collect_member(self, task: str, stream: str, options: Any) -> bool:
         """Write the records to the sink. False if the member is not ordinary."""
-        sink = self._sink()
+        sink = self._sink_class()
         await sink.initialize(self._sink_setup)
         try:
             if sink.verifiable:
                 await verify_sink(self.plugins, 0, sink, task=task)
-            if (await sink.open(replace(self._to_open, task=task, stream=stream))).position is not None:
+            if (await sink.open(replace(self._sink_context, task=task, stream=stream))).position is not None:
                 return False
-            batch = await self._read(task, options)
+            batch = await self._read_source(task, options)
             if batch is None or self.control.stop_reason is not None:
                 return False
-            if batch is not _EMPTY:
+            if batch is not _EMPTY_BATCH:
                 await sink.write(batch)
                 self.control.shielded = True
                 await sink.commit(None, Checkpoint(batch.end))
@@ -167,46 +167,50 @@ class BundleRun:
                 self._host.log("a sink failed to close", error=type(error).__name__, task=task)
         return True
 
-    async def _read(self, task: str, options: Any) -> Batch | None:
-        """The only batch of the source. None if the source is not ordinary."""
-        context = replace(self._to_collect, request=replace(self._to_collect.request, task=task))
+    async def _read_source(self, task: str, options: Any) -> Batch | None:
+        """Read the only batch of the source. Returns None if the source needs a pipeline."""
+        context = replace(self._collect_context, request=replace(self._collect_context.request, task=task))
         try:
-            collector = self._collector()
-            await collector.initialize(replace(self._source_setup, options=options))
+            source = self._source_class()
+            await source.initialize(replace(self._source_setup, options=options))
             try:
-                return await self.control.wait(functools.partial(_only, collector.collect(context)))
+                return await self.control.wait_interruptibly(
+                    functools.partial(_read_single_batch, source.collect(context))
+                )
             finally:
-                await collector.shutdown()
+                await source.shutdown()
         except (Exception, SystemExit):  # noqa: BLE001 -- a pipeline commits what came before the error
             return None
 
-    async def _publish(self, task: str, records: int) -> None:
-        sink = self._sink()
+    async def _publish_member(self, task: str, records: int) -> None:
+        sink = self._sink_class()
         await sink.initialize(self._sink_setup)
         try:
-            await sink.publish(replace(self._to_publish, task=task, records=records))
+            await sink.publish(replace(self._run_summary, task=task, records=records))
         finally:
             await sink.shutdown()
 
-    def _last(self, key: JobKey, **fields: Any) -> Report:
+    def _build_final_report(self, key: JobKey, **fields: Any) -> JobReport:
         batch = self._committed
-        counts = Counts(len(batch.records), len(batch.records), bytes=batch.bytes)
-        return Report(key=key, token=self.plugins.job.token, position=batch.end, counts=counts, **fields)
+        counts = JobCounts(len(batch.records), len(batch.records), bytes=batch.bytes)
+        return JobReport(key=key, token=self.plugins.job.token, position=batch.end, counts=counts, **fields)
 
 
-async def _only(stream: AsyncIterator[Batch]) -> Batch | None:
-    found = _EMPTY
+async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:
+    first = _EMPTY_BATCH
     async for batch in stream:
-        sound = type(batch.records) is list and type(batch.bytes) is int and batch.end is not None
-        if found is not _EMPTY or batch.rejected or batch.dropped or not sound:
-            await finish(stream)
+        valid = type(batch.records) is list and type(batch.bytes) is int and batch.end is not None
+        if first is not _EMPTY_BATCH or batch.rejected or batch.dropped or not valid:
+            await close_stream(stream)
             return None
-        found = batch
-    return found
+        first = batch
+    return first
 
 
 class BundleQueue:
-    """`schedule(run, tenant)`: arranges a call of this queue's `run`. `slow`: seconds above which a member is slow."""
+    """`schedule(run, tenant)`: arranges a call of this queue's `run_bundle`. `slow`: seconds above which a member is
+    slow.
+    """
 
     def __init__(
         self,
@@ -216,12 +220,12 @@ class BundleQueue:
         schedule: Callable[[BundleRun, str], None],
         slow: float = math.inf,
     ) -> None:
-        self._host, self._emit, self._schedule, self._slow = host, emit, schedule, slow
+        self._host, self._emit, self._schedule, self._slow_seconds = host, emit, schedule, slow
         self._queue: list[BundleRun] = []
         self._dissolved: list[BundleRun] = []
         """Dissolved bundles whose current member has not ended yet."""
 
-    def start_bundle(self, number: int, bundle: Bundle) -> None:
+    def start_bundle(self, number: int, bundle: JobBundle) -> None:
         try:
             run = BundleRun(number, bundle, self._host)
         except Exception:  # noqa: BLE001 -- each job meets the same error, and reports it
@@ -232,33 +236,33 @@ class BundleQueue:
             self._schedule(run, run.tenant)
 
     def stop_member(self, key: JobKey, reason: StopReason) -> None:
-        """The member leaves its bundle. Unknown keys are ignored."""
+        """Remove a member from its bundle. Unknown keys are ignored."""
         for run in (*self._queue, *self._dissolved):
             if key == run.current:
-                self._dissolve(run)
+                self._dissolve_bundle(run)
                 run.control.request_stop(reason)
             elif run.waiting.pop(key, None) is not None:
                 self._emit(BundleProgress(run.number, left={key: None}))
 
-    async def run(self, run: BundleRun) -> None:
+    async def run_bundle(self, run: BundleRun) -> None:
         """Report after each turn, so that a cancel rarely arrives for a member that has already succeeded."""
-        run.control.begin()
+        run.control.attach_task()
         while run.waiting:
-            watch = asyncio.get_running_loop().call_soon(lambda: self._dissolve(run, slow=True))
-            last = await run.take_turn()
+            watch = asyncio.get_running_loop().call_soon(lambda: self._dissolve_bundle(run, slow=True))
+            final_report = await run.run_turn()
             watch.cancel()
             if run.current is not None:
-                self._dissolve(run)
+                self._dissolve_bundle(run)
                 self._dissolved.remove(run)
-                self._emit(BundleProgress(run.number, left={run.current: last}))
-            elif run.mean_seconds() > self._slow:
-                self._dissolve(run, slow=True)
+                self._emit(BundleProgress(run.number, left={run.current: final_report}))
+            elif run.measure_mean_seconds() > self._slow_seconds:
+                self._dissolve_bundle(run, slow=True)
             elif run.waiting:
-                self._emit(run.progress())
-                await self._host.turn.pass_on()
-        self._dissolve(run)
+                self._emit(run.take_progress())
+                await self._host.turn.yield_turn()
+        self._dissolve_bundle(run)
 
-    def _dissolve(self, run: BundleRun, *, slow: bool = False) -> None:
+    def _dissolve_bundle(self, run: BundleRun, *, slow: bool = False) -> None:
         """End the first bundle, and start the next. A member that waits for its source is interrupted."""
         if run not in self._queue:
             return
@@ -269,4 +273,4 @@ class BundleQueue:
         if run.current is not None:
             self._dissolved.append(run)
             run.control.request_stop(StopReason.DRAIN)
-        self._emit(run.progress(last=True, slow=slow))
+        self._emit(run.take_progress(last=True, slow=slow))

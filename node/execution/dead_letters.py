@@ -27,9 +27,9 @@ from collect_node.plugin import (
     Source,
 )
 from node.core.protocol.jobs import DeadLetter
-from node.execution.secrets import clean, scrub, scrub_record
+from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
 
-LONGEST_RAW = 64 * 1024
+MAX_RAW_LENGTH = 64 * 1024
 """Characters of a malformed record that are kept. People read them; nobody replays megabytes."""
 
 
@@ -42,12 +42,12 @@ class DeadLetters:
 
     def __init__(self, shard: str, *, allowed: int, keep: bool, secrets: AbstractSet[str]) -> None:
         self._shard = shard
-        self._allowed = allowed
+        self._max_count = allowed
         self._keep = keep
         self._secrets = secrets
-        self.open: list[DeadLetter] = []
+        self.uncommitted: list[DeadLetter] = []
         """The dead letters of batches that are not committed yet."""
-        self.made = 0
+        self.count = 0
 
     def add(self, batch: Batch, place: tuple[str, int, int], *, code: str, reason: str, record: Any) -> None:
         """Record a rejected record. `place`: name of the step, number of the step, index of the record.
@@ -55,7 +55,7 @@ class DeadLetters:
         Raises Permanent if there are more than allowed.
         """
         step, ordinal, index = place
-        reason = clean(scrub(reason, self._secrets))
+        reason = replace_surrogates(mask_secrets(reason, self._secrets))
         if not self._keep:
             raise Permanent(f"record {index + 1} of a batch: {reason}", code=code)
         letter = DeadLetter(
@@ -65,9 +65,9 @@ class DeadLetters:
             step=step,
             code=code,
             reason=reason,
-            record=scrub_record(_plain(record), self._secrets),
+            record=mask_record(_to_json_value(record), self._secrets),
         )
-        self._add(letter)
+        self._append_letter(letter)
 
     def add_rejected(self, batch: Batch, step: str, ordinal: int = 0) -> None:
         """Add the rejected records of a batch. Their numbers follow those of its other records."""
@@ -75,44 +75,44 @@ class DeadLetters:
             place = (step, ordinal, index)
             self.add(batch, place, code=rejected.code, reason=rejected.reason, record=rejected.raw)
 
-    def adopt(self, other: "DeadLetters") -> None:
+    def merge_from(self, other: "DeadLetters") -> None:
         """Count the dead letters of `other` here as well. Raises Permanent if there are more than allowed."""
-        for letter in other.take():
-            self._add(letter)
+        for letter in other.take_uncommitted():
+            self._append_letter(letter)
 
-    def drop_open(self) -> None:
+    def drop_uncommitted(self) -> None:
         """Forget the dead letters of uncommitted batches: reading those again produces the same ones."""
-        self.made -= len(self.open)
-        self.open = []
+        self.count -= len(self.uncommitted)
+        self.uncommitted = []
 
-    def take(self) -> list[DeadLetter]:
-        taken, self.open = self.open, []
+    def take_uncommitted(self) -> list[DeadLetter]:
+        taken, self.uncommitted = self.uncommitted, []
         return taken
 
-    def _add(self, letter: DeadLetter) -> None:
-        self.open.append(letter)
-        self.made += 1
-        if self.made > self._allowed:
+    def _append_letter(self, letter: DeadLetter) -> None:
+        self.uncommitted.append(letter)
+        self.count += 1
+        if self.count > self._max_count:
             raise Permanent(
-                f"more than {self._allowed} dead letters; the last one: {letter.reason}; "
+                f"more than {self._max_count} dead letters; the last one: {letter.reason}; "
                 f"fix the source or raise errors.max",
                 code="dead-letters",
             )
 
 
-def with_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLetter]:
+def add_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLetter]:
     """Give each dead letter its digest. `start`: the position of the previous commit."""
     seen: Counter[str] = Counter()
-    found = []
+    digested = []
     for letter in letters:
         data = msgspec.json.encode([start, letter.stream, letter.position[1], letter.record], order="sorted")
         digest = hashlib.blake2b(data, digest_size=12).hexdigest()
         seen[digest] += 1
-        found.append(msgspec.structs.replace(letter, digest=f"{digest}.{seen[digest]}"))
-    return found
+        digested.append(msgspec.structs.replace(letter, digest=f"{digest}.{seen[digest]}"))
+    return digested
 
 
-class RejectStep:
+class RejectionTracker:
     """Removes the records that one step rejects from one batch, one after the other."""
 
     def __init__(self, letters: DeadLetters, batch: Batch, step: str, ordinal: int) -> None:
@@ -122,57 +122,57 @@ class RejectStep:
         self._ordinal = ordinal
         self._numbers = list(range(len(batch.records)))
 
-    def without(self, error: RecordError) -> Batch:
-        """The batch without the rejected record, which becomes a dead letter."""
+    def reject_record(self, error: RecordError) -> Batch:
+        """Turn the rejected record into a dead letter, and return the batch without it."""
         records = list(self._batch.records)
-        at = _find(records, error.record)
-        if at is None:
+        index = _find_record(records, error.record)
+        if index is None:
             raise Permanent(
                 f"faulty plugin: it rejected a record that it did not receive ({error.reason})", code="plugin"
             ) from error
-        place = (self._step, self._ordinal, self._numbers.pop(at))
-        self._letters.add(self._batch, place, code=error.code, reason=error.reason, record=records.pop(at))
+        place = (self._step, self._ordinal, self._numbers.pop(index))
+        self._letters.add(self._batch, place, code=error.code, reason=error.reason, record=records.pop(index))
         self._batch = msgspec.structs.replace(self._batch, records=records)
         return self._batch
 
-    def reject_own(self, errors: Mapping[int, RecordError]) -> int:
+    def reject_matching(self, errors: Mapping[int, RecordError]) -> int:
         """Reject the records of this batch that have an error, by their `id`. Returns how many there were."""
-        own = [errors[id(record)] for record in self._batch.records if id(record) in errors]
-        for error in own:
-            self.without(error)
-        return len(own)
+        matching = [errors[id(record)] for record in self._batch.records if id(record) in errors]
+        for error in matching:
+            self.reject_record(error)
+        return len(matching)
 
 
-def _find(records: Sequence[Record], wanted: Record) -> int | None:
-    """The index of this very record, otherwise of an equal one."""
+def _find_record(records: Sequence[Record], wanted: Record) -> int | None:
+    """Return the index of this very object, or else of an equal record."""
     for index, record in enumerate(records):
         if record is wanted:
             return index
     return records.index(wanted) if wanted in records else None
 
 
-def _plain(value: Any) -> Any:
-    """`value` as JSON. Values that JSON cannot hold become text."""
+def _to_json_value(value: Any) -> Any:
+    """Convert `value` to JSON types. Values that JSON cannot hold become text."""
     if isinstance(value, bytes | bytearray | memoryview):
         value = bytes(value).decode("utf-8", "replace")
     if isinstance(value, str):
-        return clean(value[:LONGEST_RAW])
+        return replace_surrogates(value[:MAX_RAW_LENGTH])
     plain = msgspec.to_builtins(value, enc_hook=repr, str_keys=True)
     try:
         msgspec.msgpack.encode(plain)
     except (OverflowError, UnicodeEncodeError):
-        return _storable(plain)
+        return _make_storable(plain)
     return plain
 
 
-def _storable(value: Any) -> Any:
-    """`value` with wide integers and lone surrogates converted, because MessagePack cannot hold them."""
+def _make_storable(value: Any) -> Any:
+    """Convert wide integers and lone surrogates, because MessagePack cannot hold them."""
     if isinstance(value, dict):
-        return {_storable(key): _storable(item) for key, item in value.items()}
+        return {_make_storable(key): _make_storable(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_storable(item) for item in value]
+        return [_make_storable(item) for item in value]
     if isinstance(value, str):
-        return clean(value)
+        return replace_surrogates(value)
     if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
         return str(value)
     return value

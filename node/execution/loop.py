@@ -5,9 +5,9 @@ jobs one after the other. While jobs finish without waiting, one lane runs them 
 keeps its lane and the next job gets another one. So there are as many lanes as waiting jobs, and timeouts and
 cancellation work as in any asyncio task.
 
-`Turn` limits how long jobs may keep the event loop busy before other callbacks run.
+`TimeSlice` limits how long jobs may keep the event loop busy before other callbacks run.
 
-`Control` interrupts one job. Only one place is safe for that: while the job waits for its source or its rate
+`JobControl` interrupts one job. Only one place is safe for that: while the job waits for its source or its rate
 limit, because everything written so far is whole batches. A drain, a pause or an expired time limit cancels
 only that wait, and the job then commits. A stop may lose uncommitted work, so it cancels the job anywhere.
 """
@@ -20,7 +20,7 @@ from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
-TURN = 0.004
+TURN_SECONDS = 0.004
 """Seconds that jobs may run before the event loop handles other callbacks; several jobs in a row stay under 10 ms."""
 
 
@@ -32,7 +32,7 @@ class StopReason(enum.Enum):
     TIMEOUT = "the time limit of the attempt has passed: commit what is written, then fail"
 
 
-class Control:
+class JobControl:
     """Interrupts one job.
 
     `stop_reason`: None while the job may continue. The first reason stays, except that STOP replaces any
@@ -50,8 +50,8 @@ class Control:
         self._closing = False
         self._interrupted = False
 
-    def begin(self, task: "asyncio.Task[None] | None" = None) -> None:
-        """Name the asyncio task that runs the job (None: the current task)."""
+    def attach_task(self, task: "asyncio.Task[None] | None" = None) -> None:
+        """Set the asyncio task that runs the job. The default is the current task."""
         self._task = task or asyncio.current_task()
 
     def close(self) -> None:
@@ -72,36 +72,34 @@ class Control:
     def request_stop(self, reason: StopReason) -> None:
         if self.stop_reason is None or reason is StopReason.STOP:
             self.stop_reason = reason
-        self._cancel(anywhere=reason is StopReason.STOP)
+        self._cancel_task(anywhere=reason is StopReason.STOP)
 
-    def wake(self) -> None:
+    def interrupt_wait(self) -> None:
         """End the job's wait for its source, so that the job notices a failed background commit."""
         if self._waiting:
             self._woken = True
-            self._cancel(anywhere=False)
+            self._cancel_task(anywhere=False)
 
-    def force(self) -> None:
+    def force_cancel(self) -> None:
         """Cancel the job wherever it is. `stop_reason` must be set."""
-        self._cancel(anywhere=True)
+        self._cancel_task(anywhere=True)
 
-    async def wait(self, call: Callable[[], Awaitable[T]]) -> T | None:
-        """The result of `call`, or None if the job was asked to stop, or woken, during the wait."""
+    async def wait_interruptibly(self, call: Callable[[], Awaitable[T]]) -> T | None:
+        """Return the result of `call`, or None if the wait was interrupted or the job was asked to stop."""
         if self.stop_reason is not None:
             return None
         self._waiting = True
         try:
             return await call()
         except asyncio.CancelledError:
-            if not self.absorb():
+            if not self.absorb_cancellation():
                 raise
             return None
         finally:
             self._waiting = False
 
-    def absorb(self) -> bool:
-        """Whether this control caused the cancellation that just arrived. If so, clear it from the asyncio
-        task.
-        """
+    def absorb_cancellation(self) -> bool:
+        """Check whether this control caused the current cancellation. If so, clear it from the asyncio task."""
         if self.stop_reason is None and not self._woken:
             return False
         self._woken = False
@@ -109,7 +107,7 @@ class Control:
             pass
         return True
 
-    def _cancel(self, *, anywhere: bool) -> None:
+    def _cancel_task(self, *, anywhere: bool) -> None:
         """Cancel the asyncio task if that is safe now.
 
         Do not cancel from within the job itself, which happens when its own report leads here. The job checks
@@ -123,51 +121,51 @@ class Control:
             task.cancel()
 
 
-class Turn:
+class TimeSlice:
     """The time slice that all jobs of one event loop share. `clock`: monotonic seconds.
 
     Jobs that gave up their turn continue in order, one per round of the event loop. So many of them take no
     more time per round than one.
     """
 
-    __slots__ = ("_clock", "_passed", "_since")
+    __slots__ = ("_clock", "_started", "_waiters")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._since = clock()
-        self._passed: deque[asyncio.Future[None]] = deque()
+        self._started = clock()
+        self._waiters: deque[asyncio.Future[None]] = deque()
 
-    def over(self) -> bool:
-        return self._clock() - self._since > TURN
+    def is_over(self) -> bool:
+        return self._clock() - self._started > TURN_SECONDS
 
     def restart(self) -> None:
-        self._since = self._clock()
+        self._started = self._clock()
 
     def __len__(self) -> int:
         """How many jobs wait for their next turn."""
-        return len(self._passed)
+        return len(self._waiters)
 
-    async def pass_on(self) -> None:
+    async def yield_turn(self) -> None:
         """Let the event loop and the jobs that waited longer run first."""
         loop = asyncio.get_running_loop()
-        mine = loop.create_future()
-        self._passed.append(mine)
-        if len(self._passed) == 1:
-            loop.call_soon(self._begin)
-        await mine
+        waiter = loop.create_future()
+        self._waiters.append(waiter)
+        if len(self._waiters) == 1:
+            loop.call_soon(self._resume_next)
+        await waiter
 
-    def _begin(self) -> None:
+    def _resume_next(self) -> None:
         self.restart()
-        while self._passed:
-            first = self._passed.popleft()
+        while self._waiters:
+            first = self._waiters.popleft()
             if not first.done():
                 first.set_result(None)
                 break
-        if self._passed:
-            asyncio.get_running_loop().call_soon(self._begin)
+        if self._waiters:
+            asyncio.get_running_loop().call_soon(self._resume_next)
 
 
-BUSY = 8
+MAX_WAITING_JOBS = 8
 """When this many jobs wait for their turn, no further lane is opened: it would only make turns rarer."""
 
 
@@ -178,7 +176,7 @@ class JobLoop(Generic[T]):
     cost 5 us per job. When `turn` is over, the event loop runs before the next job starts.
     """
 
-    def __init__(self, run: Callable[[T, "asyncio.Task[None]"], Awaitable[None]], turn: Turn) -> None:
+    def __init__(self, run: Callable[[T, "asyncio.Task[None]"], Awaitable[None]], turn: TimeSlice) -> None:
         self._run = run
         self._turn = turn
         self._queue: dict[str, deque[T]] = {}
@@ -186,15 +184,15 @@ class JobLoop(Generic[T]):
         self._tasks: set[asyncio.Task[None]] = set()
         self._ready = False
         """A lane will check the queue before the event loop waits for anything."""
-        self._watched = False
+        self._check_scheduled = False
 
     def add(self, item: T, tenant: str = "") -> None:
         if tenant not in self._queue:
             self._queue[tenant] = deque()
         self._queue[tenant].append(item)
-        self._open()
+        self._open_lane()
 
-    def _next(self) -> T:
+    def _pop_next(self) -> T:
         tenant = next(iter(self._queue))
         items = self._queue.pop(tenant)
         item = items.popleft()
@@ -213,40 +211,40 @@ class JobLoop(Generic[T]):
         for task in self._tasks:
             task.cancel()
 
-    def _open(self) -> None:
+    def _open_lane(self) -> None:
         if not self._ready:
             self._ready = True
-            task = asyncio.get_running_loop().create_task(self._lane())
+            task = asyncio.get_running_loop().create_task(self._run_lane())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _lane(self) -> None:
+    async def _run_lane(self) -> None:
         turn, task = self._turn, asyncio.current_task()
         assert task is not None
         if len(self._tasks) == 1:
             turn.restart()  # no job has run in this round of the event loop
         while self._queue:
-            item = self._next()
+            item = self._pop_next()
             self._ready = False
-            self._watch()
+            self._schedule_lane_check()
             await self._run(item, task)
-            if turn.over():
+            if turn.is_over():
                 self._ready = True
-                await turn.pass_on()
+                await turn.yield_turn()
         self._ready = False
 
-    def _watch(self) -> None:
+    def _schedule_lane_check(self) -> None:
         """Have the event loop call `_open_if_needed` as soon as this lane waits, so that another lane can take the next
         job.
         """
-        if not self._watched:
-            self._watched = True
+        if not self._check_scheduled:
+            self._check_scheduled = True
             asyncio.get_running_loop().call_soon(self._open_if_needed)
 
     def _open_if_needed(self) -> None:
-        self._watched = False
-        if self._queue and len(self._turn) < BUSY:
-            self._open()
+        self._check_scheduled = False
+        if self._queue and len(self._turn) < MAX_WAITING_JOBS:
+            self._open_lane()
         elif self._queue:
-            self._watched = True
-            asyncio.get_running_loop().call_later(TURN, self._open_if_needed)
+            self._check_scheduled = True
+            asyncio.get_running_loop().call_later(TURN_SECONDS, self._open_if_needed)

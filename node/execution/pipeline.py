@@ -15,7 +15,7 @@ Invariants:
 A commit is due every 10 s or 64 MB (`Cadence`), when a sink or the source is full, at the end of the source, and
 when the job drains or runs out of time. It is also due when the source fails or asks to be called later; otherwise
 a source that allows a few requests a minute would read the same page for ever. While the job waits for a slow
-source, `tick` commits in the background.
+source, `on_tick` commits in the background.
 """
 
 import asyncio
@@ -39,18 +39,18 @@ from collect_node.plugin import (
     Source,
     Transform,
 )
-from node.core.protocol.jobs import DeadLetter, Report
-from node.execution.dead_letters import DeadLetters, RejectStep
-from node.execution.loop import Control, StopReason
+from node.core.protocol.jobs import DeadLetter, JobReport
+from node.execution.dead_letters import DeadLetters, RejectionTracker
+from node.execution.loop import JobControl, StopReason
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
-from node.execution.progress import Progress
+from node.execution.progress import ShardProgress
 from node.execution.sink_check import explain_lost_commits
-from node.execution.sinks import ShardSinks, same
-from state.facts import Fields, united
+from node.execution.sinks import ShardSinks, is_same_position
+from state.facts import Fields, merge_fields
 
-_ONCE = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
+_SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
-_QUOTA_DELAY, _QUOTA_PATIENCE = 15.0, 86_400.0
+_QUOTA_DELAY, _QUOTA_TIMEOUT = 15.0, 86_400.0
 """Seconds until the usage of a tenant includes what a shard has stored, and for which it may make no progress."""
 
 
@@ -60,28 +60,30 @@ class Pipeline:
     `done`: the source was read to its end and all sinks have committed.
     """
 
-    def __init__(self, plugins: JobPlugins, host: PluginHost, control: Control, emit: Callable[[Report], None]) -> None:
+    def __init__(
+        self, plugins: JobPlugins, host: PluginHost, control: JobControl, emit: Callable[[JobReport], None]
+    ) -> None:
         self._plugins = plugins
         self._host = host
         self._control = control
         self._now = host.monotonic
         self._committed_at = now = self._now()
-        self._cadence = _ONCE if plugins.job.letters else host.cadence
-        self.progress = Progress(plugins, self._cadence, emit, now)
+        self._cadence = _SINGLE_COMMIT if plugins.job.letters else host.cadence
+        self.progress = ShardProgress(plugins, self._cadence, emit, now)
         self.done = False
-        self._paid = plugins.budgeted
+        self._rate_limited = plugins.needs_rate_limit
         self._source_step = f"source {plugins.source}"
         self._step = ""
         self._sinks = ShardSinks(plugins)
-        self._collector: Source | None = None
+        self._source: Source | None = None
         self._transforms = ShardTransforms(plugins)
         self._background_commit: asyncio.Task[None] | None = None
         self._read_to: Position = None
         self._bytes = 0
         self._new_bytes = 0
         self._dirty = False
-        self._fresh = True
-        self._first = True
+        self._at_first_batch = True
+        self._first_pass = True
         self._exhausted = False
 
     @property
@@ -94,7 +96,7 @@ class Pipeline:
         stuck: list[Position] | None = None
         while True:
             try:
-                await self._attempt()
+                await self._run_attempt()
             except PositionMoved:
                 before = self._sinks.positions
                 await self.close()
@@ -113,50 +115,50 @@ class Pipeline:
             await asyncio.gather(self._background_commit, return_exceptions=True)
             self._background_commit = None
         try:
-            await self._drop_collector()
+            await self._close_source()
         finally:
             for error in await self._sinks.close():
                 task = self._plugins.job.key.task
                 self._host.log("a sink failed to close", error=type(error).__name__, task=task)
 
-    def tick(self, now: float) -> None:
+    def on_tick(self, now: float) -> None:
         """While the job waits for a slow source, commit in the background and report progress when due."""
         if not self._control.waiting:
             return
         if self._dirty and self._background_commit is None and now - self._committed_at >= self._cadence.commit_seconds:
-            self._background_commit = asyncio.get_running_loop().create_task(self._store(last=False))
+            self._background_commit = asyncio.get_running_loop().create_task(self._write_checkpoint(last=False))
             self._background_commit.add_done_callback(self._on_background_commit)
-        elif self.progress.due(now):
-            self.progress.report(now)
+        elif self.progress.is_report_due(now):
+            self.progress.send_report(now)
 
-    async def _attempt(self) -> None:
-        self._step, self._first = "", True
+    async def _run_attempt(self) -> None:
+        self._step, self._first_pass = "", True
         await self._sinks.open()
-        self._lap("sinks")
+        self._record_stage_time("sinks")
         stored = self._sinks.opened_at
         went_back = stored.committed_records is not None and self._has_lost_commits(stored.committed_records)
-        self.progress.opened(stored.committed_records, stored.max_cursor)
+        self.progress.on_sinks_opened(stored.committed_records, stored.max_cursor)
         if went_back and not self._plugins.replayable:
             raise explain_lost_commits(self._plugins)
         if self._plugins.job.key.kind == "shard":  # not solo jobs: they may be tiny and many
-            self.progress.report(self._now())
+            self.progress.send_report(self._now())
         await self._transforms.open()
         while True:
-            await self._reading(self._start())
+            await self._read_source(self._find_start_position())
             if not self._exhausted:
                 return
-            if not self._sinks.end():
+            if not self._sinks.finish_pass():
                 self.progress.position = self._sinks.positions[-1]
                 self.done = True
                 return
-            self._first = False
+            self._first_pass = False
 
-    def _has_lost_commits(self, held: int) -> bool:
+    def _has_lost_commits(self, sink_records: int) -> bool:
         """Tell whether the last sink, which holds this many records, is behind what the shard has reported."""
         committed = max(self._plugins.job.records, self.progress.records)
-        return held < committed and not same(self._sinks.least, self.progress.position)
+        return sink_records < committed and not is_same_position(self._sinks.lowest_position, self.progress.position)
 
-    def _start(self) -> Position:
+    def _find_start_position(self) -> Position:
         """The position to read from.
 
         The first reading starts at the checkpoint that the steward knows, even if the sinks have committed
@@ -164,53 +166,53 @@ class Pipeline:
         them. The highest value of the incremental field then comes from the last sink, if that sink stored it. The
         source may have changed since, and a cursor above the rows in the sink would skip rows.
         """
-        least = self._sinks.least
-        unreported = self._first and least is not None and not self._plugins.job.letters
-        return self.progress.position if unreported and self._plugins.deterministic else least
+        lowest = self._sinks.lowest_position
+        unreported = self._first_pass and lowest is not None and not self._plugins.job.letters
+        return self.progress.position if unreported and self._plugins.deterministic else lowest
 
-    async def _reading(self, resume: Position) -> None:
+    async def _read_source(self, resume: Position) -> None:
         """Read the source from `resume` until it ends or the job must stop, and commit what was written."""
-        self._read_to, self._fresh, self._exhausted = resume, True, False
+        self._read_to, self._at_first_batch, self._exhausted = resume, True, False
         self.progress.start = resume
-        self._sinks.join(resume, self.progress.letters)
-        if self._first:
+        self._sinks.activate_at(resume, self.progress.letters)
+        if self._first_pass:
             self.progress.position = resume
         self._step = self._source_step
-        self._collector = collector = await self._plugins.collector()
-        context = self._plugins.collect_context(type(collector), resume, structs=self._sinks.accepts_structs)
-        stream = collector.collect(context)
+        self._source = source = await self._plugins.create_source()
+        context = self._plugins.build_collect_context(type(source), resume, structs=self._sinks.accepts_structs)
+        stream = source.collect(context)
         try:
-            while (batch := await self._next(stream)) is not None:
-                await self._take(batch)
+            while (batch := await self._fetch_batch(stream)) is not None:
+                await self._process_batch(batch)
                 del batch  # free it before the next one is read
         finally:
-            await finish(stream)
+            await close_stream(stream)
         if self._exhausted:
-            self._sinks.ended_at(self._read_to, self.progress.letters)
-        await self._keep()
-        self._lap("sinks")
-        await self._drop_collector()
+            self._sinks.on_source_end(self._read_to, self.progress.letters)
+        await self._commit_final()
+        self._record_stage_time("sinks")
+        await self._close_source()
 
-    async def _next(self, stream: AsyncIterator[Batch]) -> Batch | None:
-        """The next batch within the rate limit. None: the source ended, the job must stop, or a background
-        commit failed.
+    async def _fetch_batch(self, stream: AsyncIterator[Batch]) -> Batch | None:
+        """Fetch the next batch within the rate limit. Returns None if the source ended, the job must stop, or a
+        background commit failed.
         """
         self._step = self._source_step
         try:
             self._check_quota()
-            batch = await self._control.wait(stream.__anext__)
+            batch = await self._control.wait_interruptibly(stream.__anext__)
         except StopAsyncIteration:
             self._exhausted = True
             return None
         except CollectError:  # even a permanent one: `retry` then continues from here
-            await self._keep()
+            await self._commit_final()
             raise
         finally:
-            self._lap("source")
-        if batch is not None and self._paid:
+            self._record_stage_time("source")
+        if batch is not None and self._rate_limited:
             amount = len(batch.records) + len(batch.rejected)
-            await self._control.wait(lambda: self._plugins.budget.take(amount))
-            self._lap("rate limit")
+            await self._control.wait_interruptibly(lambda: self._plugins.budget.take(amount))
+            self._record_stage_time("rate limit")
         if self._control.stop_reason is not None or self._background_commit_failed():
             return None
         return batch
@@ -227,117 +229,119 @@ class Pipeline:
                     f"the shard has read more than the tenant's quota of {quota:,} bytes; it continues when the "
                     "quotas storage and bytes_per_day allow it",
                     after=_QUOTA_DELAY,
-                    give_up_after=_QUOTA_PATIENCE,
+                    give_up_after=_QUOTA_TIMEOUT,
                     code="quota",
                 )
 
-    async def _take(self, batch: Batch) -> None:
+    async def _process_batch(self, batch: Batch) -> None:
         """Send one batch through the transforms and sinks, then commit or report if that is due."""
-        await self._settle()
-        self._check_chain(batch)
-        self._sinks.join(batch.start, self.progress.letters)
-        if self._first:
-            self.progress.read(batch, self._step)
-        if self._sinks.moving or (self._first and self._sinks.opened_at.max_cursor is None):
-            self.progress.follow(batch)
-        passed, skipped = self._transformed(batch) if self._plugins.spec.transform else (batch, 0)
+        await self._await_background_commit()
+        self._check_continuity(batch)
+        self._sinks.activate_at(batch.start, self.progress.letters)
+        if self._first_pass:
+            self.progress.count_read(batch, self._step)
+        if self._sinks.last_sink_active or (self._first_pass and self._sinks.opened_at.max_cursor is None):
+            self.progress.advance_cursor(batch)
+        transformed, skipped = self._apply_transforms(batch) if self._plugins.spec.transform else (batch, 0)
         self._step = ""
-        written = await self._sinks.write(passed, self.progress.letters)
-        self.progress.passed(written=written, skipped=skipped if self._first else 0)
-        self._dirty = self._dirty or not same(batch.end, self._read_to)
-        self._read_to, self._fresh = batch.end, False
+        written = await self._sinks.write(transformed, self.progress.letters)
+        self.progress.count_written(written=written, skipped=skipped if self._first_pass else 0)
+        self._dirty = self._dirty or not is_same_position(batch.end, self._read_to)
+        self._read_to, self._at_first_batch = batch.end, False
         self._bytes += batch.bytes
-        self._new_bytes += batch.bytes if self._sinks.moving else 0
-        await self._due()
+        self._new_bytes += batch.bytes if self._sinks.last_sink_active else 0
+        await self._commit_if_due()
 
-    async def _due(self) -> None:
+    async def _commit_if_due(self) -> None:
         now, cadence = self._now(), self._cadence
         if (
             now - self._committed_at >= cadence.commit_seconds
             or self._bytes >= cadence.commit_bytes
-            or len(self.progress.letters.open) >= cadence.commit_letters
+            or len(self.progress.letters.uncommitted) >= cadence.commit_letters
             or self._sinks.needs_commit
-            or (self._collector is not None and self._collector.needs_commit)
+            or (self._source is not None and self._source.needs_commit)
         ):
-            await self._commit(last=False)
-        elif self.progress.due(now):
-            self.progress.report(now)
-        self._lap("sinks")
-        if self._host.turn.over():
-            await self._host.turn.pass_on()
+            await self._commit_shielded(last=False)
+        elif self.progress.is_report_due(now):
+            self.progress.send_report(now)
+        self._record_stage_time("sinks")
+        if self._host.turn.is_over():
+            await self._host.turn.yield_turn()
 
-    def _lap(self, stage: str) -> None:
-        self.progress.lap(stage, self._now())
+    def _record_stage_time(self, stage: str) -> None:
+        self.progress.record_stage_time(stage, self._now())
 
-    def _check_chain(self, batch: Batch) -> None:
-        if self._fresh and batch.records and batch.start is None and self._read_to is not None:
+    def _check_continuity(self, batch: Batch) -> None:
+        if self._at_first_batch and batch.records and batch.start is None and self._read_to is not None:
             raise Permanent(
                 f"faulty plugin: it starts over instead of continuing after {self._read_to!r}, so records would be "
                 "stored twice; use context.resume, or subclass RecordSource",
                 code="plugin",
             )
-        if not self._fresh and not same(batch.start, self._read_to):
+        if not self._at_first_batch and not is_same_position(batch.start, self._read_to):
             raise Permanent(
                 f"faulty plugin: a batch starts at {batch.start!r}, but the batch before it ended at {self._read_to!r}",
                 code="plugin",
             )
-        if (batch.records or batch.rejected) and same(batch.end, self._read_to):
+        if (batch.records or batch.rejected) and is_same_position(batch.end, self._read_to):
             raise Permanent(
                 f"faulty plugin: a batch with records ends where it starts, at {batch.end!r}",
                 code="plugin",
             )
 
-    def _transformed(self, batch: Batch) -> tuple[Batch, int]:
-        """The transformed batch, and how many records the transforms dropped. Rejected records are not counted."""
+    def _apply_transforms(self, batch: Batch) -> tuple[Batch, int]:
+        """Return the transformed batch, and how many records the transforms dropped, not counting rejected ones."""
         # A second reading finds the same dead letters as the first; do not report them twice.
         letters = (
-            self.progress.letters if self._first else DeadLetters("", allowed=sys.maxsize, keep=True, secrets=set())
+            self.progress.letters
+            if self._first_pass
+            else DeadLetters("", allowed=sys.maxsize, keep=True, secrets=set())
         )
-        self._step, dead = "", letters.made
-        passed = self._transforms.apply(batch, letters)
-        self._lap("transforms")
-        if self._first:
-            self.progress.left_out(passed.dropped)
-            self.progress.found(self._transforms.new_fields)
-        return passed, max(0, len(batch.records) - (letters.made - dead) - len(passed.records))
+        self._step, rejected_before = "", letters.count
+        transformed = self._transforms.apply(batch, letters)
+        self._record_stage_time("transforms")
+        if self._first_pass:
+            self.progress.count_dropped(transformed.dropped)
+            self.progress.add_new_fields(self._transforms.new_fields)
+        return transformed, max(0, len(batch.records) - (letters.count - rejected_before) - len(transformed.records))
 
-    async def _keep(self) -> None:
+    async def _commit_final(self) -> None:
         """Commit what was written, unless the job must stop at once."""
         if self._control.stop_reason is not StopReason.STOP:
-            await self._settle()
-            await self._commit(last=True)
+            await self._await_background_commit()
+            await self._commit_shielded(last=True)
         self._step = self._source_step
 
-    async def _commit(self, *, last: bool) -> None:
-        if self._dirty or self.progress.letters.open:
+    async def _commit_shielded(self, *, last: bool) -> None:
+        if self._dirty or self.progress.letters.uncommitted:
             self._control.shielded = True
             try:
-                await self._store(last=last)
+                await self._write_checkpoint(last=last)
             finally:
                 self._control.shielded = False
 
-    async def _store(self, *, last: bool) -> None:
+    async def _write_checkpoint(self, *, last: bool) -> None:
         """Commit everything written so far. `last`: the job's last report follows, so send no progress report."""
-        to = self._read_to
+        position = self._read_to
         self._dirty, self._bytes = False, 0
-        stored, known = True, 0
+        stored, stored_count = True, 0
 
         async def store_new_letters(unwritten: int) -> None:
-            nonlocal stored, known
-            self.progress.passed(written=-unwritten, skipped=0)
-            if letters := self.progress.open_letters()[known:]:
+            nonlocal stored, stored_count
+            self.progress.count_written(written=-unwritten, skipped=0)
+            if letters := self.progress.list_uncommitted_letters()[stored_count:]:
                 stored = stored and await self._store_letters(letters)
-                known += len(letters)
+                stored_count += len(letters)
             self._step = ""
 
         await store_new_letters(0)
-        await self._sinks.commit(Checkpoint(to, max_cursor=self.progress.open_high), store_new_letters)
-        if self._collector is not None:
-            await self._collector.acknowledge(to)
+        await self._sinks.commit(Checkpoint(position, max_cursor=self.progress.pending_cursor), store_new_letters)
+        if self._source is not None:
+            await self._source.acknowledge(position)
         self._committed_at = now = self._now()
-        self.progress.committed(to, moved=self._sinks.complete, stored=stored)
+        self.progress.mark_committed(position, moved=self._sinks.all_aligned, stored=stored)
         if not last:
-            self.progress.report(now)
+            self.progress.send_report(now)
 
     async def _store_letters(self, letters: Sequence[DeadLetter]) -> bool:
         self._step = "dead letters"
@@ -346,28 +350,28 @@ class Pipeline:
             raise asyncio.CancelledError
         return stored
 
-    async def _drop_collector(self) -> None:
-        collector, self._collector = self._collector, None
-        if collector is not None:
-            await collector.shutdown()
+    async def _close_source(self) -> None:
+        source, self._source = self._source, None
+        if source is not None:
+            await source.shutdown()
 
-    async def _settle(self) -> None:
+    async def _await_background_commit(self) -> None:
         """Wait for the background commit and raise its error. An interrupt ends the wait, not the commit."""
         if self._background_commit is not None:
             await asyncio.shield(self._background_commit)
             self._background_commit = None
 
     def _background_commit_failed(self) -> bool:
-        side = self._background_commit
-        return side is not None and side.done() and side.exception() is not None
+        commit = self._background_commit
+        return commit is not None and commit.done() and commit.exception() is not None
 
-    def _on_background_commit(self, side: asyncio.Task[None]) -> None:
-        if not side.cancelled() and side.exception() is not None:
-            self._control.wake()
+    def _on_background_commit(self, commit: asyncio.Task[None]) -> None:
+        if not commit.cancelled() and commit.exception() is not None:
+            self._control.interrupt_wait()
 
 
-async def finish(stream: AsyncIterator[Batch]) -> None:
-    """Close the generator, so that it releases its files before its collector shuts down."""
+async def close_stream(stream: AsyncIterator[Batch]) -> None:
+    """Close the generator, so that it releases its files before its source shuts down."""
     if isinstance(stream, AsyncGenerator):
         await stream.aclose()
 
@@ -377,20 +381,20 @@ class ShardTransforms:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
-        self._all: list[Transform] = []
+        self._transforms: list[Transform] = []
         self.step = ""
 
     async def open(self) -> None:
-        self._all = []
-        for index, chosen in enumerate(self._plugins.spec.transform):
-            self.step = f"transform {chosen['plugin']}"
-            self._all.append(await self._plugins.transform(index))
+        self._transforms = []
+        for index, table in enumerate(self._plugins.spec.transform):
+            self.step = f"transform {table['plugin']}"
+            self._transforms.append(await self._plugins.create_transform(index))
         self.step = ""
 
     @property
     def new_fields(self) -> Fields:
         """The fields that no published run has found."""
-        return functools.reduce(united, (transform.new_fields for transform in self._all), {})
+        return functools.reduce(merge_fields, (transform.new_fields for transform in self._transforms), {})
 
     def apply(self, batch: Batch, letters: DeadLetters) -> Batch:
         """The changed batch. Its `dropped` is what the transforms left out, not the source.
@@ -399,24 +403,24 @@ class ShardTransforms:
         """
         passed = self._plugins.job.passed
         dropped: list[Dropped] = []
-        for index in range(passed[batch.end - 1] if passed else 0, len(self._all)):
-            batch = self._applied(index, batch, letters)
+        for index in range(passed[batch.end - 1] if passed else 0, len(self._transforms)):
+            batch = self._apply_step(index, batch, letters)
             dropped += batch.dropped
         self.step = ""
         return msgspec.structs.replace(batch, rejected=(), dropped=dropped)
 
-    def _applied(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
+    def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
         self.step = f"transform {self._plugins.spec.transform[index]['plugin']}"
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
-        rejects = RejectStep(letters, batch, self.step, 1 + index)
-        given = batch
+        rejects = RejectionTracker(letters, batch, self.step, 1 + index)
+        remaining = batch
         while True:
             try:
-                made = self._all[index].apply(given)
+                result = self._transforms[index].apply(remaining)
             except RecordError as error:
-                given = rejects.without(error)
+                remaining = rejects.reject_record(error)
             else:
-                if made.rejected:
-                    rejected = msgspec.structs.replace(batch, rejected=made.rejected)
+                if result.rejected:
+                    rejected = msgspec.structs.replace(batch, rejected=result.rejected)
                     letters.add_rejected(rejected, self.step, 1 + index)
-                return made
+                return result

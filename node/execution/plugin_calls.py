@@ -173,8 +173,8 @@ class PluginSettings(msgspec.Struct, frozen=True):
         return msgspec.json.decode(await self.ask(ReadPluginSetting(f"{self.plugin}.{name}")))
 
     async def watch(self, name: str) -> AsyncIterator[Any]:
-        known = object()
+        previous = object()
         while True:
-            if (value := await self.get(name)) != known:
-                yield (known := value)
+            if (value := await self.get(name)) != previous:
+                yield (previous := value)
             await asyncio.sleep(WATCH_INTERVAL)

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Metrics
 from node.calls import Ask
-from node.clock import boottime
+from node.clock import read_boottime
 from node.execution.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 from node.problems import Refused
 
@@ -25,7 +25,7 @@ class Unlimited:
         pass
 
 
-class Gcra:
+class RateLimiter:
     """Allows at most `rate` units per second, without bursts.
 
     Taking `amount` units delays the next turn by `amount / rate` seconds. So any window of T seconds holds at
@@ -44,36 +44,36 @@ class Gcra:
         self._sleep = sleep
         self._next = clock()
 
-    def pace(self, rate: float) -> None:
-        """Change the rate. Turns that were already given stay."""
+    def set_rate(self, rate: float) -> None:
+        """Change the rate. Tokens that were already granted keep their time."""
         self._interval = 1 / rate
 
     async def take(self, amount: float = 1) -> None:
-        """Wait for the turn of `amount` units. A cancelled wait returns its units, if no other call has
-        queued behind it.
+        """Wait until `amount` units are allowed. A cancelled wait returns its units, unless another call has queued
+        behind it.
         """
-        turn = max(self._next, self._clock())
-        self._next = after = turn + amount * self._interval
+        start = max(self._next, self._clock())
+        self._next = end = start + amount * self._interval
         try:
-            while (wait := turn - self._clock()) > 0:
+            while (wait := start - self._clock()) > 0:
                 await self._sleep(wait)
         except BaseException:
-            if self._next == after:
-                self._next = turn
+            if self._next == end:
+                self._next = start
             raise
 
 
-class Tally:
+class PluginCounters:
     """The plugin counters of one process. Plugins choose the names."""
 
     def __init__(self) -> None:
         self._counts: defaultdict[str, dict[str, int]] = defaultdict(dict)
-        self._views: dict[str, _View] = {}
+        self._views: dict[str, _PluginMetrics] = {}
 
-    def for_plugin(self, plugin: str) -> Metrics:
+    def get_metrics(self, plugin: str) -> Metrics:
         view = self._views.get(plugin)
         if view is None:
-            view = self._views[plugin] = _View(self, plugin)
+            view = self._views[plugin] = _PluginMetrics(self, plugin)
         return view
 
     def add(self, plugin: str, name: str, amount: int) -> None:
@@ -85,21 +85,21 @@ class Tally:
             for name, amount in names.items():
                 self.add(plugin, name, amount)
 
-    def snapshot(self) -> dict[str, dict[str, int]]:
-        """All counters: plugin -> name -> sum."""
+    def copy_counts(self) -> dict[str, dict[str, int]]:
+        """Return all counters as plugin -> name -> sum."""
         return {plugin: dict(names) for plugin, names in self._counts.items()}
 
-    def drain(self) -> dict[str, dict[str, int]]:
-        """All counters, which then start again at zero."""
-        counts = self.snapshot()
+    def take_counts(self) -> dict[str, dict[str, int]]:
+        """Return all counters and reset them to zero."""
+        counts = self.copy_counts()
         self._counts.clear()
         return counts
 
 
-class _View:
+class _PluginMetrics:
     __slots__ = ("_plugin", "_tally")
 
-    def __init__(self, tally: Tally, plugin: str) -> None:
+    def __init__(self, tally: PluginCounters, plugin: str) -> None:
         self._tally = tally
         self._plugin = plugin
 
@@ -107,13 +107,13 @@ class _View:
         self._tally.add(self._plugin, name, amount)
 
 
-PAUSE = 0.5
+LOCK_RETRY_DELAY = 0.5
 """Seconds between two attempts to get a lock that is taken."""
-LONGEST = 3600.0
+MAX_LOCK_TTL = 3600.0
 """Seconds; the longest ttl of a lock."""
 
 
-class Held:
+class AcquiredLock:
     """A lock that the plugin holds. `number`: its fencing token."""
 
     def __init__(self, number: int, until: float) -> None:
@@ -122,18 +122,16 @@ class Held:
 
     @property
     def lost(self) -> bool:
-        return boottime() >= self._until
+        return read_boottime() >= self._until
 
     def require_held(self) -> None:
         if self.lost:
             raise Retryable("the lock could not be renewed in time; another holder may have it", code="lock-lost")
 
-    def prolong(self, until: float) -> None:
-        """The lock was renewed until `until`."""
+    def extend_until(self, until: float) -> None:
         self._until = max(self._until, until)
 
-    def end(self) -> None:
-        """The lock belongs to another holder."""
+    def mark_lost(self) -> None:
         self._until = 0.0
 
 
@@ -144,45 +142,45 @@ class TaskLocks:
         self._ask, self._tenant, self._holder = ask, tenant, holder
 
     @contextlib.asynccontextmanager
-    async def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AsyncIterator[Held]:
-        if not 1 <= ttl <= LONGEST:
-            raise Permanent(f"the ttl of a lock must be 1 to {LONGEST:g} seconds, not {ttl:g}", code="lock")
-        held = await self._acquire(name, ttl, wait)
-        renewal = asyncio.get_running_loop().create_task(self._keep(held, name, ttl))
+    async def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AsyncIterator[AcquiredLock]:
+        if not 1 <= ttl <= MAX_LOCK_TTL:
+            raise Permanent(f"the ttl of a lock must be 1 to {MAX_LOCK_TTL:g} seconds, not {ttl:g}", code="lock")
+        acquired = await self._acquire_lock(name, ttl, wait)
+        renewal = asyncio.get_running_loop().create_task(self._renew_forever(acquired, name, ttl))
         try:
-            yield held
-            held.require_held()
+            yield acquired
+            acquired.require_held()
         finally:
             renewal.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await renewal
-            if not held.lost:
+            if not acquired.lost:
                 with contextlib.suppress(Refused):  # the lock expires anyway
-                    await self._ask(ReleaseLock(self._tenant, name, held.number))
+                    await self._ask(ReleaseLock(self._tenant, name, acquired.number))
 
-    async def _acquire(self, name: str, ttl: float, wait: float | None) -> Held:
+    async def _acquire_lock(self, name: str, ttl: float, wait: float | None) -> AcquiredLock:
         call = AcquireLock(self._tenant, name, self._holder(), ttl, uuid.uuid4().hex)
-        end = None if wait is None else boottime() + wait
+        deadline = None if wait is None else read_boottime() + wait
         while True:
-            sent = boottime()
+            sent = read_boottime()
             try:
                 lock = await self._ask(call)
             except Refused as refused:
-                if end is not None and boottime() + PAUSE > end:
+                if deadline is not None and read_boottime() + LOCK_RETRY_DELAY > deadline:
                     raise Retryable(str(refused), code="locked", after=refused.retry_after) from None
             else:
-                return Held(lock.token or 0, sent + lock.expires_in)
-            await asyncio.sleep(PAUSE)
+                return AcquiredLock(lock.token or 0, sent + lock.expires_in)
+            await asyncio.sleep(LOCK_RETRY_DELAY)
 
-    async def _keep(self, held: Held, name: str, ttl: float) -> None:
-        call = RenewLock(self._tenant, name, self._holder(), ttl, held.number)
-        while not held.lost:
+    async def _renew_forever(self, acquired: AcquiredLock, name: str, ttl: float) -> None:
+        call = RenewLock(self._tenant, name, self._holder(), ttl, acquired.number)
+        while not acquired.lost:
             await asyncio.sleep(ttl / 3)
-            sent = boottime()
+            sent = read_boottime()
             try:
                 lock = await self._ask(call)
             except Refused as refused:
                 if refused.problem.status == 409:
-                    held.end()
+                    acquired.mark_lost()
             else:
-                held.prolong(sent + lock.expires_in)
+                acquired.extend_until(sent + lock.expires_in)

@@ -27,16 +27,16 @@ from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import DeadLetter, Job
 from node.execution.dead_letters import ReplaySource
-from node.execution.loop import Turn
+from node.execution.loop import TimeSlice
 from node.execution.plugin_calls import PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
-from node.execution.plugin_context import Gcra, TaskLocks, Unlimited
+from node.execution.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
-from node.execution.secrets import Secrets, clean, scrub, scrub_record
-from node.execution.shared_rate import SharedRate, TenantResources, rate_name
+from node.execution.secrets import Secrets, mask_record, mask_secrets, replace_surrogates
+from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.problems import Refused
-from node.spec.effective import all_keyed
-from node.spec.tenant_grants import grant_remedy, may_use_secret
+from node.spec.effective import has_keys_in_all_sinks
+from node.spec.tenant_grants import explain_grant, may_use_secret
 from plugins.option_decoding import (
     HOST_REMEDY,
     OptionErrors,
@@ -51,18 +51,18 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""
 _UNLIMITED = Unlimited()
-_WHOLE = ShardPlan(key="0")
-_SINK_WORDS = frozenset({"plugin", "key", "mode"})
-_WORDS = frozenset({"plugin"})
-_SLICE = 0.5
+_SINGLE_SHARD = ShardPlan(key="0")
+_RESERVED_SINK_KEYS = frozenset({"plugin", "key", "mode"})
+_RESERVED_KEYS = frozenset({"plugin"})
+_MAX_BATCH_SECONDS = 0.5
 """Seconds of the rate limit that one batch may use. Small batches keep progress and pauses smooth."""
 MAX_TENANT_BATCH_BYTES = 64 << 20
 """Caps `limits.batch_bytes` for isolated tenants, which share the memory of the node."""
-_LEDGER_PATIENCE = 600.0
+_LEDGER_TIMEOUT = 600.0
 """Seconds for which a shard tries again if no replica stores its dead letters."""
 
 
-def decode(spec: bytes) -> TaskSpec:
+def decode_job_spec(spec: bytes) -> TaskSpec:
     """Decode the canonical spec. Raises Permanent (code "spec") if it is damaged."""
     try:
         return _decode(spec)
@@ -70,12 +70,12 @@ def decode(spec: bytes) -> TaskSpec:
         raise Permanent(f"the stored task is damaged: {error}; submit it again", code="spec") from None
 
 
-class Registry(Protocol):
+class PluginRegistry(Protocol):
     """Finds plugin classes by name. Raises Permanent for a plugin that this node does not have."""
 
-    def collector(self, name: str) -> type[Source]: ...
-    def sink(self, name: str) -> type[Sink]: ...
-    def transform(self, name: str) -> type[Transform]: ...
+    def get_source(self, name: str) -> type[Source]: ...
+    def get_sink(self, name: str) -> type[Sink]: ...
+    def get_transform(self, name: str) -> type[Transform]: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,14 +99,14 @@ class Cadence:
 class PluginHost:
     """What one process provides for its jobs. `clock`: seconds since the epoch. `monotonic`: monotonic seconds."""
 
-    registry: Registry
+    registry: PluginRegistry
     roots: FolderRoots
     secrets: Secrets
     metrics: Callable[[str], Metrics]
     clock: Callable[[], float]
     monotonic: Callable[[], float]
     log: Callable[..., None]
-    turn: Turn
+    turn: TimeSlice
     http: Callable[..., Any] | None = None
     network: Network | None = None
     ask: Ask | None = None
@@ -114,13 +114,13 @@ class PluginHost:
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
 
-    def isolated(self, job: Job) -> "PluginHost":
-        """A host limited to what the job's tenant may reach. Raises Retryable if the tenant is unknown here."""
+    def isolate_for(self, job: Job) -> "PluginHost":
+        """Return a host limited to what the job's tenant may use. Raises Retryable if the tenant is unknown here."""
         if job.policy is None or self.sandboxes is None:
             remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
             raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
-        roots, network, web = self.sandboxes.of(job.tenant, job.policy)
-        return replace(self, programs={}, roots=roots, network=network, http=web.session)
+        roots, network, web = self.sandboxes.get_or_create(job.tenant, job.policy)
+        return replace(self, programs={}, roots=roots, network=network, http=web.get_session)
 
 
 class JobPlugins:
@@ -131,54 +131,59 @@ class JobPlugins:
         self.key = job.key
         """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.secret_values: set[str] = set()
-        self.spec = decode(job.spec)
-        self._host = host.isolated(job) if self.spec.isolated else host
-        self.budget: Budget = Gcra(job.rate, host.monotonic) if job.rate else _UNLIMITED
+        self.spec = decode_job_spec(job.spec)
+        self._host = host.isolate_for(job) if self.spec.isolated else host
+        self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.source = str(self.spec.source["plugin"])
         self.stream = str(self.spec.source.get("stream", ""))
 
-    async def collector(self) -> Source:
+    async def create_source(self) -> Source:
         if self.job.letters:
             return ReplaySource(self.job.letters, self.stream)
-        kind, context = self.source_setup()
-        collector = kind()
-        await collector.initialize(context)
-        return collector
+        plugin_class, context = self.prepare_source()
+        source = plugin_class()
+        await source.initialize(context)
+        return source
 
-    def source_setup(self) -> tuple[type[Source], PluginContext]:
-        """The class of the source, and what to initialize it with."""
-        kind = self._host.registry.collector(self.source)
-        context, key = self._context(kind, self.spec.source, _WORDS, self.budget), self.spec.limits.rate_key
+    def prepare_source(self) -> tuple[type[Source], PluginContext]:
+        """Return the class of the source, and the context to initialize it with."""
+        plugin_class = self._host.registry.get_source(self.source)
+        context, key = (
+            self._build_context(plugin_class, self.spec.source, _RESERVED_KEYS, self.budget),
+            self.spec.limits.rate_key,
+        )
         if key and self._host.ask is not None:
-            shared = SharedRate(self._host.ask, rate_name(self.job.tenant, key), self.budget, self.spec.limits.rate)
+            shared = SharedRate(
+                self._host.ask, qualify_rate_key(self.job.tenant, key), self.budget, self.spec.limits.rate
+            )
             # The key protects the target. A wait for a connection would count as the latency of the target.
             http = functools.partial(self._host.http, per_host=0) if self._host.http else None
-            context = msgspec.structs.replace(context, budget=shared, permit=shared.permit, http=http)
-        return kind, context
+            context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
+        return plugin_class, context
 
-    async def sink(self, index: int) -> Sink:
-        kind, context = self.sink_setup(index)
-        sink = kind()
+    async def create_sink(self, index: int) -> Sink:
+        plugin_class, context = self.prepare_sink(index)
+        sink = plugin_class()
         await sink.initialize(context)
         return sink
 
-    def sink_setup(self, index: int) -> tuple[type[Sink], PluginContext]:
-        chosen = self.spec.sink[index]
-        kind = self._host.registry.sink(str(chosen["plugin"]))
-        return kind, self._context(kind, chosen, _SINK_WORDS, _UNLIMITED)
+    def prepare_sink(self, index: int) -> tuple[type[Sink], PluginContext]:
+        table = self.spec.sink[index]
+        plugin_class = self._host.registry.get_sink(str(table["plugin"]))
+        return plugin_class, self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
 
-    async def transform(self, index: int) -> Transform:
-        chosen = self.spec.transform[index]
-        kind = self._host.registry.transform(str(chosen["plugin"]))
-        transform = kind()
-        context = self._context(kind, chosen, _WORDS, _UNLIMITED)
+    async def create_transform(self, index: int) -> Transform:
+        table = self.spec.transform[index]
+        plugin_class = self._host.registry.get_transform(str(table["plugin"]))
+        transform = plugin_class()
+        context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
         await transform.initialize(msgspec.structs.replace(context, known_fields=self.job.known))
         return transform
 
-    def pace(self, rate: float) -> None:
+    def set_rate(self, rate: float) -> None:
         """Change the rate limit of a running job. A job that started without a limit stays unlimited."""
-        if isinstance(self.budget, Gcra):
-            self.budget.pace(rate)
+        if isinstance(self.budget, RateLimiter):
+            self.budget.set_rate(rate)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -186,21 +191,21 @@ class JobPlugins:
         return (self.source, *[str(sink["plugin"]) for sink in self.spec.sink])
 
     @property
-    def budgeted(self) -> bool:
+    def needs_rate_limit(self) -> bool:
         """Whether the pipeline applies the rate limit per record, because the source does not apply it itself."""
         if not self.job.rate or self.job.letters:
             return False
-        return not self._host.registry.collector(self.source).limits_own_rate
+        return not self._host.registry.get_source(self.source).limits_own_rate
 
     @property
     def replayable(self) -> bool:
         """Whether the source can be read again from an earlier position."""
-        return bool(self.job.letters) or self._host.registry.collector(self.source).replayable
+        return bool(self.job.letters) or self._host.registry.get_source(self.source).replayable
 
     @property
     def deterministic(self) -> bool:
         """Whether the source yields the same batches when it is read again."""
-        return self._host.registry.collector(self.source).deterministic
+        return self._host.registry.get_source(self.source).deterministic
 
     async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
         """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
@@ -214,12 +219,12 @@ class JobPlugins:
         except Refused as refused:
             if refused.problem.status == 501:  # the worker of a runner without a ledger
                 return False
-            raise Retryable(f"cannot be stored: {refused}", give_up_after=_LEDGER_PATIENCE, code="ledger") from None
+            raise Retryable(f"cannot be stored: {refused}", give_up_after=_LEDGER_TIMEOUT, code="ledger") from None
         return True
 
-    def request(self) -> CollectRequest:
+    def build_request(self) -> CollectRequest:
         job = self.job
-        keyed = all_keyed(self.spec)
+        keyed = has_keys_in_all_sinks(self.spec)
         return CollectRequest(
             task=job.key.task,
             run=job.key.run,
@@ -232,12 +237,12 @@ class JobPlugins:
             replaced_positions=job.replaced,
         )
 
-    def collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
+    def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
         records, size = self._choose_batch_size(source)
         return CollectContext(
-            request=self.request(),
-            shard=self.job.plan or _WHOLE,
+            request=self.build_request(),
+            shard=self.job.plan or _SINGLE_SHARD,
             resume=resume,
             token=self.job.token,
             batch_records=records,
@@ -245,9 +250,9 @@ class JobPlugins:
             accepts_structs=structs and not self.spec.transform and self.job.since is None,
         )
 
-    def summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
-        """The summary of the run that this sink is to publish."""
-        job, chosen = self.job, self.spec.sink[index]
+    def build_summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
+        """Build the summary of the run that this sink is to publish."""
+        job, table = self.job, self.spec.sink[index]
         return RunSummary(
             task=job.key.task,
             run=job.sink_run,
@@ -255,16 +260,16 @@ class JobPlugins:
             shards=shards,
             records=records,
             complete=job.complete,
-            replaces=self._replaces(index),
+            replaces=self._should_replace(index),
             token=job.token,
-            key=chosen.get("key", ()) if chosen.get("mode") == "upsert" else (),
+            key=table.get("key", ()) if table.get("mode") == "upsert" else (),
         )
 
-    def _replaces(self, index: int) -> bool:
+    def _should_replace(self, index: int) -> bool:
         return self.job.replaces and self.spec.sink[index].get("mode") != "append"
 
-    def sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
-        job, chosen = self.job, self.spec.sink[index]
+    def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
+        job, table = self.job, self.spec.sink[index]
         return SinkContext(
             task=job.key.task,
             run=job.sink_run,
@@ -272,10 +277,10 @@ class JobPlugins:
             token=job.token,
             stream=self.stream,
             generation=job.generation,
-            key=chosen.get("key", ()),
-            mode=chosen.get("mode") or "append",
+            key=table.get("key", ()),
+            mode=table.get("mode") or "append",
             resume=job.resume,
-            replaces=self._replaces(index),
+            replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,
         )
 
@@ -283,54 +288,56 @@ class JobPlugins:
         """Return the batch size to aim for, as (records, bytes)."""
         limits = self.spec.limits
         records = limits.batch_records or source.default_batch_records
-        if self.budgeted:
-            records = max(1, min(records, int((self.job.rate or 0) * _SLICE)))
+        if self.needs_rate_limit:
+            records = max(1, min(records, int((self.job.rate or 0) * _MAX_BATCH_SECONDS)))
         size = limits.batch_bytes or 1 << 20
         return records, min(size, MAX_TENANT_BATCH_BYTES) if self.spec.isolated else size
 
-    def _options(self, kind: type[Plugin], chosen: Mapping[str, Any], words: frozenset[str]) -> tuple[Any, SecretHosts]:
-        """The options of a plugin, and the secrets in them."""
-        given = {key: value for key, value in chosen.items() if key not in words}
+    def _resolve_options(
+        self, plugin_class: type[Plugin], table: Mapping[str, Any], reserved_keys: frozenset[str]
+    ) -> tuple[Any, SecretHosts]:
+        """Return the options of a plugin, and the secrets in them."""
+        given = {key: value for key, value in table.items() if key not in reserved_keys}
         used: dict[str, _Secret] = {}
         try:
-            options = resolve_options(kind.Options, given, functools.partial(self._secret, used))
+            options = resolve_options(plugin_class.Options, given, functools.partial(self._read_secret, used))
         except OptionErrors as error:
             raise Permanent(
-                f"{error}; run `collect plugins show {chosen['plugin']}` to see its options", code="options"
+                f"{error}; run `collect plugins show {table['plugin']}` to see its options", code="options"
             ) from None
         secrets: dict[str, Sequence[str] | None] = {}
         for name, (value, hosts) in used.items():
-            if hosts is not None and (reason := check_recipients(name, hosts, list_recipients(kind, options))):
+            if hosts is not None and (reason := check_recipients(name, hosts, list_recipients(plugin_class, options))):
                 raise Permanent(f"{reason}; {HOST_REMEDY}", code="secret")
             secrets[value] = secrets.get(value) or hosts
         return options, secrets
 
-    def _secret(self, used: dict[str, _Secret], name: str) -> str:
-        """The secret's value. It is added to `used`, with its hosts."""
+    def _read_secret(self, used: dict[str, _Secret], name: str) -> str:
+        """Return the value of a secret, and add it to `used` with its hosts."""
         tenant, policy = self.job.tenant, self.job.policy
         if self.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
-            remedy = grant_remedy(tenant, "secrets", name)
+            remedy = explain_grant(tenant, "secrets", name)
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
-        value, _ = used[name] = used.get(name) or self._host.secrets.with_hosts(name)
+        value, _ = used[name] = used.get(name) or self._host.secrets.get_with_hosts(name)
         self.secret_values.add(value)
         return value
 
-    def _context(
-        self, kind: type[Plugin], chosen: Mapping[str, Any], words: frozenset[str], budget: Budget
+    def _build_context(
+        self, plugin_class: type[Plugin], table: Mapping[str, Any], reserved_keys: frozenset[str], budget: Budget
     ) -> PluginContext:
-        host, plugin = self._host, str(chosen["plugin"])
-        options, secrets = self._options(kind, chosen, words)
+        host, plugin = self._host, str(table["plugin"])
+        options, secrets = self._resolve_options(plugin_class, table, reserved_keys)
         return PluginContext(
             options=options,
             roots=host.roots,
             budget=budget,
             metrics=host.metrics(plugin),
             clock=host.clock,
-            log=functools.partial(self._log, plugin),
-            alert=self.alert,
+            log=functools.partial(self._log_masked, plugin),
+            alert=self.raise_alert,
             http=host.http,
             network=host.network,
-            locks=None if host.ask is None else TaskLocks(host.ask, self.job.tenant, self._holder),
+            locks=None if host.ask is None else TaskLocks(host.ask, self.job.tenant, self._describe_holder),
             isolated=self.spec.isolated,
             secrets=secrets,
             max_download=self._find_download_limit(),
@@ -348,20 +355,20 @@ class JobPlugins:
         return min((quota for quota in quotas if quota is not None), default=None)
 
     def _find_download_limit(self) -> int:
-        """The limit of the node, or a quota of the tenant if that is lower."""
+        """Return the limit of the node, or a quota of the tenant if that is lower."""
         limit: int = getattr(self._host.network, "max_download", MAX_DOWNLOAD)
         return limit if self.byte_quota is None else min(limit, self.byte_quota)
 
-    async def alert(self, text: str, *, critical: bool = False) -> None:
+    async def raise_alert(self, text: str, *, critical: bool = False) -> None:
         if self._host.ask is not None:
-            masked = clean(scrub(text, self.secret_values))
+            masked = replace_surrogates(mask_secrets(text, self.secret_values))
             await self._host.ask(RaiseAlert(self.job.tenant, self.key.task, self.spec.name, masked, critical))
 
-    def _holder(self) -> str:
+    def _describe_holder(self) -> str:
         key = self.key
         return f"task {key.task}" + (f" shard {key.shard}" if key.shard else "")
 
-    def _log(self, plugin: str, event: str, **fields: Any) -> None:
+    def _log_masked(self, plugin: str, event: str, **fields: Any) -> None:
         if self.secret_values:
-            event, fields = scrub_record(event, self.secret_values), scrub_record(fields, self.secret_values)
+            event, fields = mask_record(event, self.secret_values), mask_record(fields, self.secret_values)
         self._host.log(event, plugin=plugin, task=self.key.task, **fields)

@@ -5,25 +5,25 @@ from pathlib import Path
 
 from collect_node.plugin.context import Program
 from node.config.config import Config
-from plugins.bridges.process import search_path
+from plugins.bridges.process import build_search_path
 
 
-def environments(config: Config) -> Path:
-    """The folder in which `collect connectors install` makes an environment for each name."""
+def locate_environments(config: Config) -> Path:
+    """Return the folder in which `collect connectors install` creates the virtual environments."""
     return config.node.data_dir / "connectors"
 
 
-def programs_of(config: Config) -> dict[str, Program]:
+def list_programs(config: Config) -> dict[str, Program]:
     return {
-        name: Program(command, str(environments(config) / name / "bin"))
+        name: Program(command, str(locate_environments(config) / name / "bin"))
         for name, command in config.exec.programs.items()
     }
 
 
-def executables(config: Config) -> dict[str, str]:
-    """Name -> file, for the allowed programs that are installed."""
+def find_executables(config: Config) -> dict[str, str]:
+    """Map the name of each allowed and installed program to its file."""
     return {
         name: file
-        for name, program in programs_of(config).items()
-        if (file := shutil.which(program.command[0], path=search_path(program)))
+        for name, program in list_programs(config).items()
+        if (file := shutil.which(program.command[0], path=build_search_path(program)))
     }

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 log = get_logger(__name__)
 
-DEFAULT = "default"
+DEFAULT_ROOT = "default"
 _ROOTED = re.compile(r"([A-Za-z0-9_-]+):(.*)", re.DOTALL)
 _MACHINE_ID = Path("/etc/machine-id")
 
@@ -47,10 +47,10 @@ class FolderRoots:
         self._roots = {name: Path(folder) for name, folder in roots.items()}
         self.private = tuple(private)
 
-    def names(self) -> frozenset[str]:
+    def list_names(self) -> frozenset[str]:
         return frozenset(self._roots)
 
-    def folders(self) -> dict[str, Path]:
+    def get_folders(self) -> dict[str, Path]:
         return dict(self._roots)
 
     def resolve(self, path: str) -> Path:
@@ -60,14 +60,14 @@ class FolderRoots:
         `..`, an absolute path or a link), if it contains a NUL character, or if it is neither a file nor a
         folder.
         """
-        root, relative = split(path)
-        real = _inside(self._folder(path), relative, root)
+        root, relative = split_root(path)
+        real = _resolve_inside(self._find_folder(path), relative, root)
         if (
             real.name in RESERVED_NAMES
             or any(real.is_relative_to(private.resolve()) for private in self.private)
             or is_in_data_dir(real)
         ):
-            raise _refusal(f"path {path!r}: belongs to a node, so tasks cannot use it; use another folder")
+            raise _build_path_error(f"path {path!r}: belongs to a node, so tasks cannot use it; use another folder")
         return real
 
     def open_tree(self, path: str) -> tuple[Tree, str]:
@@ -75,24 +75,24 @@ class FolderRoots:
 
         Raises Permanent (code "path") as `resolve` does for an unknown root and for a NUL character.
         """
-        return Tree(self._folder(path), self.private), split(path)[1]
+        return Tree(self._find_folder(path), self.private), split_root(path)[1]
 
-    def _folder(self, path: str) -> Path:
-        root, relative = split(path)
+    def _find_folder(self, path: str) -> Path:
+        root, relative = split_root(path)
         folder = self._roots.get(root)
         if folder is None:
             known = ", ".join(sorted(self._roots)) or "none"
-            raise _refusal(
+            raise _build_path_error(
                 f"path {path!r}: this node has no root {root!r} (known: {known}); "
                 f"declare [roots.{root}] in node.toml or use a known one"
             )
         if "\0" in relative:
-            raise _refusal(f"path {path!r}: contains a NUL character; remove it")
+            raise _build_path_error(f"path {path!r}: contains a NUL character; remove it")
         return folder
 
 
-def roots_of(config: "Config") -> FolderRoots:
-    """The roots of a node with this configuration. Its node.toml, its keys and its backup are closed to tasks."""
+def build_roots(config: "Config") -> FolderRoots:
+    """Build the roots of a node. Tasks cannot open its node.toml, its keys or its backup."""
     passwords = (store.password_file for store in config.stores.values())
     keys = (
         config.source,
@@ -101,27 +101,27 @@ def roots_of(config: "Config") -> FolderRoots:
         config.http.tls_key,
         config.mesh.key_file,
         *config.encryption.files,
-        _backup_in_a_root(config),
+        _find_backup_folder(config),
     )
     return FolderRoots({name: root.path for name, root in config.roots.items()}, filter(None, keys))
 
 
-def _backup_in_a_root(config: "Config") -> Path | None:
-    """The backup folder, if it is inside a root. Tasks check every private path, and a share elsewhere might hang."""
+def _find_backup_folder(config: "Config") -> Path | None:
+    """Return the backup folder if it is inside a root. Tasks check every private path, and a share might hang."""
     if not config.backup.url or "://" in config.backup.url:
         return None
     folder = Path(config.backup.url).resolve()
     return folder if any(folder.is_relative_to(root.path.resolve()) for root in config.roots.values()) else None
 
 
-def split(path: str) -> tuple[str, str]:
+def split_root(path: str) -> tuple[str, str]:
     """Split `root:relative` into (root, relative). Without a root it is `default`."""
     if rooted := _ROOTED.fullmatch(path):
         return rooted[1], rooted[2]
-    return DEFAULT, path
+    return DEFAULT_ROOT, path
 
 
-def fingerprint(path: Path) -> str:
+def fingerprint_folder(path: Path) -> str:
     """Identify a folder: two nodes with the same fingerprint see the same folder.
 
     The fingerprint covers the machine, the real path, the file system and the inode. A missing folder is
@@ -130,11 +130,11 @@ def fingerprint(path: Path) -> str:
     path.mkdir(parents=True, exist_ok=True)
     real = path.resolve()
     status = real.stat()
-    parts = (_machine(), str(real), str(status.st_dev), str(status.st_ino))
+    parts = (_read_machine_id(), str(real), str(status.st_dev), str(status.st_ino))
     return hashlib.blake2b("\0".join(parts).encode(), digest_size=16).hexdigest()
 
 
-def shared_fingerprint(path: Path, previous: str = "") -> str:
+def fingerprint_shared_folder(path: Path, previous: str = "") -> str:
     """Identify a folder that is declared `shared` on several hosts, by the id in its marker file.
 
     The first node writes the marker. A host that has not mounted the share sees another marker, or none. If
@@ -194,29 +194,29 @@ def _write_id(file: BinaryIO, root_id: str) -> None:
     os.fsync(file.fileno())
 
 
-def _machine() -> str:
-    """The machine id, or the MAC address if the system has none."""
+def _read_machine_id() -> str:
+    """Return the machine id, or the MAC address if the system has none."""
     try:
-        found = _MACHINE_ID.read_text(encoding="ascii").strip()
+        machine_id = _MACHINE_ID.read_text(encoding="ascii").strip()
     except (OSError, UnicodeDecodeError):
-        found = ""
-    return found or f"{uuid.getnode():012x}"
+        machine_id = ""
+    return machine_id or f"{uuid.getnode():012x}"
 
 
-def _inside(folder: Path, relative: str, root: str) -> Path:
+def _resolve_inside(folder: Path, relative: str, root: str) -> Path:
     real_root = os.path.realpath(folder)
     real = Path(os.path.realpath(os.path.join(real_root, relative)))  # noqa: PTH118 -- an absolute path must win here
     if not real.is_relative_to(real_root) or relative.startswith("/"):
-        raise _refusal(
+        raise _build_path_error(
             f"path {relative!r}: lies outside of root {root!r}; use a path inside it, "
             f"or declare the other folder as a root in node.toml"
         )
-    if not _ordinary(real):
-        raise _refusal(f"path {relative!r} in root {root!r}: neither a file nor a folder; use one of these")
+    if not _is_file_or_folder(real):
+        raise _build_path_error(f"path {relative!r} in root {root!r}: neither a file nor a folder; use one of these")
     return real
 
 
-def _ordinary(path: Path) -> bool:
+def _is_file_or_folder(path: Path) -> bool:
     try:
         mode = path.stat().st_mode
     except OSError:
@@ -224,5 +224,5 @@ def _ordinary(path: Path) -> bool:
     return stat.S_ISREG(mode) or stat.S_ISDIR(mode)
 
 
-def _refusal(message: str) -> Permanent:
+def _build_path_error(message: str) -> Permanent:
     return Permanent(message, code="path")

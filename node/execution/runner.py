@@ -20,26 +20,26 @@ from collect_node.plugin import Retryable
 from collect_node.plugin.context import Program
 from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
-from node.core.protocol.jobs import UNLEASED, Bundle, BundleReport, Job, JobKey, Report
-from node.execution.bundle import BundleProgress, BundleQueue, BundleRun, is_simple
-from node.execution.job import GRACE, JobRun, refusal
-from node.execution.loop import JobLoop, StopReason, Turn
-from node.execution.plugin_context import Tally
-from node.execution.plugins import Cadence, JobPlugins, PluginHost, Registry, decode
+from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
+from node.execution.bundle import BundleProgress, BundleQueue, BundleRun, can_skip_pipeline
+from node.execution.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report
+from node.execution.loop import JobLoop, StopReason, TimeSlice
+from node.execution.plugin_context import PluginCounters
+from node.execution.plugins import Cadence, JobPlugins, PluginHost, PluginRegistry, decode_job_spec
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets
 from node.execution.watchdog import MemoryLimits
-from node.execution.worker_pool import Pool
+from node.execution.worker_pool import WorkerPool
 from node.execution.worker_process import Worker
-from node.execution.worker_protocol import Setup
-from plugins.http.session import Web
+from node.execution.worker_protocol import WorkerSetup
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 
-TICK = 0.25
+TICK_INTERVAL = 0.25
 """Seconds between two checks of deadlines and slow sources."""
 
-CLOSING = 10.0
+SHUTDOWN_TIMEOUT = 10.0
 """Seconds that running jobs get to commit when the node stops. After that their uncommitted rows are
 discarded.
 """
@@ -49,15 +49,15 @@ LARGE_BUNDLE = 100
 
 
 class _BundleEntry(NamedTuple):
-    """`members`: those not yet done and still in the bundle. `names`: the plugin names. `place`: where it runs."""
+    """`members`: those not yet done and still in the bundle. `names`: the plugin names. `executor`: where it runs."""
 
-    bundle: Bundle
+    bundle: JobBundle
     members: set[JobKey]
     names: tuple[str, ...]
-    place: BundleQueue | Worker
+    executor: BundleQueue | Worker
 
 
-class _Entry:
+class _JobEntry:
     """A job that has not sent its last report yet.
 
     `job_run`: set while the job runs on this event loop. `pooled`: the job runs in a worker process.
@@ -89,11 +89,11 @@ class Runner:
     def __init__(
         self,
         *,
-        registry: Registry,
+        registry: PluginRegistry,
         roots: FolderRoots,
         secrets: Secrets,
         network: NetworkRules,
-        on_report: Callable[[Report | BundleReport], None],
+        on_report: Callable[[JobReport | BundleReport], None],
         log: Callable[..., None],
         workers: int | None = None,
         worker_memory: int | None = None,
@@ -107,40 +107,40 @@ class Runner:
         cadence = cadence or Cadence()
         self._on_report = on_report
         self._registry = registry
-        self._web = Web(network)
+        self._web = SessionPool(network)
         self._sandboxes = Sandboxes(roots, network)
         self._policy_of = policy_of
-        self._tally = Tally()
-        self._entries: dict[JobKey, _Entry] = {}
+        self._counters = PluginCounters()
+        self._entries: dict[JobKey, _JobEntry] = {}
         self._bundles: dict[int, _BundleEntry] = {}
         self._numbers = itertools.count()
-        self._prompt: set[tuple[str, ...]] = set()
+        self._nonblocking_plugins: set[tuple[str, ...]] = set()
         """Sources and sinks that have run a job together without waiting."""
-        self._unleased: dict[JobKey, asyncio.Queue[Report]] = {}
-        self._ended: asyncio.Event | None = None
+        self._unleased: dict[JobKey, asyncio.Queue[JobReport]] = {}
+        self._all_ended: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._host = PluginHost(
             registry=registry,
             roots=roots,
             secrets=secrets,
-            metrics=self._tally.for_plugin,
+            metrics=self._counters.get_metrics,
             clock=clock,
             monotonic=time.monotonic,
             log=log,
-            turn=Turn(time.monotonic),
-            http=self._web.session,
+            turn=TimeSlice(time.monotonic),
+            http=self._web.get_session,
             network=network,
             sandboxes=self._sandboxes,
             ask=ask,
             programs=programs or {},
             cadence=cadence,
         )
-        self._loop: JobLoop[_Entry | BundleRun] = JobLoop(self._run, self._host.turn)
+        self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_item, self._host.turn)
         self._queue = BundleQueue(self._host, emit=self._on_progress, schedule=self._loop.add)
-        setup = Setup(
+        setup = WorkerSetup(
             registry=worker_registry,
-            roots={name: str(folder) for name, folder in roots.folders().items()},
+            roots={name: str(folder) for name, folder in roots.get_folders().items()},
             private=list(map(str, roots.private)),
             secrets=None if secrets.folder is None else str(secrets.folder),
             data_keys=secrets.cipher.keys,
@@ -150,19 +150,19 @@ class Runner:
         )
         size = workers or os.cpu_count() or 1
         self.memory = MemoryLimits(worker_memory)
-        self._pool = Pool(
+        self._pool = WorkerPool(
             setup,
             size,
             memory=self.memory,
             emit=self._on_job_report,
             on_progress=self._on_progress,
-            on_prompt=self._prompt.add,
+            on_prompt=self._nonblocking_plugins.add,
             log=log,
-            tally=self._tally,
+            tally=self._counters,
             ask=ask,
         )
 
-    def submit(self, job: Job) -> None:
+    def submit_job(self, job: Job) -> None:
         """Start the job.
 
         If a job with this key already runs, the token decides. With a newer token, the running job drains,
@@ -171,23 +171,23 @@ class Runner:
         """
         if self._closed:
             return
-        entry = self._entry(job.key)
+        entry = self._find_entry(job.key)
         if entry is None:
-            self._accept(job)
+            self._enqueue_job(job)
         elif job.token > (entry.successor or entry.job).token:
             entry.successor = job
             self._request_stop(entry, StopReason.DRAIN)
 
-    def submit_many(self, jobs: Iterable[Job]) -> None:
+    def submit_jobs(self, jobs: Iterable[Job]) -> None:
         """Start the jobs. A bundle also gets `BundleReport`s. None of its members may already be running here."""
-        if isinstance(jobs, Bundle) and not self._closed:
-            if (entry := self._together(jobs)) is not None:
+        if isinstance(jobs, JobBundle) and not self._closed:
+            if (entry := self._plan_bundle(jobs)) is not None:
                 self._bundles[number := next(self._numbers)] = entry
-                entry.place.start_bundle(number, Bundle(self._with_policy(jobs.first), jobs.specs))
+                entry.executor.start_bundle(number, JobBundle(self._attach_policy(jobs.first), jobs.specs))
                 return
             self._on_report(BundleReport(jobs, [], 0.0, last=True))
         for job in jobs:
-            self.submit(job)
+            self.submit_job(job)
 
     def stop_job(self, key: JobKey, *, drain: bool) -> None:
         """Stop the job; it reports "stopped" unless it finishes first. Unknown keys are ignored.
@@ -195,70 +195,71 @@ class Runner:
         `drain`: commit what was written before stopping. A job that waits for its source or its rate limit
         stops at once.
         """
-        entry = self._entry(key)
+        entry = self._find_entry(key)
         if entry is not None:
             entry.successor = None
             self._request_stop(entry, StopReason.DRAIN if drain else StopReason.STOP)
 
-    def pace_job(self, key: JobKey, rate: float) -> None:
+    def set_job_rate(self, key: JobKey, rate: float) -> None:
         """Change the rate limit of a running job to `rate` units per second. Unknown keys are ignored."""
         entry = self._entries.get(key)
         if entry is None:
             return
         entry.job = msgspec.structs.replace(entry.job, rate=rate)
         if entry.job_run is not None:
-            entry.job_run.plugins.pace(rate)
+            entry.job_run.plugins.set_rate(rate)
         elif entry.pooled:
-            self._pool.pace(key, rate)
+            self._pool.set_rate(key, rate)
 
-    def running(self) -> tuple[JobKey, ...]:
-        """The jobs that have not sent their last report yet."""
+    def list_running(self) -> tuple[JobKey, ...]:
+        """Return the jobs that have not sent their final report yet."""
         members = (key for entry in self._bundles.values() for key in entry.members)
         return tuple(dict.fromkeys((*self._entries, *members)))
 
     def __len__(self) -> int:
-        return len(self.running())
+        return len(self.list_running())
 
-    def metrics(self) -> dict[str, dict[str, int]]:
-        """The counters of all plugins since the start: plugin -> name -> sum."""
-        return self._tally.snapshot()
+    def get_plugin_counts(self) -> dict[str, dict[str, int]]:
+        """Return the counters of all plugins since the start: plugin -> name -> sum."""
+        return self._counters.copy_counts()
 
-    def processes(self) -> list[int]:
-        """The process ids of the workers."""
-        return self._pool.processes()
+    def list_worker_pids(self) -> list[int]:
+        return self._pool.list_pids()
 
-    async def run_in_worker(self, job: Job, seconds: float) -> Report:
-        """Run an `UNLEASED` job in a worker, which is killed after `seconds`. The core is not informed.
+    async def run_in_worker(self, job: Job, seconds: float) -> JobReport:
+        """Run an `UNLEASED_KINDS` job in a worker, which is killed after `seconds`. The core is not informed.
 
         The job may also wait that long for a worker. If the caller is cancelled, the job is stopped.
         """
         reports = self._unleased[job.key] = asyncio.Queue()
         try:
-            scopes = self.memory.scopes(job, decode(job.spec))
-            self._pool.submit(self._with_policy(job), timeout=seconds, scopes=scopes)
+            scopes = self.memory.find_scopes(job, decode_job_spec(job.spec))
+            self._pool.submit_job(self._attach_policy(job), timeout=seconds, scopes=scopes)
             async with asyncio.timeout(2 * seconds):
                 return await reports.get()
         except TimeoutError:
-            return refusal(job, Retryable("all worker processes are busy; try again", code="timeout"))
+            return build_refusal_report(job, Retryable("all worker processes are busy; try again", code="timeout"))
         finally:
-            self._pool.stop(job.key, drain=False)
+            self._pool.stop_job(job.key, drain=False)
             del self._unleased[job.key]
 
     async def start(self) -> None:
         """Start the timer that checks deadlines. Worker processes start on first use."""
-        self._timer = asyncio.get_running_loop().call_later(TICK, self._tick)
+        self._timer = asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
 
     async def close(self) -> None:
-        """Drain all jobs for at most `CLOSING` seconds, then stop the workers. Later jobs are ignored."""
+        """Drain all jobs for at most `SHUTDOWN_TIMEOUT` seconds, then stop the workers. Later jobs are ignored."""
         self._closed = True
-        for key in self.running():
+        for key in self.list_running():
             self.stop_job(key, drain=True)
         if self._entries:
-            self._ended = asyncio.Event()
+            self._all_ended = asyncio.Event()
             try:
-                await asyncio.wait_for(self._ended.wait(), CLOSING)
+                await asyncio.wait_for(self._all_ended.wait(), SHUTDOWN_TIMEOUT)
             except TimeoutError:
-                self._host.log("jobs did not end in time and were cut off", jobs=len(self._entries), seconds=CLOSING)
+                self._host.log(
+                    "jobs did not end in time and were cut off", jobs=len(self._entries), seconds=SHUTDOWN_TIMEOUT
+                )
         if self._timer is not None:
             self._timer.cancel()
         self._loop.cancel()
@@ -267,134 +268,136 @@ class Runner:
         await self._web.close()
         await self._sandboxes.close()
 
-    def _with_policy(self, job: Job) -> Job:
+    def _attach_policy(self, job: Job) -> Job:
         policy = self._policy_of(job.tenant)
         return job if policy is None else msgspec.structs.replace(job, policy=policy)
 
-    def _accept(self, job: Job) -> None:
-        entry = self._entries[job.key] = _Entry(job)
+    def _enqueue_job(self, job: Job) -> None:
+        entry = self._entries[job.key] = _JobEntry(job)
         self._loop.add(entry, job.tenant)
 
-    def _entry(self, key: JobKey) -> _Entry | None:
-        """The job's entry. For a member of a bundle, it is created now."""
-        for shared in self._bundles.values():
-            if key in shared.members and key not in self._entries:
-                entry = self._entries[key] = _Entry(shared.bundle.job(key))
-                entry.bundled = shared.place
+    def _find_entry(self, key: JobKey) -> _JobEntry | None:
+        """Return the job's entry. For a member of a bundle, create it now."""
+        for bundle_entry in self._bundles.values():
+            if key in bundle_entry.members and key not in self._entries:
+                entry = self._entries[key] = _JobEntry(bundle_entry.bundle.build_job(key))
+                entry.bundled = bundle_entry.executor
         return self._entries.get(key)
 
-    def _run(self, item: _Entry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
-        return self._run_job(item, task) if isinstance(item, _Entry) else self._queue.run(item)
+    def _run_item(self, item: _JobEntry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
+        return self._run_job(item, task) if isinstance(item, _JobEntry) else self._queue.run_bundle(item)
 
-    async def _run_job(self, entry: _Entry, task: "asyncio.Task[None]") -> None:
-        job = self._with_policy(entry.job)
+    async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
+        job = self._attach_policy(entry.job)
         if entry.stop_reason is not None:
-            stopped = Report(key=job.key, state="stopped", token=job.token, position=job.resume)
+            stopped = JobReport(key=job.key, state="stopped", token=job.token, position=job.resume)
             self._on_job_report(msgspec.structs.replace(stopped, attempt=job.attempt))
             return
         try:
             plugins = JobPlugins(job, self._host)
-            scopes = self.memory.scopes(job, plugins.spec) if self.memory.limits else ()
+            scopes = self.memory.find_scopes(job, plugins.spec) if self.memory.limits else ()
             if not scopes and job.key.task not in self._pool.suspects.records and self._is_inline(plugins):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
                 timeout = plugins.spec.limits.timeout
                 entry.pooled = True
-                self._pool.submit(job, timeout=None if timeout is None else timeout + 2 * GRACE, scopes=scopes)
+                self._pool.submit_job(
+                    job, timeout=None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS, scopes=scopes
+                )
                 if plugins.spec.schedule is not None:
                     self._pool.keep_warm(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
-            self._on_job_report(refusal(job, error))
+            self._on_job_report(build_refusal_report(job, error))
             return
         if entry.job_run is not None:
             await entry.job_run.run(task)
-            if entry.job_run.prompt:
-                self._prompt.add(plugins.names)
+            if entry.job_run.ran_without_waiting:
+                self._nonblocking_plugins.add(plugins.names)
 
-    def _together(self, bundle: Bundle) -> _BundleEntry | None:
-        """The entry for running the bundle as a whole, or None if its members must run one by one."""
+    def _plan_bundle(self, bundle: JobBundle) -> _BundleEntry | None:
+        """Return the entry for running the bundle as a whole, or None if its members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
-            plugins = JobPlugins(self._with_policy(bundle.first), self._host)
-            simple = plugins.names in self._prompt and is_simple(plugins, self._host)
-            if simple and (place := self._place(plugins, len(bundle.specs))) is not None:
-                return _BundleEntry(bundle, set(bundle.specs), plugins.names, place)
+            plugins = JobPlugins(self._attach_policy(bundle.first), self._host)
+            simple = plugins.names in self._nonblocking_plugins and can_skip_pipeline(plugins, self._host)
+            if simple and (executor := self._choose_executor(plugins, len(bundle.specs))) is not None:
+                return _BundleEntry(bundle, set(bundle.specs), plugins.names, executor)
         return None
 
-    def _place(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker | None:
-        scopes = self.memory.scopes(plugins.job, plugins.spec)
+    def _choose_executor(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker | None:
+        scopes = self.memory.find_scopes(plugins.job, plugins.spec)
         if scopes or not self._is_inline(plugins):
-            return self._pool.choose(plugins.job.tenant, scopes)
-        spare = self._pool.spare(plugins.job.tenant, members) if members >= LARGE_BUNDLE else None
+            return self._pool.choose_worker(plugins.job.tenant, scopes)
+        spare = self._pool.find_spare_worker(plugins.job.tenant, members) if members >= LARGE_BUNDLE else None
         return spare or self._queue
 
     def _on_progress(self, progress: BundleProgress) -> None:
-        shared = self._bundles.get(progress.number)
-        if shared is None:
+        bundle_entry = self._bundles.get(progress.number)
+        if bundle_entry is None:
             return
-        progress.remove_from(shared.members)
-        if not shared.members:
+        progress.remove_from(bundle_entry.members)
+        if not bundle_entry.members:
             del self._bundles[progress.number]
         if progress.slow:
-            self._prompt.discard(shared.names)
-        last = progress.last or not shared.members
-        self._on_report(BundleReport(shared.bundle, progress.done, progress.seconds, last))
+            self._nonblocking_plugins.discard(bundle_entry.names)
+        last = progress.last or not bundle_entry.members
+        self._on_report(BundleReport(bundle_entry.bundle, progress.done, progress.seconds, last))
         for _, keys in progress.done:
             for key in self._entries.keys() & keys:  # it was told to stop, but too late
-                if (successor := self._end(key)) is not None:
-                    self.submit(successor)
+                if (successor := self._remove_entry(key)) is not None:
+                    self.submit_job(successor)
         for key, report in progress.left.items():
-            self._left_bundle(shared.bundle.job(key), report)
+            self._on_member_left(bundle_entry.bundle.build_job(key), report)
 
-    def _left_bundle(self, job: Job, last: Report | None) -> None:
-        entry = self._entries.setdefault(job.key, _Entry(job))
+    def _on_member_left(self, job: Job, final_report: JobReport | None) -> None:
+        entry = self._entries.setdefault(job.key, _JobEntry(job))
         entry.bundled = None
-        if last is None:
+        if final_report is None:
             self._loop.add(entry, job.tenant)
         else:
-            self._on_job_report(last)
+            self._on_job_report(final_report)
 
     def _is_inline(self, plugins: JobPlugins) -> bool:
-        """Whether all plugins of the job may run on this event loop."""
+        """Check whether all plugins of the job may run on this event loop."""
         spec, registry, kind = plugins.spec, self._registry, plugins.job.key.kind
-        if kind != "publish" and not plugins.job.letters and not registry.collector(plugins.source).inline:
+        if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:
             return False
         if kind == "plan":
             return True
         for sink in spec.sink:
-            if not registry.sink(str(sink["plugin"])).inline:
+            if not registry.get_sink(str(sink["plugin"])).inline:
                 return False
-        return all(registry.transform(str(step["plugin"])).inline for step in spec.transform)
+        return all(registry.get_transform(str(step["plugin"])).inline for step in spec.transform)
 
-    def _request_stop(self, entry: _Entry, reason: StopReason) -> None:
+    def _request_stop(self, entry: _JobEntry, reason: StopReason) -> None:
         entry.stop_reason = reason
         if entry.job_run is not None:
             entry.job_run.control.request_stop(reason)
         elif entry.bundled is not None:
             entry.bundled.stop_member(entry.job.key, reason)
         elif entry.pooled:
-            self._pool.stop(entry.job.key, drain=reason is StopReason.DRAIN)
+            self._pool.stop_job(entry.job.key, drain=reason is StopReason.DRAIN)
 
-    def _on_job_report(self, report: Report) -> None:
-        if report.key.kind in UNLEASED:
+    def _on_job_report(self, report: JobReport) -> None:
+        if report.key.kind in UNLEASED_KINDS:
             if report.key in self._unleased:
                 self._unleased[report.key].put_nowait(report)
             return
-        successor = self._end(report.key) if report.state != "progress" else None
+        successor = self._remove_entry(report.key) if report.state != "progress" else None
         self._on_report(report)
         if successor is not None:
-            self.submit(successor)
+            self.submit_job(successor)
 
-    def _end(self, key: JobKey) -> Job | None:
+    def _remove_entry(self, key: JobKey) -> Job | None:
         entry = self._entries.pop(key, None)
-        if self._ended is not None and not self._entries:
-            self._ended.set()
+        if self._all_ended is not None and not self._entries:
+            self._all_ended.set()
         return None if entry is None else entry.successor
 
-    def _tick(self) -> None:
+    def _on_tick(self) -> None:
         loop = asyncio.get_running_loop()
         now = time.monotonic()
         for entry in list(self._entries.values()):
             if entry.job_run is not None:
-                entry.job_run.tick(now)
-        self._pool.tick(loop.time())
-        self._timer = loop.call_later(TICK, self._tick)
+                entry.job_run.on_tick(now)
+        self._pool.on_tick(loop.time())
+        self._timer = loop.call_later(TICK_INTERVAL, self._on_tick)

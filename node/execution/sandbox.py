@@ -6,8 +6,8 @@ from typing import NamedTuple
 from collect_node.plugin import Permanent
 from collect_node.schema.access import TenantPolicy
 from node.execution.roots import FolderRoots
-from node.spec.tenant_grants import folders_for, grant_remedy
-from plugins.http.session import Web
+from node.spec.tenant_grants import explain_grant, list_tenant_folders
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 
 
@@ -17,29 +17,29 @@ class TenantRules(NetworkRules):
     def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
         granted = list(map(ipaddress.ip_network, networks))
         both = [
-            max(one, other, key=lambda network: network.prefixlen)
-            for one in node.allow
+            max(allowed, other, key=lambda network: network.prefixlen)
+            for allowed in node.allow
             for other in granted
-            if one.overlaps(other)
+            if allowed.overlaps(other)
         ]
         super().__init__(**{**node.arguments, "allow": both})
         self._node, self._tenant = node, tenant
 
     def check(self, host: str, address: str) -> None:
         self._node.check(host, address)
-        if (reason := self.refusal(address)) is not None:
-            remedy = grant_remedy(self._tenant, "networks", address)
+        if (reason := self.find_block_reason(address)) is not None:
+            remedy = explain_grant(self._tenant, "networks", address)
             raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
 
 
-def roots_for(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:
-    return FolderRoots(folders_for(tenant, policy, roots.folders()), roots.private)
+def build_tenant_roots(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:
+    return FolderRoots(list_tenant_folders(tenant, policy, roots.get_folders()), roots.private)
 
 
 class Sandbox(NamedTuple):
     roots: FolderRoots
     network: NetworkRules
-    web: Web
+    web: SessionPool
 
 
 class Sandboxes:
@@ -47,15 +47,15 @@ class Sandboxes:
 
     def __init__(self, roots: FolderRoots, network: NetworkRules) -> None:
         self._roots, self._network = roots, network
-        self._made: dict[object, Sandbox] = {}
+        self._sandboxes: dict[object, Sandbox] = {}
 
-    def of(self, tenant: str, policy: TenantPolicy) -> Sandbox:
+    def get_or_create(self, tenant: str, policy: TenantPolicy) -> Sandbox:
         key = tenant, policy.roots, policy.networks
-        if key not in self._made:
+        if key not in self._sandboxes:
             rules = TenantRules(self._network, tenant, policy.networks)
-            self._made[key] = Sandbox(roots_for(tenant, policy, self._roots), rules, Web(rules))
-        return self._made[key]
+            self._sandboxes[key] = Sandbox(build_tenant_roots(tenant, policy, self._roots), rules, SessionPool(rules))
+        return self._sandboxes[key]
 
     async def close(self) -> None:
-        for sandbox in self._made.values():
+        for sandbox in self._sandboxes.values():
             await sandbox.web.close()

@@ -22,7 +22,7 @@ from plugins.option_decoding import MASK
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 
-PREFIX = "COLLECT_SECRET_"
+VARIABLE_PREFIX = "COLLECT_SECRET_"
 HOSTS_VARIABLE, HOSTS_FILE = "__HOSTS", ".hosts"
 """Suffixes for the name of a secret. No secret's own name may end with one."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.hosts)")
@@ -36,19 +36,19 @@ class Secrets:
     ) -> None:
         self.folder, self.cipher = folder, cipher
         self._environment = os.environ if environment is None else environment
-        self._variables = {key[len(PREFIX) :] for key in self._environment if key.startswith(PREFIX)}
+        self._variables = {key[len(VARIABLE_PREFIX) :] for key in self._environment if key.startswith(VARIABLE_PREFIX)}
 
-    def names(self) -> frozenset[str]:
-        """The names of the secrets that this node has. Values are not read."""
-        found = set(self._variables)
+    def list_names(self) -> frozenset[str]:
+        """Return the names of the secrets that this node has. Values are not read."""
+        names = set(self._variables)
         if self.folder is not None:
             with contextlib.suppress(OSError):  # an unreadable folder counts as empty
-                found.update(entry.name for entry in self.folder.iterdir())
-        return frozenset(filter(_NAME.fullmatch, found))
+                names.update(entry.name for entry in self.folder.iterdir())
+        return frozenset(filter(_NAME.fullmatch, names))
 
-    def hosts(self, name: str) -> tuple[str, ...] | None:
-        """The hosts that the secret may go to; None: all. If their list cannot be read, it counts as empty."""
-        listed = self._environment.get(PREFIX + name + HOSTS_VARIABLE)
+    def read_hosts(self, name: str) -> tuple[str, ...] | None:
+        """Return the hosts that the secret may be sent to, or None for all. An unreadable list counts as empty."""
+        listed = self._environment.get(VARIABLE_PREFIX + name + HOSTS_VARIABLE)
         if listed is None and self.folder is not None:
             try:
                 listed = (self.folder / (name + HOSTS_FILE)).read_text(encoding="utf-8")
@@ -58,9 +58,9 @@ class Secrets:
                 return ()
         return None if listed is None else tuple(listed.replace(",", " ").split())
 
-    def bindings(self) -> dict[str, tuple[str, ...]]:
-        """The secrets that are bound, with their hosts."""
-        return {name: hosts for name in sorted(self.names()) if (hosts := self.hosts(name)) is not None}
+    def list_bindings(self) -> dict[str, tuple[str, ...]]:
+        """Return the secrets that are restricted to certain hosts, with those hosts."""
+        return {name: hosts for name in sorted(self.list_names()) if (hosts := self.read_hosts(name)) is not None}
 
     def get(self, name: str) -> str:
         """The value of a secret.
@@ -68,89 +68,91 @@ class Secrets:
         Raises Retryable (code "secret") if this node has no value: it may be added later, or another node may
         have it. Raises Permanent if `name` is not a valid name.
         """
-        if not valid_name(name):
+        if not is_valid_name(name):
             raise Permanent(f"secret {name!r}: not a valid name; use up to 64 letters, digits, _ . -", code="secret")
-        value = self._environment.get(PREFIX + name)
+        value = self._environment.get(VARIABLE_PREFIX + name)
         if value is None and self.folder is not None:
-            value = _read(self.folder / name, name, self.cipher)
+            value = _read_secret_file(self.folder / name, name, self.cipher)
         if not value:
-            raise _refusal(
-                f"secret {name!r}: this node has no value for it; set the environment variable {PREFIX}{name} "
+            raise _build_secret_error(
+                f"secret {name!r}: this node has no value for it; set the environment variable {VARIABLE_PREFIX}{name} "
                 f"or write it to secrets/{name} in the data directory (mode 0600)"
             )
         return value
 
-    def with_hosts(self, name: str) -> tuple[str, tuple[str, ...] | None]:
+    def get_with_hosts(self, name: str) -> tuple[str, tuple[str, ...] | None]:
         """The value of a secret and its hosts. They are consistent even while both are being replaced.
 
         Raises as `get` does.
         """
-        value, hosts = self.get(name), self.hosts(name)
+        value, hosts = self.get(name), self.read_hosts(name)
         if self.get(name) != value:
-            raise _refusal(f"secret {name!r}: it is being replaced")
+            raise _build_secret_error(f"secret {name!r}: it is being replaced")
         return value, hosts
 
-    def variable(self, name: str) -> str | None:
-        """The environment variable that sets the secret or its hosts, if any. It overrides the file."""
-        variables = (PREFIX + name, PREFIX + name + HOSTS_VARIABLE)
+    def find_variable(self, name: str) -> str | None:
+        """Return the environment variable that sets the secret or its hosts, if any. It overrides the file."""
+        variables = (VARIABLE_PREFIX + name, VARIABLE_PREFIX + name + HOSTS_VARIABLE)
         return next((variable for variable in variables if variable in self._environment), None)
 
-    def store(self, name: str, value: str, hosts: Iterable[str] | None) -> None:
+    def put(self, name: str, value: str, hosts: Iterable[str] | None) -> None:
         """Write the secret to the data directory. Raises OSError; then this node has no value for it."""
         assert self.folder is not None
-        bound = self.folder / (name + HOSTS_FILE)
+        hosts_file = self.folder / (name + HOSTS_FILE)
         # Delete the old value first, so that it is never sent to the new hosts.
         (self.folder / name).unlink(missing_ok=True)
         if hosts is None:
-            bound.unlink(missing_ok=True)
+            hosts_file.unlink(missing_ok=True)
         else:
-            replace_file(bound, "".join(f"{host}\n" for host in hosts).encode())
+            replace_file(hosts_file, "".join(f"{host}\n" for host in hosts).encode())
         replace_file(self.folder / name, self.cipher.encrypt(value.encode()))
 
     def encrypt_all(self) -> None:
         """Encrypt all files with the newest key. Links and files on a read-only mount stay as they are."""
         assert self.folder is not None
-        for name in self.names():
+        for name in self.list_names():
             path = self.folder / name
             with contextlib.suppress(OSError, Retryable):
-                if not path.is_symlink() and (value := _read(path, name, self.cipher)):
+                if not path.is_symlink() and (value := _read_secret_file(path, name, self.cipher)):
                     replace_file(path, self.cipher.encrypt(value.encode()))
 
     def delete(self, name: str) -> bool:
         """Remove the secret from the data directory. Returns whether it was there. Raises OSError."""
         assert self.folder is not None
-        there = (self.folder / name).exists()
+        existed = (self.folder / name).exists()
         for path in (self.folder / name, self.folder / (name + HOSTS_FILE)):
             path.unlink(missing_ok=True)
-        return there
+        return existed
 
 
-def valid_name(name: str) -> bool:
+def is_valid_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def _read(path: Path, name: str, cipher: Cipher) -> str | None:
+def _read_secret_file(path: Path, name: str, cipher: Cipher) -> str | None:
     try:
         mode = stat.S_IMODE(path.stat().st_mode)
         if mode & 0o077:
-            raise _refusal(
+            raise _build_secret_error(
                 f"secret {name!r}: other users can read secrets/{name} (mode {mode:04o}); run chmod 600 on it"
             )
         return cipher.decrypt(path.read_bytes()).decode().rstrip("\r\n")
     except Undecryptable as error:
-        raise _refusal(f"secret {name!r}: {error}; check encryption.key, or store the secret again") from None
+        raise _build_secret_error(
+            f"secret {name!r}: {error}; check encryption.key, or store the secret again"
+        ) from None
     except FileNotFoundError:
         return None
     except (OSError, UnicodeDecodeError) as error:
-        raise _refusal(f"secret {name!r}: secrets/{name} cannot be read ({type(error).__name__})") from None
+        raise _build_secret_error(f"secret {name!r}: secrets/{name} cannot be read ({type(error).__name__})") from None
 
 
-def _refusal(message: str) -> Retryable:
+def _build_secret_error(message: str) -> Retryable:
     return Retryable(message, code="secret")
 
 
-def scrub(text: str, values: Iterable[str]) -> str:
-    """`text` with all secret values masked. If it was cut off within a value, the part at the end is masked too."""
+def mask_secrets(text: str, values: Iterable[str]) -> str:
+    """Mask all secret values in `text`, including the start of a value at the end of a truncated text."""
     secrets = frozenset(values)
     text = mask_text(text, secrets)
     for value in secrets:
@@ -160,17 +162,17 @@ def scrub(text: str, values: Iterable[str]) -> str:
     return text
 
 
-def clean(text: str) -> str:
-    """`text` without lone surrogates, so that it can be stored."""
+def replace_surrogates(text: str) -> str:
+    """Replace lone surrogates, so that the text can be stored."""
     return text.encode("utf-8", "replace").decode()
 
 
-def scrub_record(record: Any, values: Iterable[str]) -> Any:
-    """A JSON value with the secrets masked in all strings, including keys."""
+def mask_record(record: Any, values: Iterable[str]) -> Any:
+    """Mask the secrets in all strings of a JSON value, including keys."""
     if isinstance(record, str):
-        return scrub(record, values)
+        return mask_secrets(record, values)
     if isinstance(record, dict):
-        return {scrub_record(key, values): scrub_record(value, values) for key, value in record.items()}
+        return {mask_record(key, values): mask_record(value, values) for key, value in record.items()}
     if isinstance(record, list | tuple):
-        return [scrub_record(item, values) for item in record]
+        return [mask_record(item, values) for item in record]
     return record

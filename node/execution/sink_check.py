@@ -22,7 +22,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, Retryable, Sink, SinkHistory
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, TaskPast, position_digest
+from node.core.protocol.jobs import Job, TaskPast, hash_position
 from node.execution.plugins import JobPlugins
 from state.facts import FIRST_RUN, Millis
 
@@ -65,7 +65,7 @@ class SinkFacts(msgspec.Struct, frozen=True, kw_only=True):
     replayable: bool = True
 
 
-class Conflict(msgspec.Struct, frozen=True):
+class ConflictReason(msgspec.Struct, frozen=True):
     """Why a run must stop. `acceptance`: what the user accepts by continuing; "" if the task cannot continue."""
 
     code: str
@@ -94,9 +94,9 @@ class ShardsLost(Retryable):
         self.shards = shards
 
 
-def find_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> Conflict | None:
+def find_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
     """Decide whether the run may write to the sink. Returns None if it may."""
-    conflict = _compare(job, spec, past, sink)
+    conflict = _compare_with_sink(job, spec, past, sink)
     if conflict is None:
         return None
     # The first run of a newer generation replaces what the sink has. Only a run that starts over may do that.
@@ -110,9 +110,9 @@ def find_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> 
     return None if past.accept_sink and conflict.acceptance else conflict
 
 
-def _compare(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> Conflict | None:
+def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
     history, identity = sink.history, sink.identity
-    superseded = _newest_generation(sink) > job.generation
+    superseded = _find_newest_generation(sink) > job.generation
     unknown = _has_unknown_run(job, past, sink)
     # Version 1.0.0 stored no identity. The id of a task without a name is random, so such a sink is its own.
     suspicious = spec.name is not None and (unknown or sink.has_leftovers)
@@ -123,17 +123,17 @@ def _compare(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> Confl
             f"it was written by another task with the same name{submitted}: a task of another mesh, or one that was "
             "deleted. If that task is still in use, choose another destination"
         )
-        return Conflict("sink-foreign", reason, "" if superseded else "keep its records and add to them")
+        return ConflictReason("sink-foreign", reason, "" if superseded else "keep its records and add to them")
     went_back = "the mesh was probably restored from an older backup, or has lost data"
     if superseded:
-        return Conflict("sink-ahead", f"it was written by a later version of this task; {went_back}")
+        return ConflictReason("sink-ahead", f"it was written by a later version of this task; {went_back}")
     if job.mode == "full":
         return None
     if unknown and not sink.deduplicates:
         reason = f"it has run {history.run}, which this mesh does not know, so records would be stored twice"
-        return Conflict("sink-ahead", f"{reason}; {went_back}", "accept duplicates")
+        return ConflictReason("sink-ahead", f"{reason}; {went_back}", "accept duplicates")
     if loss := _describe_loss(job, spec, past, sink):
-        return Conflict("sink-behind", loss, "accept the gap")
+        return ConflictReason("sink-behind", loss, "accept the gap")
     return None
 
 
@@ -141,7 +141,7 @@ def _format_time(ms: int) -> str:
     return f"{dt.datetime.fromtimestamp(ms / 1000, dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def _newest_generation(sink: SinkFacts) -> int:
+def _find_newest_generation(sink: SinkFacts) -> int:
     return max(sink.history.generation, sink.identity.generation if sink.identity else 0)
 
 
@@ -195,7 +195,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
         return
     facts = await _read_facts(plugins, index, sink, task)
     if conflict := find_conflict(job, plugins.spec, past, facts):
-        raise _explain(plugins, conflict, _newest_generation(facts))
+        raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
     identity = TaskIdentity(created_ms=past.created_ms[0], request=past.request, generation=job.generation)
     if job.mode != "full":
         identity = msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
@@ -205,7 +205,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
     history = facts.history
     repeats = job.mode != "full" and not facts.deduplicates and history.run != job.sink_run
     if repeats and _has_later_run(job, past, history):
-        await plugins.alert(
+        await plugins.raise_alert(
             f"sink {plugins.spec.sink[index]['plugin']} has the records of run {history.run}, which did not move the "
             f"task's cursor; run {job.key.run} may store them a second time"
         )
@@ -222,7 +222,7 @@ async def _read_facts(plugins: JobPlugins, index: int, sink: Sink, task: str) ->
         missing = await sink.verify_published(task, accept=past.accept_sink or spec.expect.consumed)
     is_new = job.sink_run == FIRST_RUN and not (_has_begun(job) or past.later_runs)
     if identity is None and spec.name and is_new:
-        positions = await sink.verify_shards(plugins.sink_context(index), ("plan", "0"), discard=False)
+        positions = await sink.verify_shards(plugins.build_sink_context(index), ("plan", "0"), discard=False)
         has_leftovers = any(position is not None for position in positions.values())
     return SinkFacts(
         history=history,
@@ -245,15 +245,15 @@ def _decode_identity(text: str) -> TaskIdentity | None:
 async def require_shards(plugins: JobPlugins, index: int, sink: Sink, reported: Mapping[str, int]) -> None:
     """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
 
-    `reported`: shard -> `position_digest`. A queue cannot deliver lost records again, so it raises SinkConflict.
+    `reported`: shard -> `hash_position`. A queue cannot deliver lost records again, so it raises SinkConflict.
     """
     job, past = plugins.job, plugins.job.past
     if past is None or not reported:
         return
     if not plugins.replayable and (past.accept_sink or index < len(plugins.spec.sink) - 1):
         return  # with a queue, only the last sink is certain to be at the reported position
-    positions = await sink.verify_shards(plugins.sink_context(index), [*reported], discard=plugins.replayable)
-    lost = [shard for shard, digest in reported.items() if position_digest(positions.get(shard)) != digest]
+    positions = await sink.verify_shards(plugins.build_sink_context(index), [*reported], discard=plugins.replayable)
+    lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
     if not lost:
         return
     history = await sink.read_history(job.key.task)
@@ -262,17 +262,19 @@ async def require_shards(plugins: JobPlugins, index: int, sink: Sink, reported: 
     if not plugins.replayable:
         raise explain_lost_commits(plugins)
     error = ShardsLost(lost)
-    await plugins.alert(f"sink {plugins.spec.sink[index]['plugin']}: {error}")
+    await plugins.raise_alert(f"sink {plugins.spec.sink[index]['plugin']}: {error}")
     raise error
 
 
 def explain_lost_commits(plugins: JobPlugins) -> SinkConflict:
     """Build the error for a sink that has lost commits of a source that delivers each record only once."""
     reason = "it has lost records that this run committed, and the source cannot deliver them again"
-    return _explain(plugins, Conflict("sink-behind", reason, "accept the gap"), plugins.job.generation)
+    return _build_conflict_error(
+        plugins, ConflictReason("sink-behind", reason, "accept the gap"), plugins.job.generation
+    )
 
 
-def _explain(plugins: JobPlugins, conflict: Conflict, generation: int) -> SinkConflict:
+def _build_conflict_error(plugins: JobPlugins, conflict: ConflictReason, generation: int) -> SinkConflict:
     spec = plugins.spec
     command = f"collect run {spec.name or plugins.job.key.task}"
     if spec.name and spec.tenant != "default":

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Batch, Checkpoint, Permanent, Position, RecordError, RecordsRefused, Sink
-from node.execution.dead_letters import DeadLetters, RejectStep
+from node.execution.dead_letters import DeadLetters, RejectionTracker
 from node.execution.plugins import JobPlugins
 from node.execution.sink_check import verify_sink
 
@@ -28,7 +28,7 @@ from node.execution.sink_check import verify_sink
 class ShardSink:
     """One sink of a shard.
 
-    `position`: what it has committed. `fed`: it takes part in the current reading. `finished`: the source was
+    `position`: what it has committed. `active`: it takes part in the current reading. `finished`: the source was
     read to its end for it. `earlier_rejects`: the records that it rejects in batches that it has already
     committed. The node that committed them may have died before it reported them. They count once the sink
     joins exactly at its position. None: do not collect more.
@@ -36,8 +36,8 @@ class ShardSink:
 
     __slots__ = (
         "_uncommitted",
+        "active",
         "earlier_rejects",
-        "fed",
         "finished",
         "ordinal",
         "plugin",
@@ -51,25 +51,25 @@ class ShardSink:
         self.ordinal = ordinal
         self.earlier_rejects: DeadLetters | None = earlier_rejects
         self.position: Position = None
-        self.fed = False
+        self.active = False
         self.finished = False
-        self._uncommitted: list[RejectStep] = []
+        self._uncommitted: list[RejectionTracker] = []
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
-        taken, rejects = await self._give(self.plugin.write, batch, letters)
+        taken, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
         if self.plugin.refuses_at_commit:
-            self._uncommitted.append(rejects or RejectStep(letters, batch, self.step, self.ordinal))
+            self._uncommitted.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
         return taken
 
     async def commit(self, to: Checkpoint) -> int:
         """Commit, unless the sink refuses records. These become dead letters; returns how many there are."""
         try:
-            if not same(self.position, to.position):
+            if not is_same_position(self.position, to.position):
                 await self.plugin.commit(self.position, to)
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
-            count = sum(batch.reject_own(errors) for batch in self._uncommitted)
+            count = sum(batch.reject_matching(errors) for batch in self._uncommitted)
             if count != len(refused.errors):
                 raise Permanent(
                     f"faulty plugin: it rejected a record that it did not receive ({refused})", code="plugin"
@@ -78,27 +78,27 @@ class ShardSink:
         self.position, self._uncommitted = to.position, []
         return 0
 
-    async def check_earlier(self, batch: Batch) -> None:
+    async def collect_earlier_rejects(self, batch: Batch) -> None:
         """Collect the records that the sink rejects in a batch before its position, without writing."""
         if self.earlier_rejects is not None:
-            await self._give(self.plugin.check_batch, batch, self.earlier_rejects)
+            await self._deliver_batch(self.plugin.check_batch, batch, self.earlier_rejects)
 
-    def adopt_earlier(self, letters: DeadLetters) -> None:
+    def adopt_earlier_rejects(self, letters: DeadLetters) -> None:
         """Count the rejects collected so far: they come from exactly the batches that the sink has committed."""
         if self.earlier_rejects is not None:
-            letters.adopt(self.earlier_rejects)
+            letters.merge_from(self.earlier_rejects)
             self.earlier_rejects = None
 
-    async def _give(
-        self, take: Callable[[Batch], Awaitable[None]], batch: Batch, letters: DeadLetters
-    ) -> tuple[int, RejectStep | None]:
-        rejects: RejectStep | None = None
+    async def _deliver_batch(
+        self, deliver: Callable[[Batch], Awaitable[None]], batch: Batch, letters: DeadLetters
+    ) -> tuple[int, RejectionTracker | None]:
+        rejects: RejectionTracker | None = None
         while True:
             try:
-                await take(batch)
+                await deliver(batch)
             except RecordError as error:
-                rejects = rejects or RejectStep(letters, batch, self.step, self.ordinal)
-                batch = rejects.without(error)
+                rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
+                batch = rejects.reject_record(error)
             else:
                 return len(batch.records), rejects
 
@@ -108,90 +108,89 @@ class ShardSinks:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
-        self._all: list[ShardSink] = []
+        self._sinks: list[ShardSink] = []
         self.step = ""
         self.opened_at = Checkpoint()
         """What the last sink had committed when it was opened."""
 
     async def open(self) -> None:
         spec = self._plugins.spec
-        for index, chosen in enumerate(spec.sink):
-            self.step = f"sink {chosen['plugin']}"
-            plugin = await self._plugins.sink(index)
+        for index, sink_spec in enumerate(spec.sink):
+            self.step = f"sink {sink_spec['plugin']}"
+            plugin = await self._plugins.create_sink(index)
             job = self._plugins.job
             earlier_rejects = DeadLetters(
                 job.key.shard, allowed=job.dead_budget, keep=True, secrets=self._plugins.secret_values
             )
             sink = ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects)
-            self._all.append(sink)
+            self._sinks.append(sink)
             if plugin.verifiable:
                 await verify_sink(self._plugins, index, plugin)
-            self.opened_at = await plugin.open(self._plugins.sink_context(index))
+            self.opened_at = await plugin.open(self._plugins.build_sink_context(index))
             sink.position = self.opened_at.position
 
     @property
     def positions(self) -> list[Position]:
-        return [sink.position for sink in self._all]
+        return [sink.position for sink in self._sinks]
 
     @property
-    def least(self) -> Position:
+    def lowest_position(self) -> Position:
         """The position of the last sink that is not finished."""
-        return next(sink.position for sink in reversed(self._all) if not sink.finished)
+        return next(sink.position for sink in reversed(self._sinks) if not sink.finished)
 
-    def join(self, start: Position, letters: DeadLetters) -> None:
-        """Let the sinks whose position is `start` take part from here on."""
-        for sink in self._all:
-            if sink.fed or sink.finished:
+    def activate_at(self, start: Position, letters: DeadLetters) -> None:
+        """Start writing to the sinks whose position is `start`."""
+        for sink in self._sinks:
+            if sink.active or sink.finished:
                 continue
-            if not self._plugins.replayable or same(sink.position, start):
-                sink.fed = True
-                sink.adopt_earlier(letters)
+            if not self._plugins.replayable or is_same_position(sink.position, start):
+                sink.active = True
+                sink.adopt_earlier_rejects(letters)
 
-    def ended_at(self, position: Position, letters: DeadLetters) -> None:
+    def on_source_end(self, position: Position, letters: DeadLetters) -> None:
         """The source ended at `position`: no batch will start there for the sinks at this position."""
-        for sink in self._all:
-            if not sink.fed and not sink.finished and same(sink.position, position):
-                sink.adopt_earlier(letters)
+        for sink in self._sinks:
+            if not sink.active and not sink.finished and is_same_position(sink.position, position):
+                sink.adopt_earlier_rejects(letters)
 
-    def end(self) -> bool:
-        """End the reading. Returns whether a sink remains that needs a reading of its own."""
-        for sink in self._all:
-            sink.finished = sink.finished or sink.fed
-            sink.fed = False
+    def finish_pass(self) -> bool:
+        """End this pass over the source. Returns whether a sink still needs a pass of its own."""
+        for sink in self._sinks:
+            sink.finished = sink.finished or sink.active
+            sink.active = False
             sink.earlier_rejects = None
-        return not all(sink.finished for sink in self._all)
+        return not all(sink.finished for sink in self._sinks)
 
     @property
-    def moving(self) -> bool:
-        """The last sink takes part in this reading."""
-        return self._all[-1].fed
+    def last_sink_active(self) -> bool:
+        return self._sinks[-1].active
 
     @property
     def needs_commit(self) -> bool:
         """A sink cannot hold more records without a commit."""
-        return any(sink.fed and sink.plugin.needs_commit for sink in self._all)
+        return any(sink.active and sink.plugin.needs_commit for sink in self._sinks)
 
     @property
     def accepts_structs(self) -> bool:
         """All sinks take structs in place of dicts."""
-        return all(sink.plugin.accepts_structs for sink in self._all)
+        return all(sink.plugin.accepts_structs for sink in self._sinks)
 
     @property
-    def complete(self) -> bool:
+    def all_aligned(self) -> bool:
         """No sink waits for a reading of its own, so the last commit is the lowest position of all sinks."""
-        return all(sink.fed or sink.finished for sink in self._all)
+        return all(sink.active or sink.finished for sink in self._sinks)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch to all sinks that take part. Returns how many records the last sink took (0 if it
         takes no part).
         """
         taken = 0
-        for sink in self._all:
+        for sink in self._sinks:
             taken, self.step = 0, sink.step
-            if sink.fed:
+            if sink.active:
                 taken = await sink.write(batch, letters)
             elif not sink.finished:
-                await sink.check_earlier(batch)
+                await sink.collect_earlier_rejects(batch)
         return taken
 
     async def commit(self, to: Checkpoint, on_refused: Callable[[int], Awaitable[None]]) -> None:
@@ -200,26 +199,26 @@ class ShardSinks:
         `on_refused` is called when a sink has refused records, before its commit is repeated without them. It gets the
         number of records that no longer count as written.
         """
-        for sink in self._all:
-            if sink.fed:
+        for sink in self._sinks:
+            if sink.active:
                 self.step = sink.step
                 while refused := await sink.commit(to):
-                    await on_refused(refused if sink is self._all[-1] else 0)
+                    await on_refused(refused if sink is self._sinks[-1] else 0)
 
     async def close(self) -> list[Exception]:
         """Shut down all sinks. Returns their errors; nothing committed depends on them."""
         errors = []
-        for sink in self._all:
+        for sink in self._sinks:
             try:
                 await sink.plugin.shutdown()
             except asyncio.CancelledError:
                 raise
             except Exception as error:  # noqa: BLE001 -- a sink that cannot close must not keep the others open
                 errors.append(error)
-        self._all = []
+        self._sinks = []
         return errors
 
 
-def same(one: Any, other: Any) -> bool:
-    """Whether two positions are the same JSON value. A tuple equals a list."""
-    return bool(one == other) or msgspec.to_builtins(one) == msgspec.to_builtins(other)
+def is_same_position(first: Any, second: Any) -> bool:
+    """Check whether two positions are the same JSON value. A tuple equals a list."""
+    return bool(first == second) or msgspec.to_builtins(first) == msgspec.to_builtins(second)

@@ -13,16 +13,16 @@ from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardP
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.dead_letters import DeadLetters
-from node.execution.pipeline import ShardTransforms, finish
+from node.execution.pipeline import ShardTransforms, close_stream
 from node.execution.plugins import JobPlugins
-from node.execution.secrets import clean, scrub_record
-from node.spec.effective import lower_bound
+from node.execution.secrets import mask_record, replace_surrogates
+from node.spec.effective import compute_lower_bound
 
-WITHIN = 15.0
+TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""
-RECORDS, FIELDS, REASONS, LONGEST = 5, 100, 10, 200
+MAX_RECORDS, MAX_FIELDS, MAX_REASONS, MAX_VALUE_LENGTH = 5, 100, 10, 200
 """Maximum records, fields, reasons and characters per value. The answer must fit in a message between nodes."""
-QUEUE = "The source answers. No record was read, because that would take it from the queue."
+QUEUE_NOTE = "The source answers. No record was read, because that would take it from the queue."
 
 
 class Sample(msgspec.Struct, kw_only=True):
@@ -40,10 +40,10 @@ class Sample(msgspec.Struct, kw_only=True):
     sinks: list[str] = []
 
 
-def trial_job(data: bytes, run: str = "try") -> Job:
-    """The job that tries this canonical spec. It reads what a first run would."""
+def build_trial_job(data: bytes, run: str = "try") -> Job:
+    """Build the job that tries this canonical spec. It reads what a first run would."""
     spec = msgspec.json.decode(data, type=TaskSpec)
-    since = None if spec.incremental is None else Since(spec.incremental.field, *lower_bound(spec, None))
+    since = None if spec.incremental is None else Since(spec.incremental.field, *compute_lower_bound(spec, None))
     wanted = None if spec.range is None else Range(**msgspec.structs.asdict(spec.range))
     return Job(
         key=JobKey("try", run, "try"), tenant=spec.tenant, spec=data, token=(0, "", 0),
@@ -51,85 +51,87 @@ def trial_job(data: bytes, run: str = "try") -> Job:
     )  # fmt: skip
 
 
-async def sample(job: JobPlugins, most: int, *, within: float, queues: bool) -> Sample:
+async def read_sample(job: JobPlugins, max_records: int, *, timeout: float, queues: bool) -> Sample:
     """`queues`: also read a queue, which gets its records back afterwards. Raises what the plugins raise."""
-    found = Sample(source=job.source)
+    result = Sample(source=job.source)
     try:
-        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(within) as limit:
-            collector = await job.collector()
-            stack.push_async_callback(collector.shutdown)
-            await collector.check_connection()
-            plans = await collector.plan(job.request())
-            found.shards = len(plans)
+        async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
+            source = await job.create_source()
+            stack.push_async_callback(source.shutdown)
+            await source.check_connection()
+            plans = await source.plan(job.build_request())
+            result.shards = len(plans)
             if queues or job.replayable:
-                await _read(found, collector, job, plans, most)
+                await _fill_sample(result, source, job, plans, max_records)
             else:
-                found.note = QUEUE
+                result.note = QUEUE_NOTE
     except TimeoutError:
         if not limit.expired():
             raise
-        if not (found.records or found.left_out):
-            raise Permanent(f"it has sent nothing within {within:g} seconds", code="timeout") from None
-        found.note = f"No more records came within {within:g} seconds."
-    found.fields = _types(found.records, found.fields)
-    del found.records[most:]
-    return found
+        if not (result.records or result.left_out):
+            raise Permanent(f"it has sent nothing within {timeout:g} seconds", code="timeout") from None
+        result.note = f"No more records came within {timeout:g} seconds."
+    result.fields = _infer_types(result.records, result.fields)
+    del result.records[max_records:]
+    return result
 
 
-async def short_sample(job: JobPlugins) -> Sample:
-    """A sample for the API: each value is a short text without secrets."""
+async def read_short_sample(job: JobPlugins) -> Sample:
+    """Read a sample for the API, in which each value is a short text without secrets."""
 
-    def text(value: Any) -> str:
+    def format_value(value: Any) -> str:
         if not isinstance(value, str):
             value = msgspec.json.encode(value, enc_hook=repr).decode()
-        masked = clean(scrub_record(value, job.secret_values))
-        return masked if len(masked) <= LONGEST else f"{masked[: LONGEST - 1]}…"
+        masked = replace_surrogates(mask_record(value, job.secret_values))
+        return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
 
-    found = await sample(job, RECORDS, within=WITHIN, queues=False)
-    names = {name: text(name)[: LONGEST // 2] for name in list(found.fields)[:FIELDS]}
-    found.fields = {short: found.fields[name] for name, short in names.items()}
-    found.records = [
-        {short: text(record[name]) for name, short in names.items() if record.get(name) is not None}
-        for record in found.records
+    result = await read_sample(job, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False)
+    names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
+    result.fields = {short: result.fields[name] for name, short in names.items()}
+    result.records = [
+        {short: format_value(record[name]) for name, short in names.items() if record.get(name) is not None}
+        for record in result.records
     ]
-    found.left_out = {text(reason): count for reason, count in found.left_out.items()}
-    return found
+    result.left_out = {format_value(reason): count for reason, count in result.left_out.items()}
+    return result
 
 
-async def _read(found: Sample, collector: Source, job: JobPlugins, plans: Sequence[ShardPlan], most: int) -> None:
-    """Add batches to `found` until it has enough records."""
+async def _fill_sample(
+    result: Sample, source: Source, job: JobPlugins, plans: Sequence[ShardPlan], max_records: int
+) -> None:
+    """Add batches to `result` until it has enough records."""
     transforms, left_out = ShardTransforms(job), Counter[str]()
     await transforms.open()
     for plan in plans:
-        context = CollectContext(request=job.request(), shard=plan, batch_records=max(most, 20))
+        context = CollectContext(request=job.build_request(), shard=plan, batch_records=max(max_records, 20))
         async with contextlib.AsyncExitStack() as stack:
-            batches = collector.collect(context)
-            stack.push_async_callback(finish, batches)
+            batches = source.collect(context)
+            stack.push_async_callback(close_stream, batches)
             async for batch in batches:
                 letters = DeadLetters("", allowed=sys.maxsize, keep=True, secrets=job.secret_values)
-                passed = transforms.apply(batch, letters)
-                left_out["by a transform"] += len(batch.records) - len(passed.records) - letters.made
+                transformed = transforms.apply(batch, letters)
+                left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
                 letters.add_rejected(batch, "")
-                left_out.update(letter.reason for letter in letters.open)
-                for drop in (*batch.dropped, *passed.dropped):
+                left_out.update(letter.reason for letter in letters.uncommitted)
+                for drop in (*batch.dropped, *transformed.dropped):
                     left_out[drop.reason] += drop.count
-                found.left_out = dict((+left_out).most_common(REASONS))
-                left_out = Counter(found.left_out)
-                found.fields |= {} if job.spec.transform else batch.fields
-                found.records += passed.records
-                if len(found.records) >= most:
+                result.left_out = dict((+left_out).most_common(MAX_REASONS))
+                left_out = Counter(result.left_out)
+                result.fields |= {} if job.spec.transform else batch.fields
+                result.records += transformed.records
+                if len(result.records) >= max_records:
                     return
                 await asyncio.sleep(0)  # the time limit must also end a source that never waits
 
 
-def _types(records: Sequence[dict[str, Any]], known: dict[str, str]) -> dict[str, str]:
-    """Field -> type. A text field also names the type that all its values fit."""
-    from plugins.files.reading.casts import kind_of
+def _infer_types(records: Sequence[dict[str, Any]], declared: dict[str, str]) -> dict[str, str]:
+    """Map each field to its type. For a text field, also name the type that all its values fit."""
+    from plugins.files.reading.casts import infer_type
 
     types = {}
     for name in dict.fromkeys(name for record in records for name in record):
         values = [record[name] for record in records if record.get(name) is not None]
-        kind = kind_of(values) if values else "empty"
+        kind = infer_type(values) if values else "empty"
         fits = kind != "text" and all(isinstance(value, str) for value in values) and values
-        types[name] = known.get(name) or (f"text, fits {kind}" if fits else kind)
+        types[name] = declared.get(name) or (f"text, fits {kind}" if fits else kind)
     return types

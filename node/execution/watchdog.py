@@ -21,13 +21,13 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import UNLEASED, Job, JobKey
-from node.execution.shared_rate import rate_name
+from node.core.protocol.jobs import UNLEASED_KINDS, Job, JobKey
+from node.execution.shared_rate import qualify_rate_key
 
 MAX_STEP = 1.0
 """Seconds that one check counts at most. After a longer gap between two checks, the node was not running either."""
 
-RESPONSIVE = 2.0
+UNRESPONSIVE_AFTER = 2.0
 """Seconds without a heartbeat after which a worker is unresponsive and gets no new jobs."""
 
 HANG_CPU = 60.0
@@ -46,21 +46,21 @@ COMMIT_GRACE = 120.0
 """Seconds in which a job must end after it was told to stop, even if it is still committing."""
 
 Activity = Literal["running", "sleeping", "frozen"]
-REPEATED = 2
+INCIDENTS_TO_ISOLATE = 2
 """Incidents after which a task runs alone. A single crash often has another cause, such as an operator's `kill`."""
 
-PROBATION = 5.0
+FIRST_PROBATION = 5.0
 """Seconds of the first probation. With a longer one, many long-running suspects wait longer for their turn."""
 
-REMEMBERED = 3600.0
+INCIDENT_TTL = 3600.0
 """Seconds after its last incident at which a task is forgotten."""
-PER_WORKER = 512 << 20
+BYTES_PER_WORKER = 512 << 20
 """A limit allows one worker per this many bytes. With more workers, the interpreters alone would use it up."""
 
-Kind = Literal["node", "tenant", "task", "target"]
+ScopeKind = Literal["node", "tenant", "task", "target"]
 
 
-class Verdict(NamedTuple):
+class KillReason(NamedTuple):
     """Why a worker was killed or has died. `fault` says who caused it:
 
     "crash", "hang"  one of its tasks
@@ -92,7 +92,7 @@ class Watchdog:
 
     @property
     def responsive(self) -> bool:
-        return self._silent < RESPONSIVE
+        return self._silent < UNRESPONSIVE_AFTER
 
     @property
     def stopping(self) -> set[JobKey]:
@@ -115,7 +115,7 @@ class Watchdog:
         self._time_left.pop(key, None)
         self._stops.pop(key, None)
 
-    def check(self, elapsed: float, cpu: float, activity: Activity) -> Verdict | None:
+    def check(self, elapsed: float, cpu: float, activity: Activity) -> KillReason | None:
         """Return why the worker must be killed, or None.
 
         Args:
@@ -135,71 +135,70 @@ class Watchdog:
         for key, stop in self._stops.items():
             stop.waited += elapsed
             stop.ignored += 0.0 if self.responsive and key in self._committing else elapsed
-        return self._judge()
+        return self._find_kill_reason()
 
-    def _judge(self) -> Verdict | None:
+    def _find_kill_reason(self) -> KillReason | None:
         if self._spinning >= HANG_CPU:
-            return Verdict(f"it hung: it computed for {HANG_CPU:g} s without responding", "hang")
+            return KillReason(f"it hung: it computed for {HANG_CPU:g} s without responding", "hang")
         if self._blocked >= HANG_BLOCKED:
-            return Verdict(f"it hung: it was blocked for {HANG_BLOCKED:g} s", "hang")
+            return KillReason(f"it hung: it was blocked for {HANG_BLOCKED:g} s", "hang")
         if self._frozen >= MAX_FROZEN:
-            return Verdict(f"it was frozen for {MAX_FROZEN:g} s", "host")
+            return KillReason(f"it was frozen for {MAX_FROZEN:g} s", "host")
         if any(left <= 0 for left in self._time_left.values()):
-            return Verdict("it hung: a job did not end at its time limit", "hang")
+            return KillReason("it hung: a job did not end at its time limit", "hang")
         if any(stop.ignored >= STOP_GRACE or stop.waited >= COMMIT_GRACE for stop in self._stops.values()):
-            return Verdict("it ignored a request to stop a job", "stop")
+            return KillReason("it ignored a request to stop a job", "stop")
         return None
 
 
 @dataclass(slots=True)
-class _Record:
+class _IncidentRecord:
     incidents: int
     last_incident: float
     cleared: bool = False
 
 
-def task_of(key: JobKey) -> str:
-    """The task that a job belongs to. Each trial and each erasure counts as a task of its own."""
-    return key.run if key.kind in UNLEASED else key.task
+def get_task_id(key: JobKey) -> str:
+    """Return the task that a job belongs to. Each trial and each erasure counts as a task of its own."""
+    return key.run if key.kind in UNLEASED_KINDS else key.task
 
 
 class Suspects:
     """The suspects of one node. `records`: task -> its incidents, the task with the oldest incident first."""
 
     def __init__(self) -> None:
-        self.records: dict[str, _Record] = {}
+        self.records: dict[str, _IncidentRecord] = {}
 
-    def accuse(self, tasks: Iterable[str], now: float, *, isolate: bool) -> None:
+    def record_incident(self, tasks: Iterable[str], now: float, *, isolate: bool) -> None:
         """Record an incident. `isolate`: the tasks must run alone even if it is their first."""
         for task in tasks:
-            known = self.records.pop(task, None)
-            incidents = 1 + (known.incidents if known else 0)
-            self.records[task] = _Record(max(incidents, REPEATED) if isolate else incidents, now)
+            previous = self.records.pop(task, None)
+            incidents = 1 + (previous.incidents if previous else 0)
+            self.records[task] = _IncidentRecord(max(incidents, INCIDENTS_TO_ISOLATE) if isolate else incidents, now)
 
-    def probation(self, task: str) -> float:
-        """Seconds for which the task must run alone; 0 if it may share a worker."""
+    def compute_probation(self, task: str) -> float:
+        """Return the seconds for which the task must run alone, or 0 if it may share a worker."""
         record = self.records.get(task)
-        if record is None or record.cleared or record.incidents < REPEATED:
+        if record is None or record.cleared or record.incidents < INCIDENTS_TO_ISOLATE:
             return 0.0
-        return min(REMEMBERED, PROBATION * (1 << min(record.incidents - REPEATED, 16)))
+        return min(INCIDENT_TTL, FIRST_PROBATION * (1 << min(record.incidents - INCIDENTS_TO_ISOLATE, 16)))
 
-    def clear(self, task: str) -> None:
-        """The task has passed its probation."""
+    def end_probation(self, task: str) -> None:
         if task in self.records:
             self.records[task].cleared = True
 
-    def expire(self, now: float) -> None:
+    def drop_expired(self, now: float) -> None:
         while self.records:
             task, record = next(iter(self.records.items()))
-            if now - record.last_incident < REMEMBERED:
+            if now - record.last_incident < INCIDENT_TTL:
                 return
             del self.records[task]
 
 
-class Scope(NamedTuple):
+class MemoryScope(NamedTuple):
     """The jobs that share a limit."""
 
-    kind: Kind
+    kind: ScopeKind
     name: str
 
     @property
@@ -207,60 +206,59 @@ class Scope(NamedTuple):
         return f"memory.{self.kind}.{self.name}"
 
 
-Scopes = tuple[Scope, ...]
+Scopes = tuple[MemoryScope, ...]
 
 
 class MemoryLimits:
-    """This node's memory limits, in bytes. `of_worker`: the limit for each single worker. A limit of the kind "node"
+    """This node's memory limits, in bytes. `worker_limit`: the limit for each single worker. A limit of the kind "node"
     covers all workers.
 
     `used`, `largest`: what each scope and the largest worker used at the last check.
     """
 
     def __init__(self, of_worker: int | None = None) -> None:
-        self.of_worker = of_worker
-        self.limits: Mapping[Scope, int] = {}
-        self.used: dict[Scope, int] = {}
+        self.worker_limit = of_worker
+        self.limits: Mapping[MemoryScope, int] = {}
+        self.used: dict[MemoryScope, int] = {}
         self.largest = 0
 
-    def scopes(self, job: Job, spec: TaskSpec) -> Scopes:
-        """The job's scopes that have a limit."""
-        found = (
-            Scope("task", rate_name(job.tenant, spec.name or "")),
-            Scope("target", rate_name(job.tenant, spec.limits.rate_key or "")),
-            Scope("tenant", job.tenant),
+    def find_scopes(self, job: Job, spec: TaskSpec) -> Scopes:
+        """Return those scopes of the job that have a memory limit."""
+        candidates = (
+            MemoryScope("task", qualify_rate_key(job.tenant, spec.name or "")),
+            MemoryScope("target", qualify_rate_key(job.tenant, spec.limits.rate_key or "")),
+            MemoryScope("tenant", job.tenant),
         )
-        return tuple(scope for scope in found if scope in self.limits)
+        return tuple(scope for scope in candidates if scope in self.limits)
 
-    def workers(self, scopes: Scopes, most: int) -> int:
-        """How many workers the jobs of these scopes may have."""
-        shares = (limit // PER_WORKER for scope, limit in self.limits.items() if _covers(scope, scopes))
-        return max(1, min([most, *shares]))
+    def count_allowed_workers(self, scopes: Scopes, maximum: int) -> int:
+        shares = (limit // BYTES_PER_WORKER for scope, limit in self.limits.items() if _applies_to(scope, scopes))
+        return max(1, min([maximum, *shares]))
 
-    def check(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, Verdict]]:
-        """Takes each worker's scopes and memory use. Yields the index of each worker to kill, and the reason."""
+    def find_offenders(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, KillReason]]:
+        """Yield the index of each worker to kill, and the reason. `workers`: the scopes and memory use of each."""
         sizes = {index: size for index, (_, size) in enumerate(workers)}
         self.largest, self.used = max(sizes.values(), default=0), {}
         for index, size in list(sizes.items()):
-            if self.of_worker is not None and size > self.of_worker:
+            if self.worker_limit is not None and size > self.worker_limit:
                 del sizes[index]
                 remedy = "worker_memory in node.toml or in `collect config`"
-                yield index, Verdict(_reason("resources.worker_memory", self.of_worker, remedy), "crash")
-        for scope, most in sorted(self.limits.items(), key=lambda item: item[1]):
-            within = [index for index in sizes if _covers(scope, workers[index][0])]
+                yield index, KillReason(_explain_limit("resources.worker_memory", self.worker_limit, remedy), "crash")
+        for scope, limit in sorted(self.limits.items(), key=lambda item: item[1]):
+            within = [index for index in sizes if _applies_to(scope, workers[index][0])]
             self.used[scope] = sum(sizes[index] for index in within)
-            if self.used[scope] > most:
+            if self.used[scope] > limit:
                 size = sizes.pop(index := max(within, key=sizes.__getitem__))
-                reason = _reason(scope.setting, most, "that limit with `collect config set`")
-                yield index, Verdict(reason, "crash" if size > most else "memory")
+                reason = _explain_limit(scope.setting, limit, "that limit with `collect config set`")
+                yield index, KillReason(reason, "crash" if size > limit else "memory")
 
 
-def _covers(scope: Scope, scopes: Scopes) -> bool:
+def _applies_to(scope: MemoryScope, scopes: Scopes) -> bool:
     return scope.kind == "node" or scope in scopes
 
 
-def _reason(key: str, most: int, remedy: str) -> str:
+def _explain_limit(key: str, limit: int, remedy: str) -> str:
     return (
-        f"more memory was used than {key} = {most >> 20} MiB; lower limits.batch_bytes or the size options of the "
+        f"more memory was used than {key} = {limit >> 20} MiB; lower limits.batch_bytes or the size options of the "
         f"task, or raise {remedy}"
     )

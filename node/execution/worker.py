@@ -21,127 +21,127 @@ from typing import Any, cast
 import msgspec
 import uvloop
 
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.bundle import BundleProgress, BundleQueue, BundleRun
-from node.execution.job import JobRun, refusal
-from node.execution.loop import StopReason, Turn
-from node.execution.plugin_context import Tally
+from node.execution.job import JobRun, build_refusal_report
+from node.execution.loop import StopReason, TimeSlice
+from node.execution.plugin_context import PluginCounters
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
-from node.execution.secrets import Secrets, clean
+from node.execution.secrets import Secrets, replace_surrogates
 from node.execution.worker_protocol import (
-    Frames,
+    FrameDecoder,
     Heartbeat,
     JobReported,
     Message,
     PluginCounted,
     PluginLogged,
-    Questions,
     Ready,
     Reply,
-    SetRate,
-    Setup,
+    SetWorkerRate,
     StartBundle,
     StartJob,
-    StopJob,
-    frame,
+    StopWorkerJob,
+    WorkerCalls,
+    WorkerSetup,
+    encode_frame,
 )
 from node.tuning import tune_interpreter
-from plugins.http.session import Web
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from state.storage.cipher import Cipher
 
-TICK = 0.25
+TICK_INTERVAL = 0.25
 """Seconds between two checks of deadlines and slow sources."""
 
 _PR_SET_PDEATHSIG = 1
 
 
-class Link(asyncio.Protocol):
+class NodeConnection(asyncio.Protocol):
     """The worker's end of the socket, and the jobs that arrived through it."""
 
     def __init__(self) -> None:
-        self._frames = Frames()
+        self._frames = FrameDecoder()
         self._transport: asyncio.Transport | None = None
         self._host: PluginHost
         self._bundles: BundleQueue
-        self._tally = Tally()
+        self._counters = PluginCounters()
         self._job_runs: dict[JobKey, JobRun] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._questions = Questions(self._send)
+        self._calls = WorkerCalls(self._send)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._tick()
+        self._on_tick()
 
     def data_received(self, data: bytes) -> None:
         for message in self._frames.feed(data):
             match message:
-                case Setup():
+                case WorkerSetup():
                     self._set_up(message)
                 case StartBundle(number, bundle):
                     self._bundles.start_bundle(number, bundle)
                 case StartJob(job):
-                    self._start(job)
-                case StopJob(key, drain):
-                    self._stop(key, StopReason.DRAIN if drain else StopReason.STOP)
-                case SetRate(key, rate):
+                    self._start_job(job)
+                case StopWorkerJob(key, drain):
+                    self._stop_job(key, StopReason.DRAIN if drain else StopReason.STOP)
+                case SetWorkerRate(key, rate):
                     if key in self._job_runs:
-                        self._job_runs[key].plugins.pace(rate)
+                        self._job_runs[key].plugins.set_rate(rate)
                 case Reply():
-                    self._questions.resolve(message)
+                    self._calls.handle_reply(message)
                 case _:
                     pass
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- nothing can be reported any more
         os._exit(0)
 
-    def _set_up(self, setup: Setup) -> None:
+    def _set_up(self, setup: WorkerSetup) -> None:
         self._host = host = self._make_host(setup)
         self._bundles = BundleQueue(
             host,
             emit=self._report_bundle,
-            schedule=lambda run, _: self._spawn(self._run_bundle(run)),
+            schedule=lambda run, _: self._spawn_task(self._run_bundle(run)),
             slow=setup.cadence.member_seconds,
         )
         self._send(Ready())
 
-    def _start(self, job: Job) -> None:
+    def _start_job(self, job: Job) -> None:
         host = self._host
         try:
-            job_run = JobRun(JobPlugins(job, host), host, self._report)
+            job_run = JobRun(JobPlugins(job, host), host, self._send_report)
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
-            self._report(refusal(job, error))
+            self._send_report(build_refusal_report(job, error))
             return
         self._job_runs[job.key] = job_run
-        self._spawn(self._run(job_run))
+        self._spawn_task(self._run_job(job_run))
 
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
+    def _spawn_task(self, coroutine: Coroutine[None, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _run(self, job_run: JobRun) -> None:
-        if job_run.job.key.kind == "solo" and self._host.turn.over():
-            await self._host.turn.pass_on()  # it can only be prompt in a turn of its own
+    async def _run_job(self, job_run: JobRun) -> None:
+        if job_run.job.key.kind == "solo" and self._host.turn.is_over():
+            await self._host.turn.yield_turn()  # it can only be prompt in a turn of its own
         await job_run.run()
 
     async def _run_bundle(self, run: BundleRun) -> None:
-        await self._host.turn.pass_on()
-        await self._bundles.run(run)
+        await self._host.turn.yield_turn()
+        await self._bundles.run_bundle(run)
 
-    def _stop(self, key: JobKey, reason: StopReason) -> None:
+    def _stop_job(self, key: JobKey, reason: StopReason) -> None:
         if key in self._job_runs:
             self._job_runs[key].control.request_stop(reason)
         else:
             self._bundles.stop_member(key, reason)
 
-    def _report(self, report: Report) -> None:
+    def _send_report(self, report: JobReport) -> None:
         ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
         if ended:
             self._send_counts()  # the worker may be replaced before its next tick
-        self._send(JobReported(report, ended.plugins.names if ended and ended.prompt else ()))
+        self._send(JobReported(report, ended.plugins.names if ended and ended.ran_without_waiting else ()))
 
     def _report_bundle(self, progress: BundleProgress) -> None:
         try:
@@ -149,26 +149,26 @@ class Link(asyncio.Protocol):
         except UNENCODABLE:  # the member restarts as a separate job, which fails with an explanation
             self._send(msgspec.structs.replace(progress, left=dict.fromkeys(progress.left)))
 
-    def _log(self, event: str, **fields: Any) -> None:
-        self._send(PluginLogged(event, {key: _loggable(value) for key, value in fields.items()}))
+    def _forward_log(self, event: str, **fields: Any) -> None:
+        self._send(PluginLogged(event, {key: _to_log_value(value) for key, value in fields.items()}))
 
     def _send(self, message: Message) -> None:
         if self._transport is not None:
-            self._transport.write(frame(message))
+            self._transport.write(encode_frame(message))
 
-    def _tick(self) -> None:
+    def _on_tick(self) -> None:
         now = time.monotonic()
         for job_run in list(self._job_runs.values()):
-            job_run.tick(now)
+            job_run.on_tick(now)
         self._send(Heartbeat([key for key, run in self._job_runs.items() if run.control.committing]))
         self._send_counts()
-        asyncio.get_running_loop().call_later(TICK, self._tick)
+        asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
 
     def _send_counts(self) -> None:
-        if counts := self._tally.drain():
+        if counts := self._counters.take_counts():
             self._send(PluginCounted(counts))
 
-    def _make_host(self, setup: Setup) -> PluginHost:
+    def _make_host(self, setup: WorkerSetup) -> PluginHost:
         rules = NetworkRules(**setup.network)
         module, _, factory = setup.registry.partition(":")
         roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
@@ -177,24 +177,24 @@ class Link(asyncio.Protocol):
             secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
             roots=roots,
             sandboxes=Sandboxes(roots, rules),
-            metrics=self._tally.for_plugin,
+            metrics=self._counters.get_metrics,
             clock=time.time,
             monotonic=time.monotonic,
-            log=self._log,
-            turn=Turn(time.monotonic),
-            http=Web(rules).session,
+            log=self._forward_log,
+            turn=TimeSlice(time.monotonic),
+            http=SessionPool(rules).get_session,
             network=rules,
             cadence=setup.cadence,
-            ask=self._questions.ask,
+            ask=self._calls.call_service,
             programs=setup.programs,
         )
 
 
-def _loggable(value: Any) -> Any:
-    return value if isinstance(value, float | bool | None) else clean(str(value))
+def _to_log_value(value: Any) -> Any:
+    return value if isinstance(value, float | bool | None) else replace_surrogates(str(value))
 
 
-def die_with(parent: int) -> None:
+def exit_with_parent(parent: int) -> None:
     """Have the kernel kill this process when its parent dies. Exit at once if the parent is already dead.
 
     Linux watches the thread that started this process, not the whole parent. That works because a node runs
@@ -206,21 +206,21 @@ def die_with(parent: int) -> None:
         os._exit(0)
 
 
-def die_first() -> None:
+def raise_oom_score() -> None:
     """Make the kernel kill this worker before the node if the host runs out of memory."""
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("500")
 
 
-async def serve(end: socket.socket) -> None:
-    await asyncio.get_running_loop().create_unix_connection(Link, sock=end)
+async def serve_node(sock: socket.socket) -> None:
+    await asyncio.get_running_loop().create_unix_connection(NodeConnection, sock=sock)
     await asyncio.Event().wait()
 
 
 def main() -> None:
     descriptor, parent = (int(argument) for argument in sys.argv[1:3])
-    die_with(parent)
-    die_first()
+    exit_with_parent(parent)
+    raise_oom_score()
     tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second
     # Ctrl-C and `systemctl stop` signal the whole process group, but the node decides when its workers exit.
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -228,4 +228,4 @@ def main() -> None:
         signal.siginterrupt(number, False)
     end = socket.socket(fileno=descriptor)
     end.setblocking(False)
-    uvloop.run(serve(end))
+    uvloop.run(serve_node(end))

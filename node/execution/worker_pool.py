@@ -24,25 +24,25 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from node.calls import Ask
-from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, Report
+from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, JobReport
 from node.execution.bundle import BundleProgress
-from node.execution.job import refusal
-from node.execution.plugin_context import Tally
-from node.execution.watchdog import MAX_STEP, MemoryLimits, Scopes, Suspects, Verdict, task_of
+from node.execution.job import build_refusal_report
+from node.execution.plugin_context import PluginCounters
+from node.execution.watchdog import MAX_STEP, KillReason, MemoryLimits, Scopes, Suspects, get_task_id
 from node.execution.worker_process import Worker, WorkerOwner
-from node.execution.worker_protocol import SetRate, Setup
+from node.execution.worker_protocol import SetWorkerRate, WorkerSetup
 
-IDLE = 60.0
+IDLE_TIMEOUT = 60.0
 """Seconds without a job after which a worker exits. A longer time ties up memory; a shorter one means more starts
 (0.3 s each).
 """
 
-WARM = 3900.0
+KEEP_WARM_SECONDS = 3900.0
 """Seconds for which one worker of a tenant stays after a job of a scheduled task, unless its place is needed. An hourly
 run then finds its plugins loaded.
 """
 
-WORTH_A_WORKER = 20_000
+MEMBERS_PER_NEW_WORKER = 20_000
 """Running this many bundle members costs about as much as starting a worker."""
 
 LINGER = 0.2
@@ -79,7 +79,7 @@ class _Queue:
     jobs: dict[JobKey, tuple[Job, float | None]] = field(default_factory=dict)
 
 
-class Pool:
+class WorkerPool:
     """The workers of one node.
 
     `emit` receives the reports of all jobs. The members of a dead worker's bundles leave them. `on_prompt` receives
@@ -88,15 +88,15 @@ class Pool:
 
     def __init__(
         self,
-        setup: Setup,
+        setup: WorkerSetup,
         size: int,
         *,
         memory: MemoryLimits,
-        emit: Callable[[Report], None],
+        emit: Callable[[JobReport], None],
         on_progress: Callable[[BundleProgress], None],
         on_prompt: Callable[[tuple[str, ...]], None],
         log: Callable[..., None],
-        tally: Tally,
+        tally: PluginCounters,
         ask: Ask | None = None,
     ) -> None:
         self._size, self._memory = size, memory
@@ -120,38 +120,38 @@ class Pool:
         self._interrupted: dict[JobKey, tuple[int, object, float]] = {}
         """Job -> how often it was drained in a row at the same position, that position, and when last."""
         self._unserved = 0
-        """Members of bundles for which `spare` has found no idle worker."""
+        """Members of bundles for which `find_spare_worker` has found no idle worker."""
         self._last_tick: float | None = None
 
-    def submit(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
+    def submit_job(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
         """Send the job to a worker, as soon as one can take it.
 
         `timeout`: seconds after its start at which the job should have ended. If it has not, its worker is killed: a
         plugin may be stuck without ever awaiting.
         """
-        where = _QueueKey(job.tenant, scopes, alone=self.suspects.probation(task_of(job.key)) > 0)
-        self._queues.setdefault(where, _Queue(_now())).jobs[job.key] = job, timeout
-        self._dispatch()
-        if job.key.kind == "warm" and self._withdraw(job.key):  # it is not worth interrupting other jobs
-            self._emit(_stopped(job))
+        queue_key = _QueueKey(job.tenant, scopes, alone=self.suspects.compute_probation(get_task_id(job.key)) > 0)
+        self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
+        self._dispatch_jobs()
+        if job.key.kind == "warm" and self._dequeue_job(job.key):  # it is not worth interrupting other jobs
+            self._emit(_build_stopped_report(job))
 
-    def choose(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
-        """The worker for the tenant's next bundle, or None if it has to wait. Raises OSError if none can be started."""
+    def choose_worker(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
+        """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start."""
         return None if self._queues else self._find_worker(tenant, scopes)
 
-    def spare(self, tenant: str, members: int) -> Worker | None:
+    def find_spare_worker(self, tenant: str, members: int) -> Worker | None:
         """A ready worker that runs only bundles, or None. For a bundle that could also run on the event loop.
 
         If many members find no idle worker, another one starts. One core is left to the node itself.
         """
         if self._queues:
             return None
-        free = [worker for worker in self._available(tenant, ()) if worker.ready and not worker.jobs]
+        free = [worker for worker in self._list_available(tenant, ()) if worker.ready and not worker.jobs]
         best = min(free, key=lambda worker: worker.load, default=None)
-        most = min(self._memory.workers((), self._size), (os.cpu_count() or 1) - 1)
-        if (best is None or best.load) and len(self._workers) < most:
+        max_workers = min(self._memory.count_allowed_workers((), self._size), (os.cpu_count() or 1) - 1)
+        if (best is None or best.load) and len(self._workers) < max_workers:
             self._unserved += members
-            if self._unserved >= WORTH_A_WORKER:
+            if self._unserved >= MEMBERS_PER_NEW_WORKER:
                 self._unserved = 0
                 with contextlib.suppress(OSError):  # the event loop keeps doing the work
                     self._workers.append(Worker(self._owner, tenant))
@@ -159,26 +159,26 @@ class Pool:
 
     def keep_warm(self, tenant: str) -> None:
         """More jobs of the tenant will come, so keep one idle worker."""
-        self._warm_until[tenant] = _now() + WARM
+        self._warm_until[tenant] = _get_loop_time() + KEEP_WARM_SECONDS
 
-    def stop(self, key: JobKey, *, drain: bool) -> None:
+    def stop_job(self, key: JobKey, *, drain: bool) -> None:
         """Stop the job. Its worker is killed if it ignores that. Unknown keys are ignored."""
-        if job := self._withdraw(key):
-            self._emit(_stopped(job))
+        if job := self._dequeue_job(key):
+            self._emit(_build_stopped_report(job))
         for worker in self._workers:
             if key in worker.jobs:
                 worker.stop_job(key, drain=drain)
 
-    def pace(self, key: JobKey, rate: float) -> None:
+    def set_rate(self, key: JobKey, rate: float) -> None:
         for queue in self._queues.values():
             if key in queue.jobs:
                 job, timeout = queue.jobs[key]
                 queue.jobs[key] = replace(job, rate=rate), timeout
         for worker in self._workers:
             if key in worker.jobs:
-                worker.send(SetRate(key, rate))
+                worker.send(SetWorkerRate(key, rate))
 
-    def tick(self, now: float) -> None:
+    def on_tick(self, now: float) -> None:
         """Kill the workers that hang or use too much memory, stop idle ones, and make room for waiting jobs.
 
         `now`: the time of the event loop.
@@ -187,22 +187,21 @@ class Pool:
         self._last_tick = now
         if not self._workers:
             return
-        for worker in self._live():
-            worker.check(elapsed)
+        for worker in self._list_live():
+            worker.check_health(elapsed)
             self._count_probation(worker, elapsed)
-        live = self._live()
-        for index, verdict in self._memory.check([(worker.scopes, worker.memory) for worker in live]):
+        live = self._list_live()
+        for index, verdict in self._memory.find_offenders([(worker.scopes, worker.memory) for worker in live]):
             live[index].kill(verdict)
         self._stop_idle_workers(now)
-        self.suspects.expire(now)
+        self.suspects.drop_expired(now)
         self._interrupted = {key: last for key, last in self._interrupted.items() if now - last[2] < 86_400}
-        self._dispatch()
-        for where, queue in self._in_turn():
-            self._drain_for(where, waited=now - queue.since, now=now)
+        self._dispatch_jobs()
+        for queue_key, queue in self._sort_queues():
+            self._drain_for(queue_key, waited=now - queue.since, now=now)
 
-    def processes(self) -> list[int]:
-        """The process ids of the workers."""
-        return [worker.pid for worker in self._live()]
+    def list_pids(self) -> list[int]:
+        return [worker.pid for worker in self._list_live()]
 
     async def close(self) -> None:
         """Stop all workers at once. Uncommitted rows are discarded, and their jobs send no more reports."""
@@ -210,19 +209,19 @@ class Pool:
         for worker in self._workers:
             worker.jobs.clear()
             worker.bundles.clear()
-            worker.hang_up()
-        await asyncio.gather(*(worker.gone for worker in self._workers))
+            worker.disconnect()
+        await asyncio.gather(*(worker.exited for worker in self._workers))
 
     # ---- assigning jobs
 
-    def _live(self) -> list[Worker]:
+    def _list_live(self) -> list[Worker]:
         return [worker for worker in self._workers if not worker.leaving]
 
-    def _available(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
-        """The workers that can take a job now. `suspect`: the job's task, if it must run alone."""
+    def _list_available(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
+        """Return the workers that can take a job now. `suspect`: the job's task, if it must run alone."""
         return [
             worker
-            for worker in self._live()
+            for worker in self._list_live()
             if (worker.tenant, worker.scopes) == (tenant, scopes)
             and not (worker.draining or worker.unresponsive)
             and (worker.reserved_for == suspect or not worker.load)
@@ -230,32 +229,32 @@ class Pool:
 
     def _count_workers(self, scopes: Scopes) -> Counter[str]:
         """Tenant -> the number of its busy workers in this group."""
-        return Counter(worker.tenant for worker in self._live() if worker.scopes == scopes and worker.load)
+        return Counter(worker.tenant for worker in self._list_live() if worker.scopes == scopes and worker.load)
 
-    def _in_turn(self) -> list[tuple[_QueueKey, _Queue]]:
-        """The queues: first those of the tenants with the fewest workers, then those that have waited longest."""
+    def _sort_queues(self) -> list[tuple[_QueueKey, _Queue]]:
+        """Order the queues: first those of the tenants with the fewest workers, then those that have waited longest."""
         return sorted(
             self._queues.items(),
             key=lambda item: (self._count_workers(item[0].scopes)[item[0].tenant], item[1].since),
         )
 
-    def _dispatch(self) -> None:
+    def _dispatch_jobs(self) -> None:
         """Start the waiting jobs that a worker can take now."""
-        for where, queue in self._in_turn():
+        for queue_key, queue in self._sort_queues():
             while queue.jobs:
                 job, timeout = next(iter(queue.jobs.values()))
                 try:
-                    if not self._start(job, timeout, where.scopes):
+                    if not self._try_start_job(job, timeout, queue_key.scopes):
                         break
                 except OSError as error:
-                    self._emit(refusal(job, error))
-                self._withdraw(job.key)
-                queue.since = _now()
+                    self._emit(build_refusal_report(job, error))
+                self._dequeue_job(job.key)
+                queue.since = _get_loop_time()
 
-    def _start(self, job: Job, timeout: float | None, scopes: Scopes) -> bool:
+    def _try_start_job(self, job: Job, timeout: float | None, scopes: Scopes) -> bool:
         """Send the job to a worker. Returns False if it has to wait."""
-        task = task_of(job.key)
-        probation = self.suspects.probation(task)
+        task = get_task_id(job.key)
+        probation = self.suspects.compute_probation(task)
         worker = self._find_worker(job.tenant, scopes, suspect=task if probation else "")
         if worker is None:
             return False
@@ -264,25 +263,25 @@ class Pool:
         worker.start_job(job, timeout)
         return True
 
-    def _withdraw(self, key: JobKey) -> Job | None:
+    def _dequeue_job(self, key: JobKey) -> Job | None:
         """Take a waiting job out of its queue."""
-        for where, queue in self._queues.items():
+        for queue_key, queue in self._queues.items():
             if key in queue.jobs:
                 job, _ = queue.jobs.pop(key)
                 if not queue.jobs:
-                    del self._queues[where]
+                    del self._queues[queue_key]
                 return job
         return None
 
     def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
         """The worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
-        best = min(self._available(tenant, scopes, suspect), key=lambda worker: worker.load, default=None)
+        best = min(self._list_available(tenant, scopes, suspect), key=lambda worker: worker.load, default=None)
         if best is not None and (suspect or not best.load):
             if not best.load and len(self._queues) <= 1:  # nobody else waits
-                best.turn_began = _now()
+                best.turn_began = _get_loop_time()
             return best
         group = [worker for worker in self._workers if worker.scopes == scopes]
-        if len(group) < self._memory.workers(scopes, self._size):
+        if len(group) < self._memory.count_allowed_workers(scopes, self._size):
             self._workers.append(Worker(self._owner, tenant, scopes))
             return self._workers[-1]
         if any(worker.leaving for worker in group):  # its place is free in a moment
@@ -290,31 +289,31 @@ class Pool:
         idle = [worker for worker in group if _is_replaceable(worker, urgent=best is None)]
         if not idle:
             return best
-        min(idle, key=lambda worker: worker.idle_since).hang_up()
+        min(idle, key=lambda worker: worker.idle_since).disconnect()
         return None
 
     # ---- making room
 
     def _stop_idle_workers(self, now: float) -> None:
         warm = {tenant for tenant, until in self._warm_until.items() if now < until}
-        for worker in self._live():
+        for worker in self._list_live():
             if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
-                worker.kill(Verdict("it kept computing after its last job", "stop"))
+                worker.kill(KillReason("it kept computing after its last job", "stop"))
             elif worker.tenant in warm:
                 warm.remove(worker.tenant)
-            elif not worker.load and now - worker.idle_since > IDLE:
-                worker.hang_up()
+            elif not worker.load and now - worker.idle_since > IDLE_TIMEOUT:
+                worker.disconnect()
 
-    def _drain_for(self, where: _QueueKey, *, waited: float, now: float) -> None:
+    def _drain_for(self, queue_key: _QueueKey, *, waited: float, now: float) -> None:
         """Drain a busy worker for the jobs of this queue, unless room is already being made."""
-        group = [worker for worker in self._workers if worker.scopes == where.scopes]
+        group = [worker for worker in self._workers if worker.scopes == queue_key.scopes]
         freeing = sum(worker.draining or worker.leaving or not worker.load for worker in group)
-        if waited < DRAIN_AFTER or freeing >= sum(other.scopes == where.scopes for other in self._queues):
+        if waited < DRAIN_AFTER or freeing >= sum(other.scopes == queue_key.scopes for other in self._queues):
             return
-        counts = self._count_workers(where.scopes)
+        counts = self._count_workers(queue_key.scopes)
         busy = [worker for worker in group if worker.load and not (worker.draining or worker.leaving)]
-        candidates = [worker for worker in busy if self._must_yield(worker, where.tenant, counts, now)]
-        if not candidates or (freeing and counts[where.tenant]):
+        candidates = [worker for worker in busy if self._must_yield(worker, queue_key.tenant, counts, now)]
+        if not candidates or (freeing and counts[queue_key.tenant]):
             return
         worker = min(candidates, key=lambda each: (-counts[each.tenant], each.unresponsive, each.turn_began))
         worker.draining = True
@@ -342,16 +341,16 @@ class Pool:
         if worker.reserved_for and worker.ready:
             worker.probation -= elapsed
             if worker.probation <= 0 and worker.watchdog.responsive:
-                self.suspects.clear(worker.reserved_for)
-                worker.reserved_for, worker.turn_began = "", _now()
+                self.suspects.end_probation(worker.reserved_for)
+                worker.reserved_for, worker.turn_began = "", _get_loop_time()
 
     # ---- what workers report
 
-    def _on_report(self, report: Report) -> None:
+    def _on_report(self, report: JobReport) -> None:
         if report.state == "stopped" and any(worker.draining for worker in self._workers):
             count, position, _ = self._interrupted.get(report.key, (0, None, 0.0))
             count = count + 1 if report.position == position else 0
-            self._interrupted[report.key] = count, report.position, _now()
+            self._interrupted[report.key] = count, report.position, _get_loop_time()
         elif report.state != "progress":
             self._interrupted.pop(report.key, None)
         self._emit(report)
@@ -359,15 +358,15 @@ class Pool:
     def _on_idle(self, worker: Worker) -> None:
         worker.reserved_for = ""
         if worker.draining:
-            worker.hang_up()
+            worker.disconnect()
         else:
-            self._dispatch()
+            self._dispatch_jobs()
 
-    def _on_exit(self, worker: Worker, verdict: Verdict) -> None:
+    def _on_exit(self, worker: Worker, verdict: KillReason) -> None:
         tasks = worker.tasks
         blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
         if verdict.fault in ("crash", "hang", "memory"):
-            self.suspects.accuse(tasks, _now(), isolate=blamed or verdict.fault == "hang")
+            self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
         if tasks:
             self._log("a worker process died", tenant=worker.tenant, tasks=len(tasks), cause=verdict.reason)
         # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
@@ -376,14 +375,14 @@ class Pool:
         jobs, worker.jobs = worker.jobs, {}
         for index, last in enumerate(jobs.values()):
             state = "failed" if cannot_start or (fails and not index) else "stopped"
-            self._on_report(_cut_off(last, state, verdict.reason, blamed=blamed and not index))
+            self._on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
         self._workers.remove(worker)
-        self._dispatch()
+        self._dispatch_jobs()
         for number, members in worker.bundles.items():
             self._on_progress(BundleProgress(number, left=dict.fromkeys(sorted(members)), last=True))
 
 
-def _now() -> float:
+def _get_loop_time() -> float:
     return asyncio.get_running_loop().time()
 
 
@@ -391,17 +390,17 @@ def _is_replaceable(worker: Worker, *, urgent: bool) -> bool:
     """Whether the worker is idle and may make room for another tenant. `urgent`: that tenant has no worker to use."""
     if worker.load:
         return False
-    idle, turn = _now() - worker.idle_since, _now() - worker.turn_began
+    idle, turn = _get_loop_time() - worker.idle_since, _get_loop_time() - worker.turn_began
     return (idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
 
 
-def _stopped(job: Job) -> Report:
-    """The last report of a job that has not started."""
-    return Report(key=job.key, state="stopped", token=job.token, attempt=job.attempt, position=job.resume)
+def _build_stopped_report(job: Job) -> JobReport:
+    """Build the final report of a job that has not started."""
+    return JobReport(key=job.key, state="stopped", token=job.token, attempt=job.attempt, position=job.resume)
 
 
-def _cut_off(last: Report, state: str, reason: str, *, blamed: bool) -> Report:
-    """The last report of a job whose worker has died."""
+def _build_crash_report(last: JobReport, state: str, reason: str, *, blamed: bool) -> JobReport:
+    """Build the final report of a job whose worker has died."""
     counts = last.counts
     # The next attempt reads and counts uncommitted records again.
     committed = min(counts.read, counts.written + counts.skipped + counts.dead)

@@ -17,27 +17,27 @@ from typing import cast
 import psutil
 
 from node.calls import Ask
-from node.core.protocol.jobs import Bundle, Job, JobKey, Report
+from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.bundle import BundleProgress
 from node.execution.loop import StopReason
-from node.execution.plugin_context import Tally
-from node.execution.watchdog import Activity, Scopes, Verdict, Watchdog, task_of
+from node.execution.plugin_context import PluginCounters
+from node.execution.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
 from node.execution.worker_protocol import (
-    Frames,
+    FrameDecoder,
     Heartbeat,
     JobReported,
     Message,
     PluginCounted,
     PluginLogged,
-    Question,
     Ready,
     Reply,
-    Setup,
     StartBundle,
     StartJob,
-    StopJob,
-    answer,
-    frame,
+    StopWorkerJob,
+    WorkerCall,
+    WorkerSetup,
+    answer_call,
+    encode_frame,
 )
 
 EXIT_TIMEOUT = 5.0
@@ -59,14 +59,14 @@ class WorkerOwner:
     then hold the unfinished work. `ask`: answers the calls of plugins.
     """
 
-    setup: Setup
-    emit: Callable[[Report], None]
+    setup: WorkerSetup
+    emit: Callable[[JobReport], None]
     on_progress: Callable[[BundleProgress], None]
     on_prompt: Callable[[tuple[str, ...]], None]
     on_idle: Callable[["Worker"], None]
-    on_exit: Callable[["Worker", Verdict], None]
+    on_exit: Callable[["Worker", KillReason], None]
     log: Callable[..., None]
-    tally: Tally
+    tally: PluginCounters
     ask: Ask | None
 
 
@@ -79,15 +79,15 @@ class Worker(asyncio.Protocol):
     def __init__(self, owner: WorkerOwner, tenant: str, scopes: Scopes = ()) -> None:
         loop = asyncio.get_running_loop()
         self._owner, self.tenant, self.scopes = owner, tenant, scopes
-        self._frames = Frames()
+        self._frames = FrameDecoder()
         self._transport: asyncio.Transport | None = None
-        self._unsent = [frame(owner.setup)]
-        self._hung_up = False
-        self._verdict: Verdict | None = None
+        self._unsent = [encode_frame(owner.setup)]
+        self._disconnected = False
+        self._kill_reason: KillReason | None = None
         self._cpu = 0.0
-        self._questions: set[asyncio.Task[Reply]] = set()
+        self._calls: set[asyncio.Task[Reply]] = set()
         self.watchdog = Watchdog()
-        self.jobs: dict[JobKey, Report] = {}
+        self.jobs: dict[JobKey, JobReport] = {}
         self.bundles: dict[int, set[JobKey]] = {}
         """Bundle number -> its members that are not yet done and have not left."""
         self.ready = False
@@ -107,12 +107,12 @@ class Worker(asyncio.Protocol):
         ours.setblocking(False)
         with theirs:
             try:
-                self._process = _spawn(theirs)
+                self._process = _spawn_worker(theirs)
             except OSError:
                 ours.close()
                 raise
         self._connecting = loop.create_task(self._connect(ours))
-        self.gone: asyncio.Future[None] = loop.create_future()
+        self.exited: asyncio.Future[None] = loop.create_future()
         """Done when the process has exited and was reaped."""
 
     @property
@@ -126,13 +126,13 @@ class Worker(asyncio.Protocol):
     @property
     def tasks(self) -> set[str]:
         """The tasks that have unfinished work in this worker."""
-        return {task_of(key) for keys in (self.jobs, *self.bundles.values()) for key in keys}
+        return {get_task_id(key) for keys in (self.jobs, *self.bundles.values()) for key in keys}
 
     @property
     def unresponsive(self) -> bool:
         return self.ready and not self.watchdog.responsive
 
-    def start_bundle(self, number: int, bundle: Bundle) -> None:
+    def start_bundle(self, number: int, bundle: JobBundle) -> None:
         self.bundles[number] = set(bundle.specs)
         self.send(StartBundle(number, bundle))
 
@@ -142,7 +142,7 @@ class Worker(asyncio.Protocol):
     def start_job(self, job: Job, timeout: float | None) -> None:
         if timeout is not None:
             self.watchdog.limit_job(job.key, timeout)
-        self.jobs[job.key] = Report(
+        self.jobs[job.key] = JobReport(
             key=job.key, state="progress", token=job.token, attempt=job.attempt, position=job.resume
         )
         self.send(StartJob(job))
@@ -150,16 +150,16 @@ class Worker(asyncio.Protocol):
     def stop_job(self, key: JobKey, *, drain: bool) -> None:
         """Tell the job to stop. If it does not, the worker is killed."""
         self.watchdog.expect_stop(key)
-        self.send(StopJob(key, drain))
+        self.send(StopWorkerJob(key, drain))
 
     def send(self, message: Message) -> None:
-        data = frame(message)
+        data = encode_frame(message)
         if self._transport is None:
             self._unsent.append(data)
         elif not self._transport.is_closing():
             self._transport.write(data)
 
-    def check(self, elapsed: float) -> None:
+    def check_health(self, elapsed: float) -> None:
         """Measure the process, and kill it if the watchdog says so. `elapsed`: seconds since the last check."""
         try:
             process = psutil.Process(self.pid)
@@ -176,14 +176,14 @@ class Worker(asyncio.Protocol):
         if verdict := self.watchdog.check(elapsed, cpu, _ACTIVITIES.get(status, "sleeping")):
             self.kill(verdict)
 
-    def kill(self, verdict: Verdict) -> None:
-        self._verdict, self.leaving = verdict, True
+    def kill(self, verdict: KillReason) -> None:
+        self._kill_reason, self.leaving = verdict, True
         self._process.kill()
-        self.hang_up()  # a child process may keep the other end of the socket open
+        self.disconnect()  # a child process may keep the other end of the socket open
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close the socket. The worker then exits; anything that it still sends is ignored."""
-        self._hung_up = self.leaving = True
+        self._disconnected = self.leaving = True
         if self._transport is not None:
             self._transport.abort()
 
@@ -194,11 +194,11 @@ class Worker(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._transport.writelines(self._unsent)
         self._unsent.clear()
-        if self._hung_up:
+        if self._disconnected:
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
-        if self._hung_up:
+        if self._disconnected:
             return
         for message in self._frames.feed(data):
             match message:
@@ -214,28 +214,28 @@ class Worker(asyncio.Protocol):
                     self.watchdog.record_heartbeat(committing)
                 case PluginLogged(event, fields):
                     self._owner.log(event, **fields)
-                case Question():
-                    self._answer(message)
+                case WorkerCall():
+                    self._handle_call(message)
                 case PluginCounted(counts):
                     self._owner.tally.merge(counts)
                 case _:
                     pass
 
-    def _answer(self, request: Question) -> None:
-        task = asyncio.get_running_loop().create_task(answer(request, self._owner.ask))
-        self._questions.add(task)
+    def _handle_call(self, request: WorkerCall) -> None:
+        task = asyncio.get_running_loop().create_task(answer_call(request, self._owner.ask))
+        self._calls.add(task)
 
-        def done(task: "asyncio.Task[Reply]") -> None:
-            self._questions.discard(task)
-            if not task.cancelled() and not self._hung_up:
+        def send_reply(task: "asyncio.Task[Reply]") -> None:
+            self._calls.discard(task)
+            if not task.cancelled() and not self._disconnected:
                 self.send(task.result())
 
-        task.add_done_callback(done)
+        task.add_done_callback(send_reply)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the exit status says more
-        self._ending = asyncio.get_running_loop().create_task(self._end())
+        self._ending = asyncio.get_running_loop().create_task(self._reap_and_notify())
 
-    def _on_report(self, report: Report) -> None:
+    def _on_report(self, report: JobReport) -> None:
         if report.key not in self.jobs:
             return
         if report.state == "progress":
@@ -244,7 +244,7 @@ class Worker(asyncio.Protocol):
             del self.jobs[report.key]
             self.watchdog.forget_job(report.key)
         self._owner.emit(report)
-        self._note_if_idle()
+        self._notify_if_idle()
 
     def _on_progress(self, progress: BundleProgress) -> None:
         members = self.bundles.get(progress.number)
@@ -257,31 +257,33 @@ class Worker(asyncio.Protocol):
         if not members:
             del self.bundles[progress.number]
         self._owner.on_progress(progress)
-        self._note_if_idle()
+        self._notify_if_idle()
 
-    def _note_if_idle(self) -> None:
+    def _notify_if_idle(self) -> None:
         if not self.load:
             self.idle_since, self.idle_cpu = asyncio.get_running_loop().time(), 0.0
             self._owner.on_idle(self)
 
-    async def _end(self) -> None:
+    async def _reap_and_notify(self) -> None:
         self.leaving = True
-        status = await asyncio.to_thread(_reap, self._process, kill_at_once=not self._hung_up)
-        self._owner.on_exit(self, self._verdict or Verdict(_how(status), "crash" if self.ready else "host"))
-        if not self.gone.done():
-            self.gone.set_result(None)
+        status = await asyncio.to_thread(_reap_process, self._process, kill_at_once=not self._disconnected)
+        self._owner.on_exit(
+            self, self._kill_reason or KillReason(_describe_exit(status), "crash" if self.ready else "host")
+        )
+        if not self.exited.done():
+            self.exited.set_result(None)
 
 
-def _spawn(end: socket.socket) -> subprocess.Popen[bytes]:
+def _spawn_worker(sock: socket.socket) -> subprocess.Popen[bytes]:
     """Start a worker. It shares our stderr. What plugins print to stdout is dropped."""
     launcher = [sys.executable, "-P", "-m", "collect_node.launcher"]
-    command = [*launcher, "node.execution.worker", str(end.fileno()), str(os.getpid())]
+    command = [*launcher, "node.execution.worker", str(sock.fileno()), str(os.getpid())]
     return subprocess.Popen(  # noqa: S603 -- our own interpreter and module
-        command, pass_fds=(end.fileno(),), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
+        command, pass_fds=(sock.fileno(),), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
     )
 
 
-def _reap(process: subprocess.Popen[bytes], *, kill_at_once: bool) -> int:
+def _reap_process(process: subprocess.Popen[bytes], *, kill_at_once: bool) -> int:
     try:
         return process.wait(timeout=0.2 if kill_at_once else EXIT_TIMEOUT)
     except subprocess.TimeoutExpired:
@@ -289,7 +291,7 @@ def _reap(process: subprocess.Popen[bytes], *, kill_at_once: bool) -> int:
         return process.wait()
 
 
-def _how(status: int) -> str:
+def _describe_exit(status: int) -> str:
     try:
         return f"killed by {signal.Signals(-status).name}" if status < 0 else f"exit status {status}"
     except ValueError:

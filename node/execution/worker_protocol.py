@@ -16,16 +16,16 @@ import msgspec
 
 from collect_node.plugin.context import Program
 from node.calls import Ask, Call, R, decode_call
-from node.core.protocol.jobs import Bundle, Job, JobKey, Report
+from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.bundle import BundleProgress
 from node.execution.plugin_calls import PLUGIN_CALLS
 from node.execution.plugins import Cadence
-from node.problems import Refused, refuse
+from node.problems import Refused, build_refusal
 
 _LENGTH = struct.Struct(">I")
 
 
-class Setup(msgspec.Struct, frozen=True, array_like=True, tag=0):
+class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """Everything a worker needs to run plugins.
 
     `registry`: the "module:callable" that creates the plugin registry. `network`: the arguments of NetworkRules.
@@ -58,7 +58,7 @@ class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
     """Run a bundle. Answered by BundleProgress, until every member is accounted for."""
 
     number: int
-    bundle: Bundle
+    bundle: JobBundle
 
 
 class StartJob(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -67,14 +67,14 @@ class StartJob(msgspec.Struct, frozen=True, array_like=True, tag=1):
     job: Job
 
 
-class StopJob(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class StopWorkerJob(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Stop a job; `drain`: commit first. Answered by the job's last report."""
 
     key: JobKey
     drain: bool
 
 
-class SetRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
+class SetWorkerRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Change the rate limit of a running job, in units per second."""
 
     key: JobKey
@@ -82,9 +82,11 @@ class SetRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class JobReported(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A report of a job: progress or its end. `prompt`: the names of its plugins, if `JobRun.prompt` is set."""
+    """A report of a job: progress or its end. `prompt`: the names of its plugins, if `JobRun.ran_without_waiting` is
+    set.
+    """
 
-    report: Report
+    report: JobReport
     prompt: tuple[str, ...] = ()
 
 
@@ -101,7 +103,7 @@ class PluginCounted(msgspec.Struct, frozen=True, array_like=True, tag=5):
     counts: dict[str, dict[str, int]]
 
 
-class Question(msgspec.Struct, frozen=True, array_like=True, tag=6):
+class WorkerCall(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """A plugin calls its node. `name`: one of `PLUGIN_CALLS`. `arguments`: the call's fields. Answered by Reply."""
 
     number: int
@@ -118,18 +120,18 @@ class Reply(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 Message = (
-    Setup
+    WorkerSetup
     | Ready
     | Heartbeat
     | StartBundle
     | BundleProgress
     | StartJob
-    | StopJob
-    | SetRate
+    | StopWorkerJob
+    | SetWorkerRate
     | JobReported
     | PluginLogged
     | PluginCounted
-    | Question
+    | WorkerCall
     | Reply
 )
 
@@ -137,46 +139,46 @@ _encoder = msgspec.msgpack.Encoder(enc_hook=repr)
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
 
-def frame(message: Message) -> bytes:
+def encode_frame(message: Message) -> bytes:
     body = _encoder.encode(message)
     return _LENGTH.pack(len(body)) + body
 
 
-class Frames:
+class FrameDecoder:
     """Splits a byte stream into messages."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[Message]:
-        """The messages that `data` completes."""
+        """Yield the messages that `data` completes."""
         self._buffer += data
-        at = 0
-        while len(self._buffer) - at >= _LENGTH.size:
-            (length,) = _LENGTH.unpack_from(self._buffer, at)
-            if len(self._buffer) - at - _LENGTH.size < length:
+        offset = 0
+        while len(self._buffer) - offset >= _LENGTH.size:
+            (length,) = _LENGTH.unpack_from(self._buffer, offset)
+            if len(self._buffer) - offset - _LENGTH.size < length:
                 break
-            at += _LENGTH.size
-            yield _decoder.decode(bytes(self._buffer[at : at + length]))
-            at += length
-        del self._buffer[:at]
+            offset += _LENGTH.size
+            yield _decoder.decode(bytes(self._buffer[offset : offset + length]))
+            offset += length
+        del self._buffer[:offset]
 
 
-class Questions:
-    """The worker's end: sends questions to the node and waits for the replies."""
+class WorkerCalls:
+    """The worker's end: sends calls to the node and waits for the replies."""
 
-    def __init__(self, send: Callable[[Question], None]) -> None:
+    def __init__(self, send: Callable[[WorkerCall], None]) -> None:
         self._send = send
         self._waiting: dict[int, asyncio.Future[Reply]] = {}
         self._number = 0
 
-    async def ask(self, call: Call[R]) -> R:
+    async def call_service(self, call: Call[R]) -> R:
         """Send a call to the node and return its answer. Raises Refused."""
         self._number += 1
         number = self._number
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
-            self._send(Question(number, call.wire_name, call))
+            self._send(WorkerCall(number, call.wire_name, call))
             reply = await future
         finally:
             del self._waiting[number]
@@ -184,17 +186,17 @@ class Questions:
             raise Refused.from_wire(reply.value)
         return cast("R", msgspec.convert(reply.value, call.answer_type))
 
-    def resolve(self, message: Reply) -> None:
+    def handle_reply(self, message: Reply) -> None:
         future = self._waiting.get(message.number)
         if future is not None and not future.done():
             future.set_result(message)
 
 
-async def answer(question: Question, ask: Ask | None) -> Reply:
+async def answer_call(question: WorkerCall, ask: Ask | None) -> Reply:
     """Answer one question of a worker, at the node's end."""
     try:
         if ask is None or question.name not in PLUGIN_CALLS:
-            raise refuse(501, "not-known-here", f"this node offers no {question.name}")
+            raise build_refusal(501, "not-known-here", f"this node offers no {question.name}")
         value = await ask(decode_call(PLUGIN_CALLS[question.name], question.arguments))
     except Refused as refused:
         return Reply(question.number, False, refused.to_wire())

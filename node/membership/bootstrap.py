@@ -18,23 +18,23 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.membership.mdns import Found, find
+from node.membership.mdns import MdnsAdvert, discover_nodes
 from node.security.join_tokens import OneTimeToken, parse_token
 from node.security.keys import (
     CLUSTER_KEY_FILE,
     ClusterKey,
+    generate_cluster_key,
     load_cluster_key,
-    new_cluster_key,
     read_cluster_key,
     store_cluster_key,
 )
 from node.security.roster import ROSTER_FILE
 
-SEARCH = 3.0  # seconds for the mDNS search
+MDNS_SEARCH_SECONDS = 3.0  # seconds for the mDNS search
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Given:
+class JoinOptions:
     """The user's input. `seeds`: they imply that a mesh exists, so a start without a key is refused."""
 
     join: str | None = None
@@ -44,7 +44,7 @@ class Given:
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartDecision:
     """The node can start; its cluster key is in the data directory.
 
     `founded`: this is a new mesh. `addresses`: join sockets to try first.
@@ -56,7 +56,7 @@ class Start:
 
 
 @dataclass(frozen=True, slots=True)
-class Refuse:
+class RefuseDecision:
     """The node must not start. Nothing was changed. `message` says what to do; the caller
     prints it and exits with 2.
     """
@@ -64,58 +64,60 @@ class Refuse:
     message: str
 
 
-Finder = Callable[[float], Awaitable[list[Found]]]
-Enter = Callable[[OneTimeToken], Awaitable[ClusterKey]]
+Finder = Callable[[float], Awaitable[list[MdnsAdvert]]]
+TokenJoiner = Callable[[OneTimeToken], Awaitable[ClusterKey]]
 """Joins with a one-time token. On return the cluster key is in the data directory."""
 
 
-async def decide(data_dir: Path, given: Given, finder: Finder = find, enter: Enter | None = None) -> Start | Refuse:
-    """Raises BadKey or BadToken for input that cannot be read, and whatever `enter` raises."""
+async def decide_startup(
+    data_dir: Path, options: JoinOptions, finder: Finder = discover_nodes, enter: TokenJoiner | None = None
+) -> StartDecision | RefuseDecision:
+    """Raise BadKey or BadToken for input that cannot be read, and whatever `enter` raises."""
     stored = load_cluster_key(data_dir)
-    token = parse_token(given.join) if given.join is not None else None
+    token = parse_token(options.join) if options.join is not None else None
     addresses = token.addresses if token else ()
-    file_key = read_cluster_key(given.key_file) if given.key_file else None
+    file_key = read_cluster_key(options.key_file) if options.key_file else None
     if token and file_key and token.mesh_id != file_key.mesh_id:
-        return Refuse(two_meshes(token.mesh_id, file_key.mesh_id))
+        return RefuseDecision(describe_mesh_mismatch(token.mesh_id, file_key.mesh_id))
     if isinstance(token, OneTimeToken):
         if stored is not None and stored.mesh_id != token.mesh_id:
-            return Refuse(_other_mesh(data_dir, stored, token.mesh_id))
+            return RefuseDecision(_describe_wrong_mesh(data_dir, stored, token.mesh_id))
         if stored is None:
             assert enter is not None
-            return Start(await enter(token), addresses=addresses)
-        return Start(stored, addresses=addresses)
+            return StartDecision(await enter(token), addresses=addresses)
+        return StartDecision(stored, addresses=addresses)
     given_key = token.cluster if token else file_key
     if stored and given_key and stored.mesh_id != given_key.mesh_id:
-        return Refuse(_other_mesh(data_dir, stored, given_key.mesh_id))
+        return RefuseDecision(_describe_wrong_mesh(data_dir, stored, given_key.mesh_id))
     if stored is None and given_key is None:
-        return await _without_key(data_dir, given, finder)
-    return Start(_later(data_dir, stored, given_key), addresses=addresses)
+        return await _decide_without_key(data_dir, options, finder)
+    return StartDecision(_keep_newer_key(data_dir, stored, given_key), addresses=addresses)
 
 
-def _later(data_dir: Path, stored: ClusterKey | None, given_key: ClusterKey | None) -> ClusterKey:
+def _keep_newer_key(data_dir: Path, stored: ClusterKey | None, given_key: ClusterKey | None) -> ClusterKey:
     """Return the later of two keys of one mesh. Stores the given one if it is later."""
-    if given_key is not None and (stored is None or given_key.replaces(stored)):
+    if given_key is not None and (stored is None or given_key.is_newer_than(stored)):
         store_cluster_key(data_dir, given_key)
         return given_key
     assert stored is not None
     return stored
 
 
-async def _without_key(data_dir: Path, given: Given, finder: Finder) -> Start | Refuse:
-    if given.seeds:
-        return Refuse(f"--seed {given.seeds[0]} names a mesh, but this node has no key for it. {REMEDY}")
+async def _decide_without_key(data_dir: Path, options: JoinOptions, finder: Finder) -> StartDecision | RefuseDecision:
+    if options.seeds:
+        return RefuseDecision(f"--seed {options.seeds[0]} names a mesh, but this node has no key for it. {REMEDY}")
     if (data_dir / ROSTER_FILE).exists():
-        return Refuse(
+        return RefuseDecision(
             f"{data_dir} belongs to a mesh, but its {CLUSTER_KEY_FILE} is missing. No new mesh was started. {REMEDY} "
             "To start a new mesh, use another --data-dir."
         )
-    if given.mdns:
-        found = await finder(SEARCH)
-        if found:
-            return Refuse(_mesh_exists(found))
-    cluster = new_cluster_key()
+    if options.mdns:
+        adverts = await finder(MDNS_SEARCH_SECONDS)
+        if adverts:
+            return RefuseDecision(_describe_existing_mesh(adverts))
+    cluster = generate_cluster_key()
     store_cluster_key(data_dir, cluster)
-    return Start(cluster, founded=True)
+    return StartDecision(cluster, founded=True)
 
 
 REMEDY = (
@@ -124,21 +126,21 @@ REMEDY = (
 )
 
 
-def two_meshes(token: str, key_file: str) -> str:
-    """The message for a join token and a key file of different meshes."""
+def describe_mesh_mismatch(token: str, key_file: str) -> str:
+    """Return the message for a join token and a key file of different meshes."""
     return f"--join is for mesh {token}, but mesh.key_file is for mesh {key_file}: remove the wrong one"
 
 
-def _mesh_exists(nodes: list[Found]) -> str:
-    where = ", ".join(sorted({f"{each.join} (mesh {each.mesh})" for each in nodes})[:5])
+def _describe_existing_mesh(nodes: list[MdnsAdvert]) -> str:
+    where = ", ".join(sorted({f"{advert.join} (mesh {advert.mesh})" for advert in nodes})[:5])
     return (
         f"there is already a mesh on this network: {where}. No new one was started. {REMEDY} "
         "To start a separate mesh anyway, use --no-mdns."
     )
 
 
-def _other_mesh(data_dir: Path, stored: ClusterKey, given: str) -> str:
+def _describe_wrong_mesh(data_dir: Path, stored: ClusterKey, given_mesh: str) -> str:
     return (
-        f"{data_dir} belongs to mesh {stored.mesh_id}, but the given key is for mesh {given}. "
+        f"{data_dir} belongs to mesh {stored.mesh_id}, but the given key is for mesh {given_mesh}. "
         "Use another --data-dir, or start without --join and --key-file to stay in the first mesh."
     )

@@ -30,10 +30,10 @@ from structlog import get_logger
 
 from node.security.join_tokens import JoinTokenRecord, JoinTokenRefused, JoinTokens
 from node.security.keyring import KeyRing
-from node.security.roster import BadRoster, Entry, Roster
-from node.transport.base import Inlet, SyncContext
-from node.transport.gate import JOIN as JOIN_DOMAIN
-from node.transport.plane import Limits, endpoint_address, server_socket
+from node.security.roster import BadRoster, Roster, RosterEntry
+from node.transport.base import SocketReader, SyncContext
+from node.transport.gate import JOIN_ZAP_DOMAIN as JOIN_DOMAIN
+from node.transport.plane import SocketLimits, bind_server_socket, get_bound_address
 
 VERSION = 1
 
@@ -44,7 +44,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """
 
     version: int
-    entry: Entry
+    entry: RosterEntry
     proof: bytes = b""
     join_token: bytes = b""
 
@@ -55,12 +55,12 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """
 
     version: int
-    entry: Entry
-    roster: list[Entry]
+    entry: RosterEntry
+    roster: list[RosterEntry]
     key: bytes = b""
 
 
-class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class JoinRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Rejects a hello. Nothing was changed."""
 
     code: str
@@ -69,9 +69,9 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 encode = msgspec.msgpack.Encoder().encode
 decode_hello = msgspec.msgpack.Decoder(Hello).decode
-decode_answer: "msgspec.msgpack.Decoder[Welcome | Refusal]" = msgspec.msgpack.Decoder(Welcome | Refusal)
+decode_answer: "msgspec.msgpack.Decoder[Welcome | JoinRefusal]" = msgspec.msgpack.Decoder(Welcome | JoinRefusal)
 
-UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """All errors that decoding can raise. Only the first is msgspec's own."""
 
 
@@ -93,10 +93,10 @@ class JoinFailed(Exception):
         self.reason = reason
 
 
-LIMITS = Limits(max_message=16 * 1024, hwm=100)
+LIMITS = SocketLimits(max_message=16 * 1024, hwm=100)
 MAX_REDEEMING = 32
 """Maximum one-time tokens being redeemed at once. Each waits for the disk."""
-REBIND_PAUSE = 0.02  # seconds; libzmq releases a port a moment after the unbind
+REBIND_INTERVAL = 0.02  # seconds; libzmq releases a port a moment after the unbind
 
 log = get_logger(__name__)
 
@@ -119,8 +119,8 @@ class JoinHooks:
     disk; it blocks and runs on a thread.
     """
 
-    me: Callable[[], Entry]
-    on_joined: Callable[[Entry], None]
+    me: Callable[[], RosterEntry]
+    on_joined: Callable[[RosterEntry], None]
     on_redeemed: Callable[[JoinTokenRecord], None]
     save: Callable[[], None]
 
@@ -130,15 +130,15 @@ class JoinServer:
 
     def __init__(self, context: SyncContext, *, bind: str, records: JoinRecords) -> None:
         self._records = records
-        self._socket = server_socket(
+        self._socket = bind_server_socket(
             context,
             bind=bind,
             pair=records.ring.current.join_server,
             domain=JOIN_DOMAIN.decode(),
             limits=LIMITS,
         )
-        self._inlet = Inlet(self._socket, self._received)
-        self.bound_address = endpoint_address(self._socket)
+        self._inlet = SocketReader(self._socket, self._handle_hello)
+        self.bound_address = get_bound_address(self._socket)
         self._hooks: JoinHooks
         self._redeeming: set[asyncio.Task[None]] = set()
         self._rebinding: asyncio.TimerHandle | None = None
@@ -157,7 +157,7 @@ class JoinServer:
         self._inlet.stop()
         self._socket.close()
 
-    def rekey(self) -> None:
+    def switch_key(self) -> None:
         """Switch to the pair of the current cluster key."""
         pair = self._records.ring.current.join_server
         if self._rebinding is None:
@@ -165,37 +165,37 @@ class JoinServer:
         else:
             self._rebinding.cancel()
         self._socket.curve_publickey, self._socket.curve_secretkey = pair.public, pair.secret
-        self._bind_again()
+        self._rebind_socket()
 
-    def _bind_again(self) -> None:
+    def _rebind_socket(self) -> None:
         self._rebinding = None
         try:
             self._socket.bind(f"tcp://{self.bound_address}")
         except zmq.ZMQError:
             loop = asyncio.get_running_loop()
-            self._rebinding = loop.call_later(REBIND_PAUSE, self._bind_again)
+            self._rebinding = loop.call_later(REBIND_INTERVAL, self._rebind_socket)
 
-    def _received(self, route: bytes, frame: zmq.Frame) -> None:
-        hello = self._checked(str(frame.get("User-Id")).encode(), frame.bytes)
-        if isinstance(hello, Refusal):
-            self._reply(route, hello)
+    def _handle_hello(self, route: bytes, frame: zmq.Frame) -> None:
+        hello = self._validate_hello(str(frame.get("User-Id")).encode(), frame.bytes)
+        if isinstance(hello, JoinRefusal):
+            self._send_reply(route, hello)
         elif not hello.join_token:
-            self._reply(route, self._enter(hello.entry))
+            self._send_reply(route, self._admit_node(hello.entry))
         elif len(self._redeeming) >= MAX_REDEEMING:
-            self._reply(route, Refusal(JoinReason.REFUSED, "too many nodes are joining at once: try again"))
+            self._send_reply(route, JoinRefusal(JoinReason.REFUSED, "too many nodes are joining at once: try again"))
         else:
-            task = asyncio.get_running_loop().create_task(self._redeem(route, hello))
+            task = asyncio.get_running_loop().create_task(self._redeem_token(route, hello))
             self._redeeming.add(task)
             task.add_done_callback(self._redeeming.discard)
 
-    def _reply(self, route: bytes, answer: Welcome | Refusal) -> None:
-        self.refused += isinstance(answer, Refusal)
+    def _send_reply(self, route: bytes, answer: Welcome | JoinRefusal) -> None:
+        self.refused += isinstance(answer, JoinRefusal)
         try:
             self._socket.send_multipart([route, encode(answer)], zmq.NOBLOCK)
         except zmq.ZMQError:
             return  # the client has gone, or sent a hundred hellos without reading an answer
 
-    def _checked(self, public_key: bytes, payload: bytes) -> Hello | Refusal:
+    def _validate_hello(self, public_key: bytes, payload: bytes) -> Hello | JoinRefusal:
         """Return the hello if its sender may join, else a refusal.
 
         The hello must name the key of its connection, prove the cluster key unless it has a token,
@@ -203,60 +203,62 @@ class JoinServer:
         """
         try:
             hello = decode_hello(payload)
-        except UNREADABLE as error:
-            return Refusal(JoinReason.VERSION, f"the hello cannot be read: {error}")
+        except DECODE_ERRORS as error:
+            return JoinRefusal(JoinReason.VERSION, f"the hello cannot be read: {error}")
         if hello.version != VERSION:
-            return Refusal(
+            return JoinRefusal(
                 JoinReason.VERSION,
                 f"the node speaks join protocol {hello.version}, the mesh {VERSION}: upgrade the older one",
             )
         if hello.entry.public_key != public_key:
-            return Refusal(JoinReason.REFUSED, "the hello names another key than its connection uses")
-        proof = self._records.ring.current.proof(public_key)
+            return JoinRefusal(JoinReason.REFUSED, "the hello names another key than its connection uses")
+        proof = self._records.ring.current.compute_proof(public_key)
         if not hello.join_token and not hmac.compare_digest(hello.proof, proof):
-            return Refusal(JoinReason.WRONG_KEY, "the hello does not prove that its sender has the key of this mesh")
-        return self._unrevoked(hello)
+            return JoinRefusal(
+                JoinReason.WRONG_KEY, "the hello does not prove that its sender has the key of this mesh"
+            )
+        return self._check_not_revoked(hello)
 
-    def _unrevoked(self, hello: Hello) -> Hello | Refusal:
+    def _check_not_revoked(self, hello: Hello) -> Hello | JoinRefusal:
         try:
-            hello.entry.check()
+            hello.entry.validate()
         except BadRoster as error:
-            return Refusal(JoinReason.REFUSED, str(error))
-        known = self._records.roster.entry(hello.entry.id)
+            return JoinRefusal(JoinReason.REFUSED, str(error))
+        known = self._records.roster.get_entry(hello.entry.id)
         if known is not None and known.revoked:
-            return Refusal(
+            return JoinRefusal(
                 JoinReason.REVOKED,
                 f"node {known.id} was revoked: run `collect token readmit-node` on a member, or start with a new "
                 "data directory",
             )
         return hello
 
-    def _enter(self, entry: Entry) -> Welcome | Refusal:
+    def _admit_node(self, entry: RosterEntry) -> Welcome | JoinRefusal:
         try:
-            changed = self._records.roster.join([entry.judged(0)])
+            changed = self._records.roster.merge_entries([entry.with_verdicts(0)])
         except BadRoster as error:
-            return Refusal(JoinReason.REFUSED, str(error))
+            return JoinRefusal(JoinReason.REFUSED, str(error))
         if changed:
             self._hooks.on_joined(entry)
-        return Welcome(VERSION, self._hooks.me(), self._records.roster.entries())
+        return Welcome(VERSION, self._hooks.me(), self._records.roster.list_entries())
 
-    async def _redeem(self, route: bytes, hello: Hello) -> None:
+    async def _redeem_token(self, route: bytes, hello: Hello) -> None:
         """Admit a node with a one-time token. The use counts at once, and is on disk before
         the node gets its answer.
         """
         records, node = self._records, hello.entry.id
         try:
-            join_token = records.join_tokens.redeem(hello.join_token, node, time.time())
+            join_token = records.join_tokens.redeem_token(hello.join_token, node, time.time())
         except (JoinTokenRefused, BadRoster) as error:
-            self._reply(route, Refusal(JoinReason.TOKEN, str(error)))
+            self._send_reply(route, JoinRefusal(JoinReason.TOKEN, str(error)))
             return
         self._hooks.on_redeemed(join_token)
-        answer = self._enter(hello.entry)
+        answer = self._admit_node(hello.entry)
         if isinstance(answer, Welcome):
-            answer = msgspec.structs.replace(answer, key=records.ring.current.packed())
+            answer = msgspec.structs.replace(answer, key=records.ring.current.to_bytes())
         try:
             await asyncio.to_thread(self._hooks.save)
         except OSError as error:
             log.error("cannot save the use of a join token", error=str(error))
-            answer = Refusal(JoinReason.REFUSED, "this member cannot write to its disk: try another member")
-        self._reply(route, answer)
+            answer = JoinRefusal(JoinReason.REFUSED, "this member cannot write to its disk: try another member")
+        self._send_reply(route, answer)

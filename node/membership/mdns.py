@@ -31,8 +31,8 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from collect_node.plugin.hosts import is_loopback
 from gossip.identity import NodeId
-from node.address import BadAddress, split
-from node.membership.seeds import Propose
+from node.address import BadAddress, split_address
+from node.membership.seeds import ProposeAddresses
 
 SERVICE = "_collect-node._tcp.local."
 LOOPBACK = "127.0.0.1"
@@ -40,23 +40,23 @@ MAX_CANDIDATES = 256
 MAX_WAITING = 1024
 MAX_LOOKUPS = 64
 MAX_TEXT = 255
-ANSWER_TIMEOUT = 1_000  # milliseconds to wait for the details of a name
-REPEAT = 5.0  # seconds between proposals of known addresses: a first attempt may have come too early
+LOOKUP_TIMEOUT_MS = 1_000  # milliseconds to wait for the details of a name
+PROPOSE_INTERVAL = 5.0  # seconds between proposals of known addresses: a first attempt may have come too early
 
 log = get_logger(__name__)
 
 
-def _without_trace(record: logging.LogRecord) -> bool:
+def _strip_traceback(record: logging.LogRecord) -> bool:
     """Keep zeroconf's log to one line. A vanished interface or a malformed packet is not a failure of this node."""
     record.exc_info = None
     return True
 
 
-logging.getLogger("zeroconf").addFilter(_without_trace)
+logging.getLogger("zeroconf").addFilter(_strip_traceback)
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class MdnsAdvert:
     """What one node advertises. None of it is proven."""
 
     mesh: str
@@ -64,21 +64,21 @@ class Found:
     join: str
 
 
-Known = Callable[[NodeId], bool]
+IsKnownNode = Callable[[NodeId], bool]
 """Whether the roster has this node id. A name that claims such an id is only looked up sooner."""
 
 
-class Browser:
-    """Looks up advertised names. `found`: service name -> what it advertises. `own`: the name of this node."""
+class MdnsBrowser:
+    """Looks up advertised names. `adverts`: service name -> what it advertises. `own`: the name of this node."""
 
     def __init__(
         self,
         zeroconf: AsyncZeroconf,
         service: str,
-        on_found: Callable[[Found], None],
+        on_found: Callable[[MdnsAdvert], None],
         *,
         own: str = "",
-        known: Known = lambda _: False,
+        known: IsKnownNode = lambda _: False,
         rng: random.Random | None = None,
     ) -> None:
         self._service = service
@@ -89,8 +89,8 @@ class Browser:
         self._tasks: set[asyncio.Task[None]] = set()
         self._waiting: list[str] = []
         self._zeroconf = zeroconf.zeroconf
-        self.found: dict[str, Found] = {}
-        self._browser = AsyncServiceBrowser(zeroconf.zeroconf, service, handlers=[self._changed])
+        self.adverts: dict[str, MdnsAdvert] = {}
+        self._browser = AsyncServiceBrowser(zeroconf.zeroconf, service, handlers=[self._on_service_change])
 
     async def close(self) -> None:
         await self._browser.async_cancel()
@@ -99,96 +99,100 @@ class Browser:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _changed(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+    def _on_service_change(
+        self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
+    ) -> None:
         """zeroconf calls this on the loop, with keyword arguments."""
         del service_type, zeroconf
         if state_change is ServiceStateChange.Removed:
-            self.found.pop(name, None)
+            self.adverts.pop(name, None)
         elif name == self._own:
             return
         elif len(self._tasks) < MAX_LOOKUPS or self._known(NodeId(name.partition(".")[0])):
-            self._start(name)
+            self._start_lookup(name)
         elif len(self._waiting) < MAX_WAITING:
             self._waiting.append(name)
         else:
             self._waiting[self._rng.randrange(MAX_WAITING)] = name
 
-    def _start(self, name: str) -> None:
+    def _start_lookup(self, name: str) -> None:
         task = asyncio.ensure_future(self._look_up(self._zeroconf, name))
         self._tasks.add(task)
-        task.add_done_callback(self._lookup_ended)
+        task.add_done_callback(self._on_lookup_done)
 
-    def _lookup_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_lookup_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if self._waiting and len(self._tasks) < MAX_LOOKUPS and not task.cancelled():
-            at = self._rng.randrange(len(self._waiting))
-            self._waiting[at], self._waiting[-1] = self._waiting[-1], self._waiting[at]
-            self._start(self._waiting.pop())
+            position = self._rng.randrange(len(self._waiting))
+            self._waiting[position], self._waiting[-1] = self._waiting[-1], self._waiting[position]
+            self._start_lookup(self._waiting.pop())
 
     async def _look_up(self, zeroconf: Zeroconf, name: str) -> None:
         with contextlib.suppress(ZeroconfError, BadAddress, UnicodeDecodeError, OSError):
             info = AsyncServiceInfo(self._service, name)
-            if await info.async_request(zeroconf, ANSWER_TIMEOUT):
-                found = read(info.properties)
-                if name not in self.found and len(self.found) >= MAX_CANDIDATES:
-                    del self.found[self._rng.choice(list(self.found))]
-                self.found[name] = found
-                self._on_found(found)
+            if await info.async_request(zeroconf, LOOKUP_TIMEOUT_MS):
+                advert = parse_advert(info.properties)
+                if name not in self.adverts and len(self.adverts) >= MAX_CANDIDATES:
+                    del self.adverts[self._rng.choice(list(self.adverts))]
+                self.adverts[name] = advert
+                self._on_found(advert)
 
 
-def read(properties: dict[bytes, bytes | None]) -> Found:
+def parse_advert(properties: dict[bytes, bytes | None]) -> MdnsAdvert:
     """Parse the TXT record of a node. Raises BadAddress, UnicodeDecodeError."""
     mesh, region, address = ((properties.get(key) or b"")[:MAX_TEXT].decode() for key in (b"mesh", b"region", b"join"))
-    _, port = split(address)
+    _, port = split_address(address)
     if not port:
         raise BadAddress(f"{address!r} has no port")
-    return Found(mesh, region, address)
+    return MdnsAdvert(mesh, region, address)
 
 
-class Mdns:
+class MdnsDiscovery:
     """Advertises this node and proposes others of its mesh. Without multicast it logs a warning and ends."""
 
-    def __init__(self, node: NodeId, me: Found, *, service: str = SERVICE, known: Known = lambda _: False) -> None:
+    def __init__(
+        self, node: NodeId, me: MdnsAdvert, *, service: str = SERVICE, known: IsKnownNode = lambda _: False
+    ) -> None:
         self._service = service
         self._known = known
         self._name = f"{node}.{service}"
         self._me = me
 
-    async def run(self, propose: Propose) -> None:
-        zeroconf = open_zeroconf(split(self._me.join)[0])
+    async def run(self, propose: ProposeAddresses) -> None:
+        zeroconf = open_zeroconf(split_address(self._me.join)[0])
         if zeroconf is None:
             return
         try:
-            await self._serve(zeroconf, propose)
+            await self._advertise_and_browse(zeroconf, propose)
         except (OSError, ZeroconfError) as error:
             log.warning("mDNS stopped; use --seed to find other nodes", error=str(error))
         finally:
             await zeroconf.async_close()
 
-    async def _serve(self, zeroconf: AsyncZeroconf, propose: Propose) -> None:
-        def consider(found: Found) -> None:
-            if found.mesh == self._me.mesh and found.join != self._me.join:
-                propose(found.join)
+    async def _advertise_and_browse(self, zeroconf: AsyncZeroconf, propose: ProposeAddresses) -> None:
+        def propose_if_peer(advert: MdnsAdvert) -> None:
+            if advert.mesh == self._me.mesh and advert.join != self._me.join:
+                propose(advert.join)
 
-        browser = Browser(zeroconf, self._service, consider, own=self._name, known=self._known)
+        browser = MdnsBrowser(zeroconf, self._service, propose_if_peer, own=self._name, known=self._known)
         try:
-            await self._advertise(zeroconf)
+            await self._register_service(zeroconf)
             while True:
-                await asyncio.sleep(REPEAT)
-                for found in random.sample(list(browser.found.values()), len(browser.found)):
-                    consider(found)
+                await asyncio.sleep(PROPOSE_INTERVAL)
+                for advert in random.sample(list(browser.adverts.values()), len(browser.adverts)):
+                    propose_if_peer(advert)
         finally:
             await browser.close()
 
-    async def _advertise(self, zeroconf: AsyncZeroconf) -> None:
-        host, port = split(self._me.join)
+    async def _register_service(self, zeroconf: AsyncZeroconf) -> None:
+        host, port = split_address(self._me.join)
         info = ServiceInfo(
             self._service,
             self._name,
             port=port,
             properties={"mesh": self._me.mesh, "region": self._me.region, "join": self._me.join},
             server=f"{self._name.partition('.')[0]}.local.",
-            addresses=_packed(host),
+            addresses=_pack_address(host),
         )
         try:
             await zeroconf.async_register_service(info, strict=False)
@@ -196,8 +200,8 @@ class Mdns:
             log.warning("another process advertises the name of this node", name=self._name)
 
 
-def _packed(host: str) -> list[bytes]:
-    """The address as in a DNS record. Empty for a host name, which only the TXT record carries."""
+def _pack_address(host: str) -> list[bytes]:
+    """Return the address as in a DNS record. Empty for a host name, which only the TXT record carries."""
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(OSError):
             return [socket.inet_pton(family, host)]
@@ -217,7 +221,7 @@ def open_zeroconf(host: str | None = None) -> AsyncZeroconf | None:
         return None
 
 
-async def find(seconds: float, service: str = SERVICE) -> list[Found]:
+async def discover_nodes(seconds: float, service: str = SERVICE) -> list[MdnsAdvert]:
     """Wait up to `seconds` for a node of any mesh. Returns what was found, without duplicates;
     empty without multicast.
     """
@@ -225,12 +229,12 @@ async def find(seconds: float, service: str = SERVICE) -> list[Found]:
     if zeroconf is None:
         return []
     met = asyncio.Event()
-    browser = Browser(zeroconf, service, lambda _: met.set())
+    browser = MdnsBrowser(zeroconf, service, lambda _: met.set())
     try:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await met.wait()
-        return list(dict.fromkeys(browser.found.values()))
+        return list(dict.fromkeys(browser.adverts.values()))
     finally:
         await browser.close()
         await zeroconf.async_close()

@@ -17,18 +17,18 @@ from structlog import get_logger
 
 from gossip.effects import Changed, Conflict, Retire, SetMeta
 from gossip.identity import NodeId
-from gossip.member import Member, Meta, State, encode_meta
-from node.clock import boottime
+from gossip.member import Member, MemberState, Meta, encode_meta
+from node.clock import read_boottime
 from node.membership.enrollment import Enrollment
-from node.membership.swim_driver import Identity, Settings, SwimDriver
-from node.membership.timer import Pulse
+from node.membership.swim_driver import MembershipConfig, NodeIdentity, SwimDriver
+from node.membership.timer import LoopHeartbeat
 from node.transport.base import SyncContext
 
-OnChange = Callable[[Member, State | None], None]
+OnChange = Callable[[Member, MemberState | None], None]
 """(member, its state before, or None if it was unknown)"""
 OnConflict = Callable[[Conflict], None]
 
-PULSE_INTERVAL = 0.5
+HEARTBEAT_CHECK_INTERVAL = 0.5
 """Seconds between two checks of the main loop's heartbeat."""
 T = TypeVar("T")
 
@@ -41,15 +41,15 @@ class Membership:
     def __init__(
         self,
         context: SyncContext,
-        identity: Identity,
-        settings: Settings,
+        identity: NodeIdentity,
+        settings: MembershipConfig,
         *,
         on_change: OnChange,
         on_conflict: OnConflict | None = None,
     ) -> None:
         self._context = context
         self._identity = identity
-        self.commons = identity.commons
+        self.shared_records = identity.shared_records
         self._settings = settings
         self._on_change = on_change
         self._on_conflict = on_conflict
@@ -59,7 +59,7 @@ class Membership:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop: asyncio.Event | None = None
         self._driver: SwimDriver | None = None
-        self._pulse = Pulse()
+        self._heartbeat = LoopHeartbeat()
 
     async def start(self) -> None:
         """Return once the sockets listen.
@@ -71,17 +71,17 @@ class Membership:
         await asyncio.wrap_future(self._ready)
 
     async def stop(self) -> None:
-        """Stop without telling the others. They treat this as a crash unless `leave` came before."""
+        """Stop without telling the others. They treat this as a crash unless `leave_mesh` came before."""
         if self._loop is not None and self._stop is not None:
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._stop.set)
         if self._thread.ident is not None:
             await asyncio.to_thread(self._thread.join)
 
-    async def leave(self, within: float) -> bool:
+    async def leave_mesh(self, within: float) -> bool:
         """Tell the others that this node leaves on purpose. Returns whether they were told within `within` seconds."""
-        driver = self._driver_running()
-        self._post(driver.leave)
+        driver = self._require_driver()
+        self._post_to_loop(driver.leave_mesh)
         return await asyncio.to_thread(driver.left.wait, within)
 
     @property
@@ -92,90 +92,90 @@ class Membership:
     @property
     def address(self) -> str:
         """The address of the control plane that others dial."""
-        return self._driver_running().address
+        return self._require_driver().address
 
     @property
     def join_address(self) -> str:
         """The address of the join socket that others dial, for tokens and mDNS."""
-        return self._driver_running().join_address
+        return self._require_driver().join_address
 
     @property
-    def heard(self) -> float:
-        """When the last message from another member arrived (`boottime`)."""
-        return self._driver_running().heard
+    def last_heard_at(self) -> float:
+        """When the last message from another member arrived (`read_boottime`)."""
+        return self._require_driver().last_heard_at
 
     @property
     def lag(self) -> float:
         """How late the last timer of the membership loop was, in seconds."""
-        return self._driver_running().alarm.lag
+        return self._require_driver().alarm.lag
 
     @property
     def refused(self) -> int:
         """Number of messages from nodes that are not on the roster, and of rejected hellos."""
-        return self._driver_running().refused
+        return self._require_driver().refused
 
     @property
     def failures(self) -> dict[str, str]:
         """Join address -> why the last attempt there failed, for people."""
-        return self._driver_running().failures
+        return self._require_driver().failures
 
     @property
-    def welcomed(self) -> str:
+    def admitted_by(self) -> str:
         """The join address of the member that last admitted this node, or ""."""
-        return self._driver_running().introductions.welcomed
+        return self._require_driver().join_attempts.admitted_by
 
     @property
-    def refusing(self) -> list[str]:
+    def refusing_members(self) -> list[str]:
         """Names of the members that refused this node's key when last dialled."""
-        entries = map(self._identity.roster.entry, sorted(self._driver_running().refusing))
+        entries = map(self._identity.roster.get_entry, sorted(self._require_driver().refusing))
         return [entry.name or entry.id for entry in entries if entry is not None]
 
-    def snapshot(self) -> dict[NodeId, Member]:
-        """All known members, including this node and those that are dead or have left."""
-        return dict(self._driver_running().members)
+    def get_members(self) -> dict[NodeId, Member]:
+        """Return all known members, including this node and those that are dead or have left."""
+        return dict(self._require_driver().members)
 
     def set_meta(self, meta: Meta) -> None:
         """Publish new facts about this node. Fills in `meta.join`. Raises MetaTooLarge."""
         meta = msgspec.structs.replace(meta, join=self.join_address)
         encode_meta(meta)
-        self._post(self._driver_running().handle, SetMeta(meta))
+        self._post_to_loop(self._require_driver().handle_event, SetMeta(meta))
 
-    def beat(self) -> bool:
+    def record_heartbeat(self) -> bool:
         """Report that the main loop runs.
 
         Returns True if the membership thread has declared this node not ready since the last beat.
         Then call `set_meta` again.
         """
-        return self._pulse.beat(boottime())
+        return self._heartbeat.record_beat(read_boottime())
 
-    def propose(self, *addresses: str) -> None:
+    def propose_addresses(self, *addresses: str) -> None:
         """Try to join a node that may be at one of these addresses. Cheap for known addresses and recent attempts."""
-        self._post(self._driver_running().propose, addresses)
+        self._post_to_loop(self._require_driver().propose_addresses, addresses)
 
-    def guess(self, *addresses: str) -> None:
-        """Like `propose`, for addresses that anyone on the network may have made up. They
+    def propose_untrusted(self, *addresses: str) -> None:
+        """Like `propose_addresses`, for addresses that anyone on the network may have made up. They
         never displace proposed ones.
         """
-        self._post(lambda: self._driver_running().propose(addresses, guess=True))
+        self._post_to_loop(lambda: self._require_driver().propose_addresses(addresses, untrusted=True))
 
-    async def keep(self, act: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
-        """Run `act` with the `Enrollment` on the membership thread, and return its result."""
+    async def run_enrollment(self, action: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
+        """Run `action` with the `Enrollment` on the membership thread, and return its result."""
         assert self._loop is not None
-        future = asyncio.run_coroutine_threadsafe(act(self._driver_running().enrollment), self._loop)
+        future = asyncio.run_coroutine_threadsafe(action(self._require_driver().enrollment), self._loop)
         return await asyncio.wrap_future(future)
 
-    def retire(self, node: NodeId) -> None:
+    def retire_member(self, node: NodeId) -> None:
         """Tell all members that a dead member will not come back, so that it counts as having
         left. It may join again.
         """
-        self._post(self._driver_running().handle, Retire(node))
+        self._post_to_loop(self._require_driver().handle_event, Retire(node))
 
-    def _driver_running(self) -> SwimDriver:
+    def _require_driver(self) -> SwimDriver:
         if self._driver is None:
             raise RuntimeError("membership has not been started")
         return self._driver
 
-    def _post(self, call: Callable[..., object], *arguments: object) -> None:
+    def _post_to_loop(self, call: Callable[..., object], *arguments: object) -> None:
         """Run `call` on the membership loop. Calls after `stop` are dropped."""
         if self._loop is not None:
             with contextlib.suppress(RuntimeError):
@@ -183,21 +183,21 @@ class Membership:
 
     def _run(self) -> None:
         try:
-            asyncio.run(self._serve())
+            asyncio.run(self._run_driver())
         except Exception as error:
             if self._ready.done():
                 log.critical("the membership thread failed", error=repr(error))
                 raise
             self._ready.set_exception(error)
 
-    async def _serve(self) -> None:
+    async def _run_driver(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._stop = asyncio.Event()
-        self._driver = SwimDriver(self._context, self._identity, self._settings, self._tell)
+        self._driver = SwimDriver(self._context, self._identity, self._settings, self._notify_main_loop)
         try:
             self._driver.start()
             self._ready.set_result(None)
-            saving = asyncio.ensure_future(self._driver.keep_saved())
+            saving = asyncio.ensure_future(self._driver.run_autosave())
             watching = asyncio.ensure_future(self._watch_main_loop(self._driver))
             await self._stop.wait()
             saving.cancel()
@@ -210,13 +210,13 @@ class Membership:
         this thread answers pings.
         """
         while True:
-            await asyncio.sleep(PULSE_INTERVAL)
-            if self._pulse.still(boottime()):
+            await asyncio.sleep(HEARTBEAT_CHECK_INTERVAL)
+            if self._heartbeat.detect_hang(read_boottime()):
                 log.error("the main loop hangs; the node gives up its slots")
                 meta = driver.members[self._identity.keys.id].meta
-                driver.handle(SetMeta(msgspec.structs.replace(meta, ready=False, reason="its main loop hangs")))
+                driver.handle_event(SetMeta(msgspec.structs.replace(meta, ready=False, reason="its main loop hangs")))
 
-    def _tell(self, effect: Changed | Conflict) -> None:
+    def _notify_main_loop(self, effect: Changed | Conflict) -> None:
         assert self._main is not None
         with contextlib.suppress(RuntimeError):  # the main loop has ended
             if isinstance(effect, Changed):

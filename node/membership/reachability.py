@@ -16,15 +16,15 @@ from collections.abc import Mapping, Sequence
 
 from structlog import get_logger
 
-from node.address import local_addresses, split
+from node.address import list_local_addresses, split_address
 
-ALONE_AFTER = 10.0
+ISOLATION_WARNING_DELAY = 10.0
 """Seconds. By then, nodes that started together have met, even if a hello had to be repeated."""
-NAMED = 3
+MAX_LISTED = 3
 """Maximum members or failures that a warning lists."""
-ADDRESSES_NAMED = 4
+MAX_LISTED_ADDRESSES = 4
 """Maximum addresses that a warning lists."""
-UNREACHED = (
+UNREACHABLE_REMEDY = (
     "It works alone until one can. Check that no firewall blocks its three ports, and that mesh.advertise (else "
     "mesh.bind) is an address that the others can dial"
 )
@@ -32,7 +32,7 @@ REMEDY = (
     "It works alone until it meets one. If their addresses have changed, restart it with "
     "--seed HOST:PORT or --join TOKEN of a running member"
 )
-REVOKED = (
+REVOKED_MESSAGE = (
     "refuse this node's key: it was probably revoked (run `collect token revoked` on one of them to check). It "
     "works alone. To readmit it, run `collect token readmit-node NAME` on one of them. Otherwise stop it, "
     "and start it with a new data directory and a new token"
@@ -44,46 +44,50 @@ log = get_logger(__name__)
 class IsolationCheck:
     """Decides whether to warn that this node is alone.
 
-    `names`: the other members on the roster at the start. `asked`: addresses that the user gave. `address`: the
+    `names`: the other members on the roster at the start. `seeds`: addresses that the user gave. `address`: the
     address that this node advertises. `warning`: the current warning, or None. Once this node has met a member, it
     warns only if the others refuse its key.
     """
 
-    def __init__(self, began: float, *, names: Sequence[str], asked: Sequence[str], address: str = "") -> None:
-        self._names, self._asked, self._address = names, asked, address
-        self._since = began if names or asked else None
+    def __init__(self, began: float, *, names: Sequence[str], seeds: Sequence[str], address: str = "") -> None:
+        self._names, self._seeds, self._address = names, seeds, address
+        self._since = began if names or seeds else None
         self._met = self._refused = False
         self.warning: str | None = None
 
     @property
-    def met(self) -> bool:
+    def has_met_peer(self) -> bool:
         """Whether this node has met another member, or expects none."""
         return self._met or self._since is None
 
-    def check(
+    def update_warning(
         self,
         now: float,
         *,
         others: int,
-        why: Mapping[str, str],
-        welcomed: str = "",
+        failures: Mapping[str, str],
+        admitted_by: str = "",
         refusing: Sequence[str] = (),
     ) -> None:
         """Update `warning`.
 
-        `others`: number of other live members. `why`: join address -> why the last attempt there failed.
-        `welcomed`: the join address that last admitted this node. `refusing`: names of members that refused this
+        `others`: number of other live members. `failures`: join address -> why the last attempt there failed.
+        `admitted_by`: the join address that last admitted this node. `refusing`: names of members that refused this
         node's key when last dialled.
         """
         self._met = self._met or others > 0
-        if welcomed and self._since is None:
+        if admitted_by and self._since is None:
             self._since = now
         if not others and refusing:
-            self._warn(f"the other members ({_listed(refusing)}) {REVOKED}", anew=not self._refused)
-        elif self._met or self._since is None or now - self._since < ALONE_AFTER:
+            self._warn(f"the other members ({_join_truncated(refusing)}) {REVOKED_MESSAGE}", anew=not self._refused)
+        elif self._met or self._since is None or now - self._since < ISOLATION_WARNING_DELAY:
             self.warning = None
         else:
-            warning = _unreached(welcomed, self._address) if welcomed else _unmet(self._names, self._asked, why)
+            warning = (
+                _describe_unreachable(admitted_by, self._address)
+                if admitted_by
+                else _describe_isolation(self._names, self._seeds, failures)
+            )
             self._warn(warning, anew=self.warning is None)
         self._refused = not others and bool(refusing)
 
@@ -93,63 +97,64 @@ class IsolationCheck:
             log.warning(warning)
 
 
-def _unreached(welcomed: str, address: str) -> str:
+def _describe_unreachable(admitted_by: str, address: str) -> str:
     return (
-        f"{welcomed} has admitted this node, but no member can reach it at {address}, the address that it advertises. "
-        f"{UNREACHED}"
+        f"{admitted_by} has admitted this node, but no member can reach it at {address}, "
+        "the address that it advertises. "
+        f"{UNREACHABLE_REMEDY}"
     )
 
 
-def _unmet(names: Sequence[str], asked: Sequence[str], why: Mapping[str, str]) -> str:
-    whom = f"none of the other members ({_listed(names)})" if names else "no other member"
-    reasons = list(why.values()) or ([f"no node answers at {_listed(asked)}"] if asked else [])
-    because = f": {'; '.join(reasons[:NAMED])}" if reasons else ""
+def _describe_isolation(names: Sequence[str], seeds: Sequence[str], failures: Mapping[str, str]) -> str:
+    whom = f"none of the other members ({_join_truncated(names)})" if names else "no other member"
+    reasons = list(failures.values()) or ([f"no node answers at {_join_truncated(seeds)}"] if seeds else [])
+    because = f": {'; '.join(reasons[:MAX_LISTED])}" if reasons else ""
     return f"this node has met {whom} since it started{because.rstrip('.?')}. {REMEDY}"
 
 
-def _listed(words: Sequence[str]) -> str:
-    return ", ".join(words[:NAMED]) + (", ..." if len(words) > NAMED else "")
+def _join_truncated(words: Sequence[str]) -> str:
+    return ", ".join(words[:MAX_LISTED]) + (", ..." if len(words) > MAX_LISTED else "")
 
 
 class AddressCheck:
     """Decides whether to warn that others cannot reach this node at its advertised address.
 
-    `told`: the advertised `host:port`. `bind`: the host of `mesh.bind`. `advertise`: whether the operator set
+    `advertised`: the advertised `host:port`. `bind`: the host of `mesh.bind`. `advertise`: whether the operator set
     `mesh.advertise`; such an address is never questioned. `warning`: the current warning, or None.
     """
 
-    def __init__(self, told: str, *, bind: str, advertise: bool) -> None:
-        self._told = _address(split(told)[0])
-        bound = _address(bind)
-        self._watched = self._told is not None and not advertise and not (bound and bound.is_loopback)
+    def __init__(self, advertised: str, *, bind: str, advertise: bool) -> None:
+        self._advertised = _parse_ip(split_address(advertised)[0])
+        bound = _parse_ip(bind)
+        self._watched = self._advertised is not None and not advertise and not (bound and bound.is_loopback)
         self._before: str | None = None
         self.warning: str | None = None
 
-    def check(self, addresses: Sequence[str] | None = None) -> None:
+    def update_warning(self, addresses: Sequence[str] | None = None) -> None:
         """Update `warning`. Call this every few seconds. `addresses`: those of this host; None: look them up."""
         if not self._watched:
             return
-        found = local_addresses(socket.AF_INET, socket.AF_INET6) if addresses is None else addresses
-        latest = self._judge([each for each in map(_address, found) if each is not None])
+        host_addresses = list_local_addresses(socket.AF_INET, socket.AF_INET6) if addresses is None else addresses
+        latest = self._describe_mismatch([address for address in map(_parse_ip, host_addresses) if address is not None])
         earlier, self.warning = self.warning, latest if latest == self._before else self.warning
         self._before = latest  # counts once two checks agree: the host may just be renewing its address
         if self.warning and self.warning != earlier:
             log.warning(self.warning)
 
-    def _judge(self, own: Sequence[ipaddress.IPv4Address | ipaddress.IPv6Address]) -> str | None:
-        others = [str(each) for each in own if not each.is_loopback]
-        if not others or (self._told in own and str(self._told) in others):
+    def _describe_mismatch(self, own: Sequence[ipaddress.IPv4Address | ipaddress.IPv6Address]) -> str | None:
+        others = [str(address) for address in own if not address.is_loopback]
+        if not others or (self._advertised in own and str(self._advertised) in others):
             return None
         return (
-            f"this node advertises the address {self._told}, but its host now has "
-            f"{', '.join(others[:ADDRESSES_NAMED])}: restart it, or set mesh.advertise"
+            f"this node advertises the address {self._advertised}, but its host now has "
+            f"{', '.join(others[:MAX_LISTED_ADDRESSES])}: restart it, or set mesh.advertise"
         )
 
 
-def _address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """None for a host name, and for an address that is valid on one link only."""
+def _parse_ip(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Parse an IP address. Returns None for a host name, and for an address that is valid on one link only."""
     try:
-        found = ipaddress.ip_address(host)
+        address = ipaddress.ip_address(host)
     except ValueError:
         return None
-    return None if isinstance(found, ipaddress.IPv6Address) and found.scope_id else found
+    return None if isinstance(address, ipaddress.IPv6Address) and address.scope_id else address

@@ -8,7 +8,7 @@ records with their own ports.
 A seed may name the port of `mesh.bind`, or the join socket's port, which is two higher. So both the given port and the
 port two higher are proposed, the higher one first.
 
-`Formerly` proposes addresses where members used to be. A member is dialled at its last address with its own
+`FormerAddresses` proposes addresses where members used to be. A member is dialled at its last address with its own
 key. If a mesh restarts with redistributed addresses, as containers do, each address belongs to another
 member, and no such key fits. But all join sockets share the key of the mesh, so any member that answers there
 can send the current roster.
@@ -23,27 +23,27 @@ from typing import TYPE_CHECKING, Protocol
 
 from structlog import get_logger
 
-from node.address import BadAddress, join, shifted, split
+from node.address import BadAddress, join_address, shift_port, split_address
 from node.transport.base import Backoff
 
 if TYPE_CHECKING:
     from dns.asyncresolver import Resolver
 
 MAX_ADDRESSES = 256
-LIFETIME = 5.0  # seconds for one DNS query
+DNS_TIMEOUT = 5.0  # seconds for one DNS query
 
 JOIN_OFFSET = 2  # from mesh.bind to the join socket
-FIRST_PAUSE = 0.25  # seconds
-LONGEST_PAUSE = 30.0  # seconds; also how often names are resolved again
-AFTER = 2.0
+MIN_BACKOFF = 0.25  # seconds
+MAX_BACKOFF = 30.0  # seconds; also how often names are resolved again
+FORMER_ADDRESS_DELAY = 2.0
 """Seconds. By then, members that have kept their address have answered."""
-AT_ONCE = 4
+FORMER_ADDRESSES_PER_ROUND = 4
 """Addresses proposed in a round. In a mesh that has moved, most are no longer in use."""
 
 log = get_logger(__name__)
 
 
-class Propose(Protocol):
+class ProposeAddresses(Protocol):
     def __call__(self, *addresses: str) -> None:
         """Suggest that a node may be at one of these join addresses (`host:port`), likeliest first. Cheap to repeat."""
         ...
@@ -52,47 +52,47 @@ class Propose(Protocol):
 class Discovery(Protocol):
     """A source of join addresses."""
 
-    async def run(self, propose: Propose) -> None:
+    async def run(self, propose: ProposeAddresses) -> None:
         """Propose addresses until cancelled. Never raises because of the network or of other hosts' data."""
         ...
 
 
-class Unresolved(Exception):
+class UnresolvedName(Exception):
     """A name has no address at present. The message names it and says why."""
 
 
-async def resolve(entry: str, resolver: "Resolver | None" = None) -> list[str]:
+async def resolve_seed(entry: str, resolver: "Resolver | None" = None) -> list[str]:
     """Return the numeric `host:port` addresses of `host:port`, or of a service name `_service._proto.domain`.
 
     They are sorted, at most 256. Raises Unresolved if there is none: the name or all targets of the service are
     unknown, or no server answers. Raises BadAddress if `entry` has neither form.
     """
-    targets = await _services(entry, resolver) if entry.startswith("_") else [split(entry)]
-    answers = await asyncio.gather(*(_hosts(*target) for target in targets), return_exceptions=True)
-    found, failure = set[str](), Unresolved(f"{entry} has no target")
+    targets = await _lookup_srv(entry, resolver) if entry.startswith("_") else [split_address(entry)]
+    answers = await asyncio.gather(*(_lookup_host(*target) for target in targets), return_exceptions=True)
+    addresses, failure = set[str](), UnresolvedName(f"{entry} has no target")
     for answer in answers:
-        if isinstance(answer, Unresolved):
+        if isinstance(answer, UnresolvedName):
             failure = answer
         elif isinstance(answer, BaseException):
             raise answer
         else:
-            found.update(answer)
-    if not found:
+            addresses.update(answer)
+    if not addresses:
         raise failure
-    return sorted(found)[:MAX_ADDRESSES]
+    return sorted(addresses)[:MAX_ADDRESSES]
 
 
-def check(entry: str) -> None:
+def validate_seed(entry: str) -> None:
     """Raise BadAddress unless `entry` is `host:port` or a service name."""
     if entry.startswith("_"):
         if len(entry.split(".")) < 3 or ":" in entry:
             raise BadAddress(f"{entry!r} is not a service name: expected _service._proto.domain")
         return
-    split(entry)
+    split_address(entry)
 
 
-async def _services(name: str, resolver: "Resolver | None") -> list[tuple[str, int]]:
-    """Raises Unresolved."""
+async def _lookup_srv(name: str, resolver: "Resolver | None") -> list[tuple[str, int]]:
+    """Raise Unresolved."""
     import dns.asyncresolver
     import dns.exception
     import dns.rdatatype
@@ -100,26 +100,26 @@ async def _services(name: str, resolver: "Resolver | None") -> list[tuple[str, i
 
     try:
         resolver = resolver or dns.asyncresolver.Resolver()
-        answer = await resolver.resolve(name, dns.rdatatype.SRV, lifetime=LIFETIME)
+        answer = await resolver.resolve(name, dns.rdatatype.SRV, lifetime=DNS_TIMEOUT)
     except dns.exception.DNSException as error:
-        raise Unresolved(f"{name} does not resolve: {type(error).__name__}") from error
+        raise UnresolvedName(f"{name} does not resolve: {type(error).__name__}") from error
     records = [record for record in answer if isinstance(record, dns.rdtypes.IN.SRV.SRV)]
     records.sort(key=lambda record: (record.priority, -record.weight, str(record.target)))
     return [(record.target.to_text(omit_final_dot=True), record.port) for record in records]
 
 
-async def _hosts(host: str, port: int) -> list[str]:
-    """Raises Unresolved."""
+async def _lookup_host(host: str, port: int) -> list[str]:
+    """Raise Unresolved."""
     loop = asyncio.get_running_loop()
     try:
         answers = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in DNS
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise Unresolved(f"{host} does not resolve: {reason}") from error
-    return [join(str(answer[4][0]), port) for answer in answers]
+        raise UnresolvedName(f"{host} does not resolve: {reason}") from error
+    return [join_address(str(answer[4][0]), port) for answer in answers]
 
 
-class Seeds:
+class SeedDiscovery:
     """Proposes the addresses of all seeds.
 
     `entries`: `host:port` or service names. Raises BadAddress, which names the invalid one. `exact`: the addresses
@@ -134,53 +134,53 @@ class Seeds:
         exact: bool = False,
     ) -> None:
         for entry in entries:
-            check(entry)
+            validate_seed(entry)
         self._entries = tuple(entries)
         self._exact = exact
-        self._backoff: Backoff[str] = Backoff(first=FIRST_PAUSE, limit=LONGEST_PAUSE, rng=rng)
+        self._backoff: Backoff[str] = Backoff(first=MIN_BACKOFF, limit=MAX_BACKOFF, rng=rng)
         self.failures: dict[str, str] = {}
         """seed -> why it has no address at present, for people"""
 
-    async def run(self, propose: Propose) -> None:
-        await asyncio.gather(*(self._follow(entry, propose) for entry in self._entries))
+    async def run(self, propose: ProposeAddresses) -> None:
+        await asyncio.gather(*(self._poll_seed(entry, propose) for entry in self._entries))
 
-    async def _follow(self, entry: str, propose: Propose) -> None:
+    async def _poll_seed(self, entry: str, propose: ProposeAddresses) -> None:
         while True:
-            for address in await self._resolved(entry):
-                propose(*self._candidates(address))
-            await asyncio.sleep(self._backoff.failed(entry, 0.0))
+            for address in await self._resolve_or_warn(entry):
+                propose(*self._list_candidates(address))
+            await asyncio.sleep(self._backoff.record_failure(entry, 0.0))
 
-    async def _resolved(self, entry: str) -> list[str]:
+    async def _resolve_or_warn(self, entry: str) -> list[str]:
         """Return the addresses of a seed. Logs a failure once, and again when its reason changes."""
         try:
-            found = await resolve(entry)
-        except Unresolved as error:
+            addresses = await resolve_seed(entry)
+        except UnresolvedName as error:
             if self.failures.get(entry) != str(error):
                 log.warning("a seed does not resolve", seed=entry, error=str(error))
             self.failures[entry] = str(error)
             return []
         self.failures.pop(entry, None)
-        return found
+        return addresses
 
-    def _candidates(self, address: str) -> tuple[str, ...]:
+    def _list_candidates(self, address: str) -> tuple[str, ...]:
         if not self._exact:
             with contextlib.suppress(BadAddress):
-                return shifted(address, JOIN_OFFSET), address
+                return shift_port(address, JOIN_OFFSET), address
         return (address,)
 
 
-class Formerly:
+class FormerAddresses:
     """Proposes former join addresses of members, until this node has met one.
 
-    `places`: the addresses. `wanted`: whether this node has still met no member.
+    `is_needed`: whether this node has still met no member.
     """
 
-    def __init__(self, places: Sequence[str], *, rng: random.Random, wanted: Callable[[], bool]) -> None:
-        self._places, self._rng, self._wanted = tuple(places), rng, wanted
+    def __init__(self, addresses: Sequence[str], *, rng: random.Random, is_needed: Callable[[], bool]) -> None:
+        self._addresses, self._rng, self._is_needed = tuple(addresses), rng, is_needed
 
-    async def run(self, propose: Propose) -> None:
-        while self._places and self._wanted():
-            await asyncio.sleep(AFTER)
-            if self._wanted():
-                for place in self._rng.sample(self._places, min(AT_ONCE, len(self._places))):
-                    propose(place)
+    async def run(self, propose: ProposeAddresses) -> None:
+        while self._addresses and self._is_needed():
+            await asyncio.sleep(FORMER_ADDRESS_DELAY)
+            if self._is_needed():
+                for address in self._rng.sample(self._addresses, min(FORMER_ADDRESSES_PER_ROUND, len(self._addresses))):
+                    propose(address)

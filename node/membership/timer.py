@@ -9,12 +9,12 @@ fires again `GRACE` later, once: the receiving thread of the transport was late 
 import asyncio
 from collections.abc import Callable
 
-TOLERANCE = 0.05  # seconds
-SHARE = 0.1  # of the delay
+MIN_LATE_SECONDS = 0.05  # seconds
+LATE_SHARE = 0.1  # of the delay
 GRACE = 0.05  # seconds
 
 
-class Alarm:
+class LagAwareTimer:
     """Calls `on_due` at the time set. If the timer fires late, it first calls `on_late` with
     the lateness in seconds.
     """
@@ -52,48 +52,48 @@ class Alarm:
         self._delay = max(0.0, self._due - now)
         if due < now and self._not_before is None:
             self._due = now  # set in the past: the caller was late, not the loop
-        self._handle = self._loop.call_later(self._delay, self._fire)
+        self._handle = self._loop.call_later(self._delay, self._on_timer)
 
     def cancel(self) -> None:
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
 
-    def _fire(self) -> None:
+    def _on_timer(self) -> None:
         self._handle = None
         self.lag = max(0.0, self._clock() - self._due)
-        if self._not_before is None and self.lag > max(TOLERANCE, SHARE * self._delay):
-            self._postpone()
+        if self._not_before is None and self.lag > max(MIN_LATE_SECONDS, LATE_SHARE * self._delay):
+            self._postpone_once()
             return
         self._not_before = None
         self._on_due()
 
-    def _postpone(self) -> None:
+    def _postpone_once(self) -> None:
         self._not_before = self._clock() + GRACE
         self.set(self._not_before)
         self._on_late(self.lag)
 
 
-class Pulse:
+class LoopHeartbeat:
     """The heartbeat of the main loop. If it stops, the membership thread declares the node not ready."""
 
-    STILL = 5.0
+    HANG_TIMEOUT = 5.0
     """Seconds without a beat until the node is declared not ready. A shorter time would hit
     long turns of a busy loop.
     """
 
     def __init__(self) -> None:
-        self._beat: float | None = None
+        self._last_beat_at: float | None = None
         self._declared = False
 
-    def beat(self, now: float) -> bool:
+    def record_beat(self, now: float) -> bool:
         """Record a beat. Returns whether the node was declared not ready since the last one."""
-        self._beat, declared, self._declared = now, self._declared, False
+        self._last_beat_at, declared, self._declared = now, self._declared, False
         return declared
 
-    def still(self, now: float) -> bool:
-        """Whether to declare the node not ready now. True once for each time that the loop hangs."""
-        if self._declared or self._beat is None or now - self._beat < self.STILL:
+    def detect_hang(self, now: float) -> bool:
+        """Check whether to declare the node not ready now. True once for each time that the loop hangs."""
+        if self._declared or self._last_beat_at is None or now - self._last_beat_at < self.HANG_TIMEOUT:
             return False
         self._declared = True
         return True

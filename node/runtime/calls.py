@@ -14,13 +14,13 @@ import msgspec
 from structlog import get_logger
 
 from gossip.identity import NodeId
-from gossip.member import State
+from gossip.member import MemberState
 from node.calls import Call, CallHandler, decode_call
 from node.core.machine import Core
 from node.core.protocol import messages
-from node.core.protocol.messages import Answer
-from node.problems import Refused, refuse
-from sharding.slots import region_of, slot_in
+from node.core.protocol.messages import RpcResponse
+from node.problems import Refused, build_refusal
+from sharding.slots import get_region, make_slot
 
 log = get_logger(__name__)
 
@@ -34,21 +34,21 @@ class NoAnswer(Exception):
 class Rpc:
     """Sends calls to other nodes, and answers their calls. `send(to, message)`: False if it was not queued."""
 
-    def __init__(self, me: NodeId, send: Callable[[NodeId, messages.Call | Answer], bool]) -> None:
+    def __init__(self, me: NodeId, send: Callable[[NodeId, messages.RpcRequest | RpcResponse], bool]) -> None:
         self.me = me
         self._send = send
         self._handlers: Mapping[str, CallHandler] = {}
         self._serving = asyncio.Event()
         self._waiting: dict[int, tuple[NodeId, asyncio.Future[Any]]] = {}
-        self._next = 0
+        self._last_call_id = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def serve(self, handlers: Mapping[str, CallHandler]) -> None:
+    def register_operations(self, handlers: Mapping[str, CallHandler]) -> None:
         """Answer these calls from now on. Calls that arrived before are answered now."""
         self._handlers = handlers
         self._serving.set()
 
-    async def call(self, to: NodeId, call: Call[T], *, timeout: float) -> T:
+    async def call_node(self, to: NodeId, call: Call[T], *, timeout: float) -> T:
         """Return the node's answer. This node answers itself directly. Raises NoAnswer, or the node's Refused."""
         answer: T
         if to == self.me:
@@ -61,31 +61,31 @@ class Rpc:
             raise NoAnswer(f"the answer of node {to} to {call.wire_name} is malformed: {error}") from None
         return answer
 
-    async def call_here(self, call: Call[T]) -> T:
+    async def call_local(self, call: Call[T]) -> T:
         """Return the answer of this node. While the node starts, wait for the services. Raises Refused."""
         await self._serving.wait()
-        return await self.call(self.me, call, timeout=0)
+        return await self.call_node(self.me, call, timeout=0)
 
     async def call_all(self, nodes: Iterable[NodeId], call: Call[T]) -> dict[NodeId, T | None]:
         """Return the answer of each node; None for a node that refuses, or does not answer within a second."""
 
-        async def ask(node: NodeId) -> T | None:
+        async def call_or_none(node: NodeId) -> T | None:
             with contextlib.suppress(NoAnswer, Refused):
-                return await self.call(node, call, timeout=1.0)
+                return await self.call_node(node, call, timeout=1.0)
             return None
 
-        asked = sorted(nodes)
-        return dict(zip(asked, await asyncio.gather(*map(ask, asked)), strict=True))
+        targets = sorted(nodes)
+        return dict(zip(targets, await asyncio.gather(*map(call_or_none, targets)), strict=True))
 
     async def _exchange(self, to: NodeId, call: Call[Any], timeout: float) -> Any:
         """Send a call to another node, and return its answer as plain values."""
-        self._next += 1
-        number = self._next
+        self._last_call_id += 1
+        number = self._last_call_id
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (to, future)
         fields = cast("dict[str, Any]", call)  # a struct is encoded as the map of its fields
         try:
-            if not self._send(to, messages.Call(number, call.wire_name, fields)):
+            if not self._send(to, messages.RpcRequest(number, call.wire_name, fields)):
                 raise NoAnswer(f"node {to} cannot be reached")
             return await asyncio.wait_for(future, timeout)
         except TimeoutError:
@@ -93,10 +93,10 @@ class Rpc:
         finally:
             self._waiting.pop(number, None)
 
-    def received(self, sender: NodeId, message: messages.Call | Answer) -> None:
+    def handle_message(self, sender: NodeId, message: messages.RpcRequest | RpcResponse) -> None:
         """Start to answer a call, or pass an answer to the caller that waits for it."""
-        if isinstance(message, messages.Call):
-            task = asyncio.get_running_loop().create_task(self._carry_out(sender, message))
+        if isinstance(message, messages.RpcRequest):
+            task = asyncio.get_running_loop().create_task(self._serve_request(sender, message))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
             return
@@ -111,21 +111,23 @@ class Rpc:
     def _find_handler(self, name: str) -> CallHandler:
         handler = self._handlers.get(name)
         if handler is None:
-            raise refuse(501, "not-known-here", f"this node does not know the operation {name}")
+            raise build_refusal(501, "not-known-here", f"this node does not know the operation {name}")
         return handler
 
-    async def _carry_out(self, sender: NodeId, message: messages.Call) -> None:
+    async def _serve_request(self, sender: NodeId, message: messages.RpcRequest) -> None:
         await self._serving.wait()
         try:
             handler = self._find_handler(message.operation)
-            answer = Answer(message.id, True, await handler.answer(decode_call(handler.call_type, message.arguments)))
+            response = RpcResponse(
+                message.id, True, await handler.answer(decode_call(handler.call_type, message.arguments))
+            )
         except Refused as refused:
-            answer = Answer(message.id, False, refused.to_wire())
+            response = RpcResponse(message.id, False, refused.to_wire())
         except Exception as error:
             log.exception("a call failed", operation=message.operation, sender=sender)
-            failure = refuse(500, "internal", f"node failed: {type(error).__name__}")
-            answer = Answer(message.id, False, failure.to_wire())
-        self._send(sender, answer)
+            failure = build_refusal(500, "internal", f"node failed: {type(error).__name__}")
+            response = RpcResponse(message.id, False, failure.to_wire())
+        self._send(sender, response)
 
     async def close(self) -> None:
         for task in list(self._tasks):
@@ -134,9 +136,9 @@ class Rpc:
 
 
 @asynccontextmanager
-async def at_once(*questions: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
+async def run_concurrently(*requests: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
     """Start all requests now. Await the tasks in any order; leaving the block cancels the rest."""
-    tasks = [asyncio.ensure_future(question) for question in questions]
+    tasks = [asyncio.ensure_future(request) for request in requests]
     try:
         yield tasks
     finally:
@@ -145,68 +147,67 @@ async def at_once(*questions: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyn
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-REMEMBER = 0.5
+REGION_CACHE_TTL = 0.5
 """Seconds for which the list of regions is cached. Building it visits every slot."""
 
 
-class Routes:
+class SlotRouter:
     """Which nodes to ask about a slot, in which order, as this node sees the mesh."""
 
     def __init__(self, core: Core) -> None:
         self.core = core
-        self._found: tuple[float, list[str]] = (float("-inf"), [])
+        self._region_cache: tuple[float, list[str]] = (float("-inf"), [])
 
-    def replicas(self, slot: int, *, near: bool = False) -> list[NodeId]:
-        """The live nodes that hold the slot, the steward first. `near`: a copy in this region comes before it."""
-        placement, live = self.core.ownership.placement, self.core.ownership.live()
-        steward, copy = self.core.steward_of(slot), self.near_copy(slot) if near else None
-        found = [node for node in placement.holders(slot) if node in live]
-        return sorted(found, key=lambda node: (node != copy, node != steward))
+    def list_replicas(self, slot: int, *, near: bool = False) -> list[NodeId]:
+        """Return the slot's live holders, the steward first. `near`: a copy in this region comes before it."""
+        placement, live = self.core.ownership.placement, self.core.ownership.get_live_nodes()
+        steward, copy = self.core.find_steward(slot), self.find_near_copy(slot) if near else None
+        holders = [node for node in placement.get_holders(slot) if node in live]
+        return sorted(holders, key=lambda node: (node != copy, node != steward))
 
-    def near_copy(self, slot: int) -> NodeId | None:
-        """The live node of this region that holds a copy of another region's slot."""
-        copy, live = self.core.ownership.placement.copy(slot), self.core.ownership.live()
+    def find_near_copy(self, slot: int) -> NodeId | None:
+        """Return the live node of this region that holds a copy of another region's slot."""
+        copy, live = self.core.ownership.placement.get_remote_copy(slot), self.core.ownership.get_live_nodes()
         return copy if copy is not None and copy in live - self.core.replicator.sync_schedule.far else None
 
-    def region_is_dead(self, slot: int) -> bool:
-        """Whether no replica in the slot's home region is alive. The copy may then lack the latest writes."""
+    def is_region_dead(self, slot: int) -> bool:
+        """Check whether all replicas in the slot's home region are dead. The copy may then lack the latest writes."""
         placement = self.core.ownership.placement
-        live = self.core.ownership.live()
-        return not placement.region_has_no_members(slot) and live.isdisjoint(placement.owners(slot))
+        live = self.core.ownership.get_live_nodes()
+        return not placement.is_region_empty(slot) and live.isdisjoint(placement.get_replicas(slot))
 
-    def regions(self) -> list[str]:
-        """The regions that have members or tasks, as far as this node knows."""
-        if self.core.now - self._found[0] > REMEMBER:
-            self._found = (self.core.now, self._regions())
-        return self._found[1]
+    def list_regions(self) -> list[str]:
+        """Return the regions that have members or tasks, as far as this node knows."""
+        if self.core.now - self._region_cache[0] > REGION_CACHE_TTL:
+            self._region_cache = (self.core.now, self._collect_regions())
+        return self._region_cache[1]
 
-    def _regions(self) -> list[str]:
+    def _collect_regions(self) -> list[str]:
         members = self.core.ownership.members.values()
-        found = {self.core.config.region, *(m.meta.region for m in members if m.state is not State.LEFT)}
-        ledgers, first = self.core.replicator.ledgers, slot_in(self.core.config.region, 0)
+        regions = {self.core.config.region, *(m.meta.region for m in members if m.state is not MemberState.LEFT)}
+        ledgers, first = self.core.replicator.ledgers, make_slot(self.core.config.region, 0)
         foreign = ledgers.keys() - range(first, first + self.core.config.slots)
-        found.update(region_of(slot) for slot in foreign if ledgers[slot].heads)
-        for facts in self.core.steward.leasing.facts.values():
-            found.update(facts.holds)
-        return sorted(found)
+        regions.update(get_region(slot) for slot in foreign if ledgers[slot].heads)
+        for facts in self.core.steward.leasing.node_facts.values():
+            regions.update(facts.holds)
+        return sorted(regions)
 
-    def elsewhere(self) -> list[str]:
-        """The other regions."""
-        return [region for region in self.regions() if region != self.core.config.region]
+    def list_other_regions(self) -> list[str]:
+        return [region for region in self.list_regions() if region != self.core.config.region]
 
-    def by_node(self) -> tuple[dict[NodeId, list[int]], list[int]]:
-        """Which node to ask for which slots, and the slots that no live node holds."""
-        found: dict[NodeId, list[int]] = {}
+    def group_slots_by_node(self) -> tuple[dict[NodeId, list[int]], list[int]]:
+        """Return which node to ask for which slots, and the slots that no live node holds."""
+        slots_by_node: dict[NodeId, list[int]] = {}
         missing: list[int] = []
-        placement, live = self.core.ownership.placement, self.core.ownership.live()
-        for region in self.regions():
+        placement, live = self.core.ownership.placement, self.core.ownership.get_live_nodes()
+        for region in self.list_regions():
             home = region == self.core.config.region
-            for slot, steward in enumerate(self.core.stewards_in(region), slot_in(region, 0)):
-                node = steward if home else self.near_copy(slot) or steward
+            for slot, steward in enumerate(self.core.list_region_stewards(region), make_slot(region, 0)):
+                node = steward if home else self.find_near_copy(slot) or steward
                 if node is None:
-                    node = next((one for one in placement.holders(slot) if one in live), None)
+                    node = next((holder for holder in placement.get_holders(slot) if holder in live), None)
                 if node is None:
                     missing.append(slot)
                 else:
-                    found.setdefault(node, []).append(slot)
-        return found, missing
+                    slots_by_node.setdefault(node, []).append(slot)
+        return slots_by_node, missing

@@ -13,36 +13,36 @@ from typing import NamedTuple
 
 from structlog import get_logger
 
-from node.clock import boottime
-from node.core.counts import BatchEnd, batch_end
+from node.clock import read_boottime
+from node.core.counts import BatchEnd, find_batch_end
 from node.core.machine import Core
-from node.problems import Refused, refuse
+from node.problems import Refused, build_refusal
 from node.runtime.storage import Storage
-from node.spec.effective import check
+from node.spec.effective import validate_fact
 from state import snapshot
 from state.envelope import Writer
-from state.ledger import Change, Ledger
-from state.snapshot import Kept
-from state.storage.archive import REMEDY, Rotten, Row, packed, unpacked
+from state.ledger import FactChange, Ledger
+from state.snapshot import StoredFact
+from state.storage.archive import REMEDY, ArchiveRow, CorruptData, compress_facts, decompress_facts
 
 log = get_logger(__name__)
 
-INTERVAL = 1.0
+ROUND_INTERVAL = 1.0
 """Seconds between two rounds."""
-AT_ONCE = 64
+MAX_SLOTS_PER_ROUND = 64
 """Slots compacted in one round; other work runs between them."""
-LARGE_ROW = 64 << 10
+MIN_CACHED_ROW_BYTES = 64 << 10
 """An archived batch of at least this many bytes stays decoded for a while."""
-LARGEST_ROW = 7 << 20
+MAX_ROW_BYTES = 7 << 20
 """Bytes. A row goes to another replica in one message, so a larger batch stays in the snapshot."""
-EXPIRE_EVERY = 600.0
-UNKNOWN_SECONDS = 600.0
+EXPIRY_INTERVAL = 600.0
+ORPHAN_RETENTION = 600.0
 """How long facts of an unknown batch are kept. The part that names its tasks may still be on its way."""
-MAX_EARLY = 600.0
+MAX_RECHECK_DELAY = 600.0
 """Seconds until a batch is checked again, if another node's clock has put its end in the future."""
 
 
-class Pace(NamedTuple):
+class CompactionPolicy(NamedTuple):
     """`quiet`: seconds without a change until a slot is compacted; a shorter time compacts slots that are still in use.
     `settled`: seconds from the end of a batch until it is archived. `growth`: bytes that all slots have grown since
     they were last compacted; above it, the largest are compacted. `files`: log files of 64 MB; above it, the slots that
@@ -63,250 +63,262 @@ class Compactor:
         self,
         core: Core,
         storage: Storage,
-        pace: Pace,
+        policy: CompactionPolicy,
         *,
         flush_soon: Callable[[], None],
-        clock: Callable[[], float] = boottime,
+        clock: Callable[[], float] = read_boottime,
     ) -> None:
-        self.core, self.storage, self.batches, self.pace = core, storage, storage.batches, pace
+        self.core, self.storage, self.batches, self.policy = core, storage, storage.batches, policy
         self._flush_soon, self._clock = flush_soon, clock
         self.compactions = 0
-        self.on_restore: list[Callable[[int, Row], None]] = []
+        self.on_restore: list[Callable[[int, ArchiveRow], None]] = []
         """Called with each row that comes from another replica."""
-        self._changed: dict[int, float] = {}
+        self._changed_at: dict[int, float] = {}
         self._staged: dict[int, dict[Writer, int]] = {}
         """Slot -> what its staged snapshot covers"""
-        self._early: dict[int, float] = {}
+        self._recompact_at: dict[int, float] = {}
         """Slots that were compacted before all their batches had settled, and when to compact them again"""
-        self._unknown: dict[tuple[int, str], float] = {}
+        self._orphaned_since: dict[tuple[int, str], float] = {}
         self._next_expiry = 0.0
-        self._large: tuple[tuple[int, bytes], Ledger] | None = None
+        self._cached_row: tuple[tuple[int, bytes], Ledger] | None = None
         """The large row that was read last. A client reads its shards page by page."""
 
     # ---- lifecycle
 
-    def load(self) -> None:
+    def load_snapshots(self) -> None:
         """Give the core the compacted slots. Raises BadBase, Rotten."""
-        for data in self.batches.archive.bases():
-            base = snapshot.decode(data)
-            self.core.replicator.restore(base)
-            self.storage.places.trim(base.slot, self.core.replicator.ledger(base.slot).floors)
+        for data in self.batches.archive.iter_snapshots():
+            slot_snapshot = snapshot.decode_snapshot(data)
+            self.core.replicator.load_snapshot(slot_snapshot)
+            self.storage.log_index.drop_compacted(
+                slot_snapshot.slot, self.core.replicator.ensure_ledger(slot_snapshot.slot).floors
+            )
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Call after reading the log. A batch found in both archive and log is made live again. Raises Rotten."""
         for slot, ledger in self.core.replicator.ledgers.items():
-            for row in self.batches.outlines(slot):
+            for row in self.batches.list_row_headers(slot):
                 if row.batch in ledger.batches:
-                    self.core.replicator.unarchive(slot, self.batches.take_out(slot, row.batch))
+                    self.core.replicator.restore_batch(slot, self.batches.take_facts(slot, row.batch))
         now = self._clock()
-        self._changed = dict.fromkeys(self.core.replicator.ledgers, now)
+        self._changed_at = dict.fromkeys(self.core.replicator.ledgers, now)
         self._next_expiry = now
-        self.core.listeners.append(self._note)
+        self.core.listeners.append(self._on_facts_changed)
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL)
+            await asyncio.sleep(ROUND_INTERVAL)
             try:
-                for _ in self.round():
+                for _ in self.run_round():
                     await asyncio.sleep(0)
-            except Rotten as error:  # the rest is due again in a second
+            except CorruptData as error:  # the rest is due again in a second
                 log.error("the archive is damaged", path=self.batches.archive.path, error=str(error), remedy=REMEDY)
             except OSError as error:
                 log.error("the archive cannot be read now", error=str(error))
 
-    def round(self) -> Iterator[None]:
+    def run_round(self) -> Iterator[None]:
         """Do what is due now. Yields wherever other work may run."""
         now = self._clock()
-        self._find_unknown(now)
-        for slot in self._due(now):
-            self.compact(slot)
+        self._track_orphans(now)
+        for slot in self._pick_due_slots(now):
+            self.compact_slot(slot)
             yield
-        self.store()
+        self.commit_staged()
         if now >= self._next_expiry:
-            self._next_expiry = now + EXPIRE_EVERY
-            self._large = None
-            self._expire()
+            self._next_expiry = now + EXPIRY_INTERVAL
+            self._cached_row = None
+            self._delete_expired()
 
-    def _note(self, slot: int, _changes: list[Change], _author: Writer) -> None:
-        self.changed(slot)
+    def _on_facts_changed(self, slot: int, _changes: list[FactChange], _author: Writer) -> None:
+        self.mark_changed(slot)
 
-    def changed(self, slot: int) -> None:
+    def mark_changed(self, slot: int) -> None:
         """Record a change to the slot, so that it does not count as quiet."""
-        self._changed[slot] = self._clock()
+        self._changed_at[slot] = self._clock()
 
     # ---- compacting
 
-    def _due(self, now: float) -> list[int]:
+    def _pick_due_slots(self, now: float) -> list[int]:
         ledgers = self.core.replicator.ledgers
-        grown = {slot: ledger.growth for slot, ledger in ledgers.items() if ledger.growth}
-        chosen = [slot for slot, at in self._early.items() if now >= at]
-        chosen += [slot for slot in grown if now - self._changed.get(slot, now) >= self.pace.quiet]
-        if sum(grown.values()) > self.pace.growth:
+        grown = {slot: ledger.uncompacted_bytes for slot, ledger in ledgers.items() if ledger.uncompacted_bytes}
+        chosen = [slot for slot, at in self._recompact_at.items() if now >= at]
+        chosen += [slot for slot in grown if now - self._changed_at.get(slot, now) >= self.policy.quiet]
+        if sum(grown.values()) > self.policy.growth:
             chosen += sorted(grown, key=lambda slot: (-grown[slot], slot))
-        chosen += self._holding_the_log()
-        return [slot for slot in dict.fromkeys(chosen) if not ledgers[slot].unresolved][:AT_ONCE]
+        chosen += self._find_log_pinning_slots()
+        return [slot for slot in dict.fromkeys(chosen) if not ledgers[slot].unresolved][:MAX_SLOTS_PER_ROUND]
 
-    def _holding_the_log(self) -> list[int]:
+    def _find_log_pinning_slots(self) -> list[int]:
         try:
-            files = len(self.storage.log.files())
+            files = len(self.storage.log.get_file_sizes())
         except OSError:  # too many open files, for example; the next round is in a second
             return []
-        if files <= self.pace.files:
+        if files <= self.policy.files:
             return []
-        oldest = self.storage.places.oldest()
+        oldest = self.storage.log_index.group_by_oldest_file()
         return [] if not oldest else oldest[min(oldest)]
 
-    def compact(self, slot: int) -> None:
+    def compact_slot(self, slot: int) -> None:
         """Compact the slot in memory, and stage its ended batches for the archive."""
         ledger = self.core.replicator.ledgers[slot]
-        now_ms = self.core.table.wall_ms
-        horizon = now_ms - int(self.pace.settled * 1000)
-        ended = {name: end for name in list(ledger.batches) if (end := batch_end(self.core, slot, name)) is not None}
+        now_ms = self.core.scheduler.wall_ms
+        horizon = now_ms - int(self.policy.settled * 1000)
+        ended = {
+            name: end for name in list(ledger.batches) if (end := find_batch_end(self.core, slot, name)) is not None
+        }
         early = [end.ended_ms - horizon for end in ended.values() if end.ended_ms > horizon]
-        self._early.pop(slot, None)
+        self._recompact_at.pop(slot, None)
         if early:
-            self._early[slot] = self._clock() + min(max(early) / 1000, MAX_EARLY)
+            self._recompact_at[slot] = self._clock() + min(max(early) / 1000, MAX_RECHECK_DELAY)
         ended = {name: end for name, end in ended.items() if end.ended_ms <= horizon}
-        expired_ms = now_ms - int(self.pace.retention * 1000)
-        gone = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
+        expired_ms = now_ms - int(self.policy.retention * 1000)
+        expired = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
         owners = {name: (ledger.batches[name].tenant, ledger.batches[name].name) for name in ended}
-        kept = [name for name in ended if name not in gone]
-        facts_of = self.core.replicator.compact(slot, kept, [*gone, *self._forgotten(slot)])
-        for name, facts in facts_of.items():
-            row = _row(name, ended[name], *owners[name], facts)
-            if len(row.data) <= LARGEST_ROW:
+        to_archive = [name for name in ended if name not in expired]
+        facts_by_batch = self.core.replicator.compact_slot(
+            slot, to_archive, [*expired, *self._pop_expired_orphans(slot)]
+        )
+        for name, facts in facts_by_batch.items():
+            row = _build_row(name, ended[name], *owners[name], facts)
+            if len(row.data) <= MAX_ROW_BYTES:
                 self.batches.put(slot, row)
             else:
-                ledger.unarchive(facts)
-        self.stage(slot, ledger)
+                ledger.restore_batch(facts)
+        self.stage_snapshot(slot, ledger)
         self.compactions += 1
 
-    def stage(self, slot: int, ledger: Ledger) -> None:
-        """Stage the slot's snapshot for the next `store`."""
-        self.batches.archive.stage_base(slot, snapshot.encode(ledger.base()))
+    def stage_snapshot(self, slot: int, ledger: Ledger) -> None:
+        """Stage the slot's snapshot for the next `commit_staged`."""
+        self.batches.archive.stage_snapshot(slot, snapshot.encode_snapshot(ledger.build_snapshot()))
         self._staged[slot] = dict(ledger.floors)
 
-    def store(self) -> None:
+    def commit_staged(self) -> None:
         """Make the staged rows durable, then remove the log that they replace."""
-        if not (self.batches.archive.staged or self._staged):
+        if not (self.batches.archive.has_staged_writes or self._staged):
             return
         staged, self._staged = self._staged, {}
 
-        def done() -> None:
+        def on_committed() -> None:
             for slot, authors in staged.items():
-                self.storage.places.trim(slot, authors)
-            self.storage.trim()
+                self.storage.log_index.drop_compacted(slot, authors)
+            self.storage.trim_log()
 
-        self.storage.run_on_log_thread(self.batches.archive.commit, done)
+        self.storage.run_on_log_thread(self.batches.archive.commit, on_committed)
 
-    def renew_log(self) -> None:
+    def rotate_log(self) -> None:
         """Begin a new log file, and compact all slots soon. Then deleted data leaves the disk. Raises OSError."""
-        storage, last = self.storage, max(self.storage.log.files())
+        storage, last = self.storage, max(self.storage.log.get_file_sizes())
 
-        def work() -> None:
+        def rotate_files() -> None:
             with contextlib.suppress(OSError):  # on a full disk, the work that frees space must not wait
-                storage.log.leave(last)
-            self.batches.archive.empty_journal()
+                storage.log.rotate_if_active(last)
+            self.batches.archive.truncate_wal()
 
-        def done() -> None:
-            self._early.update((slot, 0.0) for slots in storage.places.oldest().values() for slot in slots)
-            storage.trim()
+        def on_rotated() -> None:
+            self._recompact_at.update(
+                (slot, 0.0) for slots in storage.log_index.group_by_oldest_file().values() for slot in slots
+            )
+            storage.trim_log()
 
-        storage.run_on_log_thread(work, done)
+        storage.run_on_log_thread(rotate_files, on_rotated)
 
-    def _expire(self) -> None:
+    def _delete_expired(self) -> None:
         """Delete batches whose retention is over."""
-        before = int(self.core.table.wall_ms - self.pace.retention * 1000)
-        if expired := self.batches.expire(before):
-            self.storage.run_on_log_thread(lambda: self.batches.archive.delete(before), lambda: None)
+        before = int(self.core.scheduler.wall_ms - self.policy.retention * 1000)
+        if expired := self.batches.forget_expired(before):
+            self.storage.run_on_log_thread(lambda: self.batches.archive.delete_expired(before), lambda: None)
             log.info("finished tasks were deleted after their retention", batches=expired)
 
     # ---- archived batches
 
-    def find(self, slot: int, batch: str) -> Row | None:
-        """The row of an archived batch; None if the batch is alive or unknown. Raises Rotten."""
+    def find_archived_row(self, slot: int, batch: str) -> ArchiveRow | None:
+        """Return the row of an archived batch; None if the batch is alive or unknown. Raises Rotten."""
         ledger = self.core.replicator.ledgers.get(slot)
-        entry = ledger.batches.get(batch) if ledger is not None else None
-        return None if entry is not None and entry.parts else self.batches.get(slot, batch)
+        task_group = ledger.batches.get(batch) if ledger is not None else None
+        return None if task_group is not None and task_group.parts else self.batches.get(slot, batch)
 
-    def read(self, slot: int, batch: str) -> Ledger | None:
-        """An archived batch as a separate ledger, for reading. Raises Refused if it is damaged."""
+    def read_archived(self, slot: int, batch: str) -> Ledger | None:
+        """Open an archived batch as a separate ledger, for reading. Raises Refused if it is damaged."""
         try:
-            row = self.find(slot, batch)
-            if row is None or len(row.data) < LARGE_ROW:
-                return None if row is None else opened(slot, row)
-            if self._large is None or self._large[0] != (slot, row.data):
-                self._large = (slot, row.data), opened(slot, row)
-            return self._large[1]
-        except Rotten:
-            raise damaged(self.batches.archive.path, batch) from None
+            row = self.find_archived_row(slot, batch)
+            if row is None or len(row.data) < MIN_CACHED_ROW_BYTES:
+                return None if row is None else row_to_ledger(slot, row)
+            if self._cached_row is None or self._cached_row[0] != (slot, row.data):
+                self._cached_row = (slot, row.data), row_to_ledger(slot, row)
+            return self._cached_row[1]
+        except CorruptData:
+            raise build_damage_error(self.batches.archive.path, batch) from None
 
-    def unarchive(self, slot: int, batch: str) -> None:
+    def restore_batch(self, slot: int, batch: str) -> None:
         """Put an archived batch back into its ledger, before something is written about it. Raises Refused if it is
         damaged.
         """
         try:
-            if self.find(slot, batch) is None:
+            if self.find_archived_row(slot, batch) is None:
                 return
-            self.core.replicator.unarchive(slot, self.batches.take_out(slot, batch))
-        except Rotten:
-            raise damaged(self.batches.archive.path, batch) from None
-        self.changed(slot)
+            self.core.replicator.restore_batch(slot, self.batches.take_facts(slot, batch))
+        except CorruptData:
+            raise build_damage_error(self.batches.archive.path, batch) from None
+        self.mark_changed(slot)
         self._flush_soon()
 
-    def restore(self, slot: int, row: Row) -> None:
+    def import_row(self, slot: int, row: ArchiveRow) -> None:
         """Store a row from another replica. If part of its batch is live here, all of it becomes live again."""
         self.batches.put(slot, row)
-        for told in self.on_restore:
-            told(slot, row)
+        for listener in self.on_restore:
+            listener(slot, row)
         ledger = self.core.replicator.ledgers.get(slot)
         if ledger is not None and row.batch in ledger.batches:
-            self.batches.revive(slot, row)
-            self.core.replicator.unarchive(slot, unpacked(row.data))
+            self.batches.mark_live(slot, row)
+            self.core.replicator.restore_batch(slot, decompress_facts(row.data))
 
-    def _find_unknown(self, now: float) -> None:
+    def _track_orphans(self, now: float) -> None:
         """Record when each unknown batch was first seen, and find the batches whose facts changed after archiving."""
-        unknown, self.core.strangers = self.core.strangers, set()
-        for slot, batch in sorted(unknown):
-            self._unknown.setdefault((slot, batch), now)
+        orphans, self.core.orphan_batches = self.core.orphan_batches, set()
+        for slot, batch in sorted(orphans):
+            self._orphaned_since.setdefault((slot, batch), now)
         for slot, ledger in self.core.replicator.ledgers.items():
             if ledger.unresolved:
-                self._resolve(slot, ledger)
+                self._resolve_overwrites(slot, ledger)
 
-    def _resolve(self, slot: int, ledger: Ledger) -> None:
+    def _resolve_overwrites(self, slot: int, ledger: Ledger) -> None:
         """Load the archived batches whose facts have new values. If no batch has them, it was deleted."""
-        for name in self.batches.archive.names(slot):
-            with contextlib.suppress(Rotten):
-                row = self.find(slot, name)
+        for name in self.batches.archive.list_batch_names(slot):
+            with contextlib.suppress(CorruptData):
+                row = self.find_archived_row(slot, name)
                 if row is not None and any(
-                    (fact.client, fact.clock) in ledger.unresolved for fact in unpacked(row.data)
+                    (fact.client, fact.clock) in ledger.unresolved for fact in decompress_facts(row.data)
                 ):
-                    self.unarchive(slot, name)
+                    self.restore_batch(slot, name)
         ledger.unresolved.clear()
 
-    def _forgotten(self, slot: int) -> list[str]:
-        """Batches of the slot that have been unknown for too long."""
+    def _pop_expired_orphans(self, slot: int) -> list[str]:
+        """Return the batches of the slot that have been unknown for too long."""
         now, batches = self._clock(), self.core.replicator.ledgers[slot].batches
-        old = [at for at, since in self._unknown.items() if at[0] == slot and now - since > UNKNOWN_SECONDS]
-        for at in old:
-            del self._unknown[at]
+        old = [
+            batch_key
+            for batch_key, since in self._orphaned_since.items()
+            if batch_key[0] == slot and now - since > ORPHAN_RETENTION
+        ]
+        for batch_key in old:
+            del self._orphaned_since[batch_key]
         return [name for _, name in old if name in batches and not batches[name].parts]
 
 
-def _row(batch: str, end: BatchEnd, tenant: str, name: str | None, facts: list[Kept]) -> Row:
-    return Row(batch, end.ended_ms, end.lasting, tenant, name, end.states, packed(facts))
+def _build_row(batch: str, end: BatchEnd, tenant: str, name: str | None, facts: list[StoredFact]) -> ArchiveRow:
+    return ArchiveRow(batch, end.ended_ms, end.lasting, tenant, name, end.states, compress_facts(facts))
 
 
-def opened(slot: int, row: Row) -> Ledger:
-    """An archived batch as a separate ledger. Raises Rotten."""
-    ledger = Ledger(slot, lambda: 1, check)
-    ledger.unarchive(unpacked(row.data))
+def row_to_ledger(slot: int, row: ArchiveRow) -> Ledger:
+    """Load an archived batch into a separate ledger. Raises CorruptData."""
+    ledger = Ledger(slot, lambda: 1, validate_fact)
+    ledger.restore_batch(decompress_facts(row.data))
     return ledger
 
 
-def damaged(path: Path, batch: str) -> Refused:
-    """The answer to a request for a batch whose row is damaged."""
-    return refuse(
+def build_damage_error(path: Path, batch: str) -> Refused:
+    """Build the error for a request for a batch whose row is damaged."""
+    return build_refusal(
         500,
         "damaged",
         f"{path} is damaged at {batch}; `collect verify --repair` takes the batch from another node, or {REMEDY}",

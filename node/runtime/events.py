@@ -6,47 +6,47 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from typing import Any
 
-MEMORY = 10_000
+MAX_BUFFERED_EVENTS = 10_000
 """Events kept for listeners that reconnect. Each costs about 300 bytes."""
-QUEUE = 2_000
+MAX_LISTENER_BACKLOG = 2_000
 """How many events a slow listener may lag behind. Beyond that it gets a reset, as after a gap."""
 
-Event = tuple[int, str, dict[str, Any]]
+StreamEvent = tuple[int, str, dict[str, Any]]
 
 
 class EventStream:
     """Call `publish` on the loop. There may be any number of listeners."""
 
     def __init__(self) -> None:
-        self._last = 0
-        self._memory: deque[Event] = deque(maxlen=MEMORY)
-        self._listeners: set[asyncio.Queue[Event]] = set()
+        self._last_number = 0
+        self._buffer: deque[StreamEvent] = deque(maxlen=MAX_BUFFERED_EVENTS)
+        self._listeners: set[asyncio.Queue[StreamEvent]] = set()
 
     @property
-    def last(self) -> int:
+    def last_number(self) -> int:
         """The number of the newest event."""
-        return self._last
+        return self._last_number
 
     def publish(self, kind: str, data: dict[str, Any]) -> None:
-        self._last += 1
-        event = (self._last, kind, data)
-        self._memory.append(event)
+        self._last_number += 1
+        event = (self._last_number, kind, data)
+        self._buffer.append(event)
         for queue in self._listeners:
             if queue.full():
                 while not queue.empty():
                     queue.get_nowait()
-                queue.put_nowait((self._last, "reset", {"reason": "too slow"}))
+                queue.put_nowait((self._last_number, "reset", {"reason": "too slow"}))
             else:
                 queue.put_nowait(event)
 
-    async def listen(self, *, after: int | None, task: str | None) -> AsyncGenerator[Event | None, None]:
+    async def listen(self, *, after: int | None, task: str | None) -> AsyncGenerator[StreamEvent | None, None]:
         """Yield the events after `after` (None: from now on), starting with a "reset" if some are gone. The very first
         item is None: no event is missed from then on.
         """
-        queue: asyncio.Queue[Event] = asyncio.Queue(QUEUE)
+        queue: asyncio.Queue[StreamEvent] = asyncio.Queue(MAX_LISTENER_BACKLOG)
         self._listeners.add(queue)
         try:
-            missed = self.since(after)
+            missed = self.list_since(after)
             yield None
             for event in missed:
                 if task is None or event[1] == "reset" or event[2].get("task") == task:
@@ -58,18 +58,18 @@ class EventStream:
         finally:
             self._listeners.discard(queue)
 
-    async def beyond(self, number: int) -> None:
+    async def wait_for_event(self, number: int) -> None:
         """Wait until there is an event after this one."""
         async with contextlib.aclosing(self.listen(after=number, task=None)) as events:
             async for event in events:
                 if event is not None:
                     return
 
-    def since(self, after: int | None) -> list[Event]:
-        """The remembered events after `after`. A "reset" stands for forgotten events."""
-        if after is None or after == self._last:
+    def list_since(self, after: int | None) -> list[StreamEvent]:
+        """Return the remembered events after `after`. A "reset" stands for forgotten events."""
+        if after is None or after == self._last_number:
             return []
-        first = self._memory[0][0] if self._memory else self._last + 1
-        if after + 1 < first or after > self._last:
-            return [(self._last, "reset", {"reason": "events between are gone"})]
-        return [event for event in self._memory if event[0] > after]
+        first = self._buffer[0][0] if self._buffer else self._last_number + 1
+        if after + 1 < first or after > self._last_number:
+            return [(self._last_number, "reset", {"reason": "events between are gone"})]
+        return [event for event in self._buffer if event[0] > after]

@@ -16,37 +16,37 @@ from structlog import get_logger
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.runtime.compaction import Compactor
-from sharding.slots import valid
+from sharding.slots import is_valid_slot
 from state import snapshot as bases
 from state.envelope import chunk_by_size
-from state.snapshot import Base
-from state.storage.archive import Rotten, Row, merged, unpacked
+from state.snapshot import Snapshot
+from state.storage.archive import ArchiveRow, CorruptData, decompress_facts, merge_rows
 
 log = get_logger(__name__)
 
-PIECE = 1 << 20
-"""Bytes of one message of rows or of a base."""
-MAX_BASE = 256 << 20
+MAX_CHUNK_BYTES = 1 << 20
+"""Bytes of one message of rows or of a snapshot."""
+MAX_SNAPSHOT_BYTES = 256 << 20
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Row)
+_decoder = msgspec.msgpack.Decoder(ArchiveRow)
 
 
-def encoded(row: Row) -> bytes:
+def encode_row(row: ArchiveRow) -> bytes:
     return _encoder.encode(row)
 
 
-def decoded(data: bytes) -> Row:
-    """Raises ValueError for an invalid row."""
+def decode_row(data: bytes) -> ArchiveRow:
+    """Raise ValueError for an invalid row."""
     try:
         row = _decoder.decode(data)
     except msgspec.DecodeError as error:
         raise ValueError(str(error)) from None
-    unpacked(row.data)
+    decompress_facts(row.data)
     return row
 
 
-class _Incoming(NamedTuple):
+class _IncomingTransfer(NamedTuple):
     """A transfer in progress. `names`: the batches that have arrived."""
 
     serial: int
@@ -61,17 +61,17 @@ class SlotTransfer:
         self,
         compactor: Compactor,
         *,
-        send: Callable[[NodeId, messages.Message], bool],
+        send: Callable[[NodeId, messages.ReplicaMessage], bool],
         flush_soon: Callable[[], None],
     ) -> None:
         self._compactor, self._core, self._batches = compactor, compactor.core, compactor.batches
         self._send_message, self._flush_soon = send, flush_soon
-        self._incoming: dict[tuple[NodeId, int], _Incoming] = {}
+        self._incoming: dict[tuple[NodeId, int], _IncomingTransfer] = {}
         self._offers: asyncio.Queue[tuple[NodeId, int]] = asyncio.Queue()
         self._offered: set[tuple[NodeId, int]] = set()
         self._serial = 0
 
-    def offer(self, to: NodeId, slot: int) -> None:
+    def queue_slot(self, to: NodeId, slot: int) -> None:
         """Send the slot to this node, after the slots already queued."""
         if (to, slot) not in self._offered:
             self._offered.add((to, slot))
@@ -82,92 +82,96 @@ class SlotTransfer:
             to, slot = await self._offers.get()
             self._offered.discard((to, slot))
             try:
-                await self._send(to, slot)
-            except (Rotten, OSError) as error:  # the slot is asked for again
+                await self._send_slot(to, slot)
+            except (CorruptData, OSError) as error:  # the slot is asked for again
                 log.error("a slot could not be handed over", to=to, slot=slot, error=str(error))
 
-    async def _send(self, to: NodeId, slot: int) -> None:
-        for message in self.transfer(slot):
+    async def _send_slot(self, to: NodeId, slot: int) -> None:
+        for message in self.build_messages(slot):
             for _ in range(50):
-                if self._send_message(to, message) or to not in self._core.ownership.live():
+                if self._send_message(to, message) or to not in self._core.ownership.get_live_nodes():
                     break
                 await asyncio.sleep(0.1)
             await asyncio.sleep(0)
 
-    def transfer(self, slot: int) -> Iterable[messages.Message]:
-        """The archived batches in pieces, then the snapshot, as they are after compacting the slot now.
+    def build_messages(self, slot: int) -> Iterable[messages.ReplicaMessage]:
+        """Compact the slot, then yield its archived batches and its snapshot in chunks.
 
-        Raises Rotten, OSError.
+        Raises CorruptData, OSError.
         """
         ledger = self._core.replicator.ledgers.get(slot)
         if ledger is None or ledger.unresolved:
             return
-        self._compactor.compact(slot)
-        names = self._batches.archive.names(slot)
-        data = bases.encode(ledger.base([name for name in names if name not in ledger.batches]))
-        self._compactor.store()
+        self._compactor.compact_slot(slot)
+        names = self._batches.archive.list_batch_names(slot)
+        data = bases.encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.batches]))
+        self._compactor.commit_staged()
         self._serial += 1
         serial = self._serial
         rows = ((name, self._batches.get(slot, name)) for name in names)
-        intact = ((name, encoded(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
-        for portion in chunk_by_size(intact, lambda row: len(row[1]), PIECE):
-            yield messages.Archived(slot, serial, portion)
-        for at in range(0, len(data), PIECE):
-            yield messages.BasePiece(slot, serial, at, len(data), data[at : at + PIECE])
+        intact = ((name, encode_row(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
+        for chunk in chunk_by_size(intact, lambda row: len(row[1]), MAX_CHUNK_BYTES):
+            yield messages.ArchivedRows(slot, serial, chunk)
+        for offset in range(0, len(data), MAX_CHUNK_BYTES):
+            yield messages.SnapshotChunk(slot, serial, offset, len(data), data[offset : offset + MAX_CHUNK_BYTES])
 
-    def received(self, sender: NodeId, message: messages.Archived | messages.BasePiece) -> None:
+    def handle_message(self, sender: NodeId, message: messages.ArchivedRows | messages.SnapshotChunk) -> None:
         try:
-            self.take(sender, message)
+            self.apply_message(sender, message)
         except (ValueError, msgspec.DecodeError) as error:
             log.warning("a piece of a slot was dropped", sender=sender, error=str(error))
 
-    def take(self, sender: NodeId, message: messages.Archived | messages.BasePiece) -> None:
-        """Raises ValueError or DecodeError for a message that no replica would send."""
-        if isinstance(message, messages.Archived):
-            self._take_rows(message, self._transfer_of(sender, message))
+    def apply_message(self, sender: NodeId, message: messages.ArchivedRows | messages.SnapshotChunk) -> None:
+        """Raise ValueError or DecodeError for a message that no replica would send."""
+        if isinstance(message, messages.ArchivedRows):
+            self._apply_rows(message, self._ensure_transfer(sender, message))
         else:
-            self._take_piece(sender, message)
+            self._apply_chunk(sender, message)
 
-    def _transfer_of(self, sender: NodeId, message: messages.Archived | messages.BasePiece) -> _Incoming:
-        """The transfer that the message belongs to. A later transfer replaces an earlier one."""
+    def _ensure_transfer(
+        self, sender: NodeId, message: messages.ArchivedRows | messages.SnapshotChunk
+    ) -> _IncomingTransfer:
+        """Return the transfer that the message belongs to. A later transfer replaces an earlier one."""
         transfer = self._incoming.get((sender, message.slot))
         if transfer is None or transfer.serial != message.serial:
-            transfer = self._incoming[sender, message.slot] = _Incoming(message.serial, bytearray(), set())
+            transfer = self._incoming[sender, message.slot] = _IncomingTransfer(message.serial, bytearray(), set())
         return transfer
 
-    def _take_rows(self, message: messages.Archived, transfer: _Incoming) -> None:
+    def _apply_rows(self, message: messages.ArchivedRows, transfer: _IncomingTransfer) -> None:
         for name, data in message.rows:
-            row = decoded(data)
-            if row.batch != name or not valid(message.slot, self._core.config.slots):
+            row = decode_row(data)
+            if row.batch != name or not is_valid_slot(message.slot, self._core.config.slots):
                 raise ValueError(f"row of {row.batch!r} under the name {name!r}")
             transfer.names.add(name)
-            with contextlib.suppress(Rotten):  # then only the other replica's row counts
-                mine = self._batches.archive.get(message.slot, name)
-                row = row if mine is None else merged(mine, row)
-            self._compactor.restore(message.slot, row)
+            with contextlib.suppress(CorruptData):  # then only the other replica's row counts
+                local_row = self._batches.archive.get(message.slot, name)
+                row = row if local_row is None else merge_rows(local_row, row)
+            self._compactor.import_row(message.slot, row)
 
-    def _take_piece(self, sender: NodeId, piece: messages.BasePiece) -> None:
-        transfer = self._transfer_of(sender, piece)
-        if len(transfer.data) != piece.offset:
+    def _apply_chunk(self, sender: NodeId, chunk: messages.SnapshotChunk) -> None:
+        transfer = self._ensure_transfer(sender, chunk)
+        if len(transfer.data) != chunk.offset:
             return  # a piece was lost; the sender offers the slot again
-        if len(transfer.data) + len(piece.data) > min(piece.size, MAX_BASE):
+        if len(transfer.data) + len(chunk.data) > min(chunk.size, MAX_SNAPSHOT_BYTES):
             raise ValueError("base larger than announced")
-        transfer.data.extend(piece.data)
-        if len(transfer.data) == piece.size:
-            del self._incoming[sender, piece.slot]
-            base = bases.decode(bytes(transfer.data))
-            if transfer.names.issuperset(base.archived):
-                self._adopt(base, piece.slot)
+        transfer.data.extend(chunk.data)
+        if len(transfer.data) == chunk.size:
+            del self._incoming[sender, chunk.slot]
+            snapshot = bases.decode_snapshot(bytes(transfer.data))
+            if transfer.names.issuperset(snapshot.archived):
+                self._merge_snapshot(snapshot, chunk.slot)
 
-    def _adopt(self, base: Base, slot: int) -> None:
+    def _merge_snapshot(self, snapshot: Snapshot, slot: int) -> None:
         """Take the snapshot. It is durable before anything that builds on it is acknowledged."""
-        if base.slot != slot or not valid(slot, self._core.config.slots):
-            raise bases.BadBase(f"base of slot {base.slot} under {slot}")
-        ledger = self._core.replicator.ledger(slot)
-        alive = [name for name in base.archived if name in ledger.batches]
-        rows = {name: unpacked(row.data) for name in alive if (row := self._batches.get(slot, name)) is not None}
-        self._core.replicator.adopt(base, rows)
-        self._compactor.stage(slot, ledger)
-        self._compactor.changed(slot)
-        self._compactor.store()
+        if snapshot.slot != slot or not is_valid_slot(slot, self._core.config.slots):
+            raise bases.BadSnapshot(f"base of slot {snapshot.slot} under {slot}")
+        ledger = self._core.replicator.ensure_ledger(slot)
+        alive = [name for name in snapshot.archived if name in ledger.batches]
+        rows = {
+            name: decompress_facts(row.data) for name in alive if (row := self._batches.get(slot, name)) is not None
+        }
+        self._core.replicator.merge_snapshot(snapshot, rows)
+        self._compactor.stage_snapshot(slot, ledger)
+        self._compactor.mark_changed(slot)
+        self._compactor.commit_staged()
         self._flush_soon()

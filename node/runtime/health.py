@@ -1,9 +1,9 @@
 """Decides whether this node may own slots, accepts new tasks, or must stop, and what it reports about itself.
 
 A node that answers pings but cannot work gives up its slots automatically. Each check collects the current causes of
-trouble. A cause counts once it has lasted for `Cause.lasts` seconds. The node is fit again after `CLEAR` seconds
-without a cause. A node that cannot use its disk always steps back. A node that is merely slow does so only while most
-other nodes are fit: if all are slow, the work stays where it is.
+trouble. A cause counts once it has lasted for `HealthIssue.grace` seconds. The node is fit again after `RECOVERY_DELAY`
+seconds without a cause. A node that cannot use its disk always steps back. A node that is merely slow does so only
+while most other nodes are fit: if all are slow, the work stays where it is.
 """
 
 import asyncio
@@ -21,89 +21,89 @@ from collect_node.schema.cluster import NODE_ROLES
 from gossip.effects import Conflict
 from gossip.identity import Boot
 from gossip.member import LIVE, Meta
-from gossip.versions import OLDEST, PROTOCOL, strangers
-from node.clock import boottime, wall_ms
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL, describe_incompatible
+from node.clock import read_boottime, read_wall_ms
 from node.config.config import Config
 from node.core.machine import Core
 from node.core.protocol import messages
-from node.core.scheduling.eligibility import PROGRAM
-from node.execution.programs import executables
-from node.execution.roots import MARKER, UNMARKED, FolderRoots, fingerprint, shared_fingerprint
+from node.core.scheduling.eligibility import PROGRAM_PREFIX
+from node.execution.programs import find_executables
+from node.execution.roots import MARKER, UNMARKED, FolderRoots, fingerprint_folder, fingerprint_shared_folder
 from node.execution.secrets import Secrets
 from node.files import FORMAT, DataDirectory
-from node.problems import refuse
+from node.problems import build_refusal
 from node.runtime.driver import CoreDriver
-from node.security.keys import BadKey, raise_boot
+from node.security.keys import BadKey, increment_boot
 from node.spec.model import SpecContext
 from plugins.registry import Registry
-from sharding.slots import region_of
+from sharding.slots import get_region
 from state.storage.durable import replace_file
 
-CLEAR = 2.0
+RECOVERY_DELAY = 2.0
 """Seconds without a cause until the node takes slots again. A shorter time moves slots back and forth when a fault
 comes and goes.
 """
 
 
-GOSSIP_WITHIN = 6.0
+GOSSIP_SILENCE_LIMIT = 6.0
 """Seconds; in the slowest profile a member is probed every five seconds."""
-WORK_WITHIN = 12.0
+WORK_SILENCE_LIMIT = 12.0
 """Seconds. Members send each other their facts every five seconds. The value exceeds that interval plus
-`GOSSIP_WITHIN`, so that a partitioned node is not mistaken for a deaf one.
+`GOSSIP_SILENCE_LIMIT`, so that a partitioned node is not mistaken for a deaf one.
 """
 
 
-class Cause(NamedTuple):
-    """`lasts`: seconds until it counts. `fatal`: it counts even if the other nodes are unfit too."""
+class HealthIssue(NamedTuple):
+    """`grace`: seconds until it counts. `fatal`: it counts even if the other nodes are unfit too."""
 
     kind: str
     text: str
-    lasts: float
+    grace: float
     fatal: bool
 
 
-class Fitness:
+class FitnessTracker:
     """`reason`: why the node is not fit, "" while it is."""
 
     def __init__(self) -> None:
         self.reason = ""
         self._since: dict[str, float] = {}
-        self._wrong_at = 0.0
+        self._last_issue_at = 0.0
 
-    def check(self, causes: Iterable[Cause], now: float, *, others_fit: bool) -> str:
-        found = {cause.kind: cause for cause in causes if cause.fatal or others_fit}
-        self._since = {kind: self._since.get(kind, now) for kind in found}
-        counting = [cause for cause in found.values() if now - self._since[cause.kind] >= cause.lasts]
+    def evaluate_issues(self, issues: Iterable[HealthIssue], now: float, *, others_fit: bool) -> str:
+        by_kind = {issue.kind: issue for issue in issues if issue.fatal or others_fit}
+        self._since = {kind: self._since.get(kind, now) for kind in by_kind}
+        counting = [issue for issue in by_kind.values() if now - self._since[issue.kind] >= issue.grace]
         if counting:
-            self.reason = max(counting, key=lambda cause: cause.fatal).text
-        if found:
-            self._wrong_at = now
-        elif not others_fit or now - self._wrong_at >= CLEAR:
+            self.reason = max(counting, key=lambda issue: issue.fatal).text
+        if by_kind:
+            self._last_issue_at = now
+        elif not others_fit or now - self._last_issue_at >= RECOVERY_DELAY:
             self.reason = ""
         return self.reason
 
 
-def deaf(now: float, *, gossip: float, work: float) -> bool:
-    """Whether gossip reaches this node, but no message arrives on its work port, the next one up.
+def is_work_port_silent(now: float, *, gossip: float, work: float) -> bool:
+    """Check whether gossip reaches this node, but no message arrives on its work port, the next one up.
 
     `gossip`, `work`: when the last message of each kind arrived. If neither arrives, the node is partitioned, which
     gossip detects.
     """
-    return now - gossip < GOSSIP_WITHIN and now - work > WORK_WITHIN
+    return now - gossip < GOSSIP_SILENCE_LIMIT and now - work > WORK_SILENCE_LIMIT
 
 
-class Lateness:
-    """The loop's worst delay in the last `WINDOW` seconds, measured by checks that should be `pace` apart."""
+class LoopLagMeter:
+    """The loop's worst delay in the last `WINDOW` seconds, measured by checks that should be `interval` apart."""
 
     WINDOW = 2.0
 
-    def __init__(self, pace: float) -> None:
-        self._pace = pace
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
         self._last: float | None = None
         self._worst: tuple[float, float] = (0.0, 0.0)
 
-    def check(self, now: float) -> float:
-        late = 0.0 if self._last is None else max(0.0, now - self._last - self._pace)
+    def measure_lag(self, now: float) -> float:
+        late = 0.0 if self._last is None else max(0.0, now - self._last - self._interval)
         self._last = now
         at, worst = self._worst
         if late >= worst or now - at > self.WINDOW:
@@ -113,27 +113,27 @@ class Lateness:
 
 log = get_logger(__name__)
 
-GIVES_UP = "this node gives up its slots"
-CHECK_EVERY = 0.1
+GIVES_UP_SLOTS_MESSAGE = "this node gives up its slots"
+CHECK_INTERVAL = 0.1
 """Seconds between two checks."""
-LATE = 1.0
-LATE_FOR = 5.0
+MAX_LOOP_LAG = 1.0
+LOOP_LAG_GRACE = 5.0
 """A loop that is over a second late for five seconds should not hold leases that others wait for."""
-DEAF_FOR = 5.0
+SILENT_PORT_GRACE = 5.0
 """Seconds allowed for the first messages from other members to reach a new member."""
-BEHIND = 5000
-BEHIND_FOR = 3.0
-"""A node is behind if it lacks over `BEHIND` envelopes for `BEHIND_FOR` seconds. Full load causes far fewer."""
-REASON_BYTES = 100
+MAX_REPLICATION_LAG = 5000
+REPLICATION_LAG_GRACE = 3.0
+"""Seconds for which a node may lack over `MAX_REPLICATION_LAG` envelopes. Full load causes far fewer."""
+MAX_REASON_BYTES = 100
 """Gossip allows 512 bytes for all facts together."""
 
 
-READY_AFTER = 5.0
+INITIAL_SYNC_TIMEOUT = 5.0
 """Seconds after which a node takes work even if it could not compare its state with every peer."""
 
 
 class NodeHealth:
-    """`url`: the URL of this node's API. `members`: how many nodes the roster names. `compared`: whether this node has
+    """`url`: the URL of this node's API. `members`: how many nodes the roster names. `synced`: whether this node has
     compared its state with its peers since it started. `roots`: name -> (shared, fingerprint) of this node's folders.
     `root_errors`: name -> why the node cannot use this root. The fingerprint of such a root is empty.
     """
@@ -158,15 +158,15 @@ class NodeHealth:
         self.roots = {
             name: (True, self._identify_shared_root(name))
             if config.roots[name].shared
-            else (False, fingerprint(folder))
-            for name, folder in roots.folders().items()
+            else (False, fingerprint_folder(folder))
+            for name, folder in roots.get_folders().items()
         }
-        registry.versions()  # imports all plugins now; later that would hold up the first answers
-        self._began = boottime()
-        self.compared = False
+        registry.list_versions()  # imports all plugins now; later that would hold up the first answers
+        self._began = read_boottime()
+        self.synced = False
         self.loop_lag = 0.0
-        """The event loop's worst delay in the last `Lateness.WINDOW` seconds, in seconds."""
-        self._fitness, self._lateness = Fitness(), Lateness(CHECK_EVERY)
+        """The event loop's worst delay in the last `LoopLagMeter.WINDOW` seconds, in seconds."""
+        self._fitness, self._lag_meter = FitnessTracker(), LoopLagMeter(CHECK_INTERVAL)
 
     # ---- shared roots
 
@@ -175,11 +175,11 @@ class NodeHealth:
 
         The data directory keeps a copy of the id, from which a damaged marker is repaired.
         """
-        folder, copy, previous = self._roots.folders()[name], self._data.path / "roots" / name, ""
+        folder, copy, previous = self._roots.get_folders()[name], self._data.path / "roots" / name, ""
         with contextlib.suppress(OSError, ValueError):
             previous = copy.read_text()
         try:
-            root_id = shared_fingerprint(folder, previous)
+            root_id = fingerprint_shared_folder(folder, previous)
         except OSError as error:
             cause = f"its marker file {MARKER} cannot be read or repaired: {error.strerror}"
             if self.root_errors.get(name) != cause:
@@ -203,14 +203,15 @@ class NodeHealth:
 
     # ---- what it reports
 
-    def facts(self) -> messages.NodeFacts:
-        """What peers need to know to lease to this node, and to show it."""
+    def build_facts(self) -> messages.NodeFacts:
+        """Return what peers need to know to lease to this node, and to show it."""
         node = self._config.node
         return messages.NodeFacts(
             name=node.name,
             roots=self.roots,
-            plugins=self._registry.versions() | {PROGRAM + name: "" for name in executables(self._config)},
-            secrets=sorted(self._secrets.names()),
+            plugins=self._registry.list_versions()
+            | {PROGRAM_PREFIX + name: "" for name in find_executables(self._config)},
+            secrets=sorted(self._secrets.list_names()),
             labels=dict(node.labels),
             http=self._url,
             version=self._version,
@@ -218,40 +219,40 @@ class NodeHealth:
             collects="collect" in node.roles,
             region=node.region,
             zone=node.zone,
-            holds=sorted({region_of(at) for at, ledger in self._core.replicator.ledgers.items() if ledger.heads}),
-            bindings=self._secrets.bindings(),
+            holds=sorted({get_region(slot) for slot, ledger in self._core.replicator.ledgers.items() if ledger.heads}),
+            bindings=self._secrets.list_bindings(),
             root_errors=self.root_errors,
         )
 
-    def spec_context(self) -> SpecContext:
-        """What the validation of a spec needs to know about this node and the mesh."""
-        live = self._core.ownership.live()
-        told = [facts for node, facts in self._core.steward.leasing.facts.items() if node in live]
-        present = {secret for facts in told for secret in facts.secrets}
-        programs = _programs(frozenset().union(*(facts.plugins for facts in told)))
+    def build_spec_context(self) -> SpecContext:
+        """Return what the validation of a spec needs to know about this node and the mesh."""
+        live = self._core.ownership.get_live_nodes()
+        live_facts = [facts for node, facts in self._core.steward.leasing.node_facts.items() if node in live]
+        present = {secret for facts in live_facts for secret in facts.secrets}
+        programs = _extract_program_names(frozenset().union(*(facts.plugins for facts in live_facts)))
         members = self._core.ownership.members
-        regions, voters_in = self._core.ownership.regions.known, self._core.voters_in
+        regions, voters_in = self._core.ownership.regions.known, self._core.count_voters
         return SpecContext(
             roots={name: shared for name, (shared, _) in self.roots.items()},
-            folders={name: str(folder) for name, folder in self._roots.folders().items()},
-            secrets=frozenset(present | set(self._secrets.names())),
-            bindings=sorted({binding for facts in told for binding in facts.bindings.items()}),
+            folders={name: str(folder) for name, folder in self._roots.get_folders().items()},
+            secrets=frozenset(present | set(self._secrets.list_names())),
+            bindings=sorted({binding for facts in live_facts for binding in facts.bindings.items()}),
             nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
-            programs=frozenset(programs | executables(self._config).keys()),
+            programs=frozenset(programs | find_executables(self._config).keys()),
             regions=regions,
             voters=voters_in(self._config.node.region),
             voters_in={region: voters_in(region) for region in regions},
         )
 
-    def tell(self) -> None:
+    def broadcast_facts(self) -> None:
         """Tell every live node what this node has."""
-        facts = self.facts()
-        self._core.receive(self._core.me, facts, boottime(), wall_ms())
-        for node in sorted(self._core.ownership.live() - {self._core.me}):
+        facts = self.build_facts()
+        self._core.handle_message(self._core.me, facts, read_boottime(), read_wall_ms())
+        for node in sorted(self._core.ownership.get_live_nodes() - {self._core.me}):
             self._driver.send(node, facts)
 
-    def meta(self) -> Meta:
-        """What gossip reports about this node."""
+    def build_meta(self) -> Meta:
+        """Return what gossip reports about this node."""
         node = self._config.node
         return Meta(
             name=node.name,
@@ -260,113 +261,115 @@ class NodeHealth:
             weight=0.0 if self._core.copies.draining or "store" not in node.roles else node.weight,
             roles=() if node.roles == NODE_ROLES else node.roles,
             version=self._version,
-            ready=self.able,
+            ready=self.can_own_slots,
             http=self._url if "api" in node.roles else "",
-            reason=self._why_not().encode()[:REASON_BYTES].decode(errors="ignore"),
+            reason=self._explain_not_ready().encode()[:MAX_REASON_BYTES].decode(errors="ignore"),
             protocol=self._core.config.protocol,
-            oldest=OLDEST,
+            oldest=OLDEST_PROTOCOL,
         )
 
     @property
-    def able(self) -> bool:
+    def can_own_slots(self) -> bool:
         """Whether this node may own slots: it knows what its peers know, and can write its log."""
-        return self.compared and not self._fitness.reason
+        return self.synced and not self._fitness.reason
 
     @property
-    def answers(self) -> bool:
+    def is_authoritative(self) -> bool:
         """Whether this node can be sure that a task it does not know is unknown to the whole mesh."""
-        return self.compared or self._members() <= 1
+        return self.synced or self._members() <= 1
 
-    def _why_not(self) -> str:
-        return self._fitness.reason if self.compared else "compares its state with its peers"
+    def _explain_not_ready(self) -> str:
+        return self._fitness.reason if self.synced else "compares its state with its peers"
 
     # ---- health checks
 
-    def check(self, gossip: float) -> Meta:
-        """Called every `CHECK_EVERY` seconds. `gossip`: when the last gossip message arrived. Returns the facts to
-        gossip.
+    def run_checks(self, gossip: float) -> Meta:
+        """Run the health checks and return the metadata to gossip. Called every `CHECK_INTERVAL` seconds. `gossip`:
+        when the last gossip message arrived.
         """
-        now = boottime()
-        if not self.compared:
-            self.compared = self._has_compared(now - self._began)
-        if self.compared and self._data.format < FORMAT and self._core.protocol == PROTOCOL:
+        now = read_boottime()
+        if not self.synced:
+            self.synced = self._has_synced(now - self._began)
+        if self.synced and self._data.format < FORMAT and self._core.protocol == PROTOCOL:
             with contextlib.suppress(OSError):  # the next check tries again
-                self._data.used_by(self._version)
+                self._data.record_version(self._version)
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
         alive = [member for member in others if member.state in LIVE]
         fit = 2 * sum(member.meta.ready for member in alive) > len(alive)
         before = self._fitness.reason
-        causes = self._causes(now)
-        if alive and deaf(now, gossip=gossip, work=self._driver.heard):
+        issues = self._collect_issues(now)
+        if alive and is_work_port_silent(now, gossip=gossip, work=self._driver.last_heard_at):
             text = "no member reaches its work port, mesh.bind + 1"
-            causes.append(Cause("deaf", text, DEAF_FOR, fatal=False))
-        reason = self._fitness.check(causes, now, others_fit=fit)
+            issues.append(HealthIssue("deaf", text, SILENT_PORT_GRACE, fatal=False))
+        reason = self._fitness.evaluate_issues(issues, now, others_fit=fit)
         if reason and not before:
-            log.warning(GIVES_UP, reason=reason)
+            log.warning(GIVES_UP_SLOTS_MESSAGE, reason=reason)
         elif before and not reason:
             log.info("this node takes slots again")
-        return self.meta()
+        return self.build_meta()
 
-    def _has_compared(self, waited: float) -> bool:
-        """Whether this node has compared its state with every live peer, or has waited long enough."""
-        others = self._core.ownership.live() - {self._core.me}
+    def _has_synced(self, waited: float) -> bool:
+        """Check whether this node has compared its state with every live peer, or has waited long enough."""
+        others = self._core.ownership.get_live_nodes() - {self._core.me}
         if others:
-            return others <= self._core.replicator.synced or waited > READY_AFTER
-        return waited > (READY_AFTER if self._members() > 1 else 1.0)
+            return others <= self._core.replicator.synced or waited > INITIAL_SYNC_TIMEOUT
+        return waited > (INITIAL_SYNC_TIMEOUT if self._members() > 1 else 1.0)
 
-    def _causes(self, now: float) -> list[Cause]:
-        """The current causes. Keep their texts stable: each change is gossiped to the whole mesh."""
-        causes = []
-        if (disk := self._disk()) is not None:
-            causes.append(Cause("disk", disk[0], 0.0, fatal=True))
-        late = self.loop_lag = self._lateness.check(now)
-        if late > LATE:
-            lasts = 0.0 if late > LATE_FOR else LATE_FOR
-            causes.append(Cause("loop", "its loop is late", lasts, fatal=False))
-        behind = self._core.replication_lag.behind(now)
-        if behind > BEHIND:
-            causes.append(Cause("behind", "is far behind the other replicas", BEHIND_FOR, fatal=False))
-        return causes
+    def _collect_issues(self, now: float) -> list[HealthIssue]:
+        """Return the current issues. Keep their texts stable: each change is gossiped to the whole mesh."""
+        issues = []
+        if (disk := self._check_disk()) is not None:
+            issues.append(HealthIssue("disk", disk[0], 0.0, fatal=True))
+        late = self.loop_lag = self._lag_meter.measure_lag(now)
+        if late > MAX_LOOP_LAG:
+            grace = 0.0 if late > LOOP_LAG_GRACE else LOOP_LAG_GRACE
+            issues.append(HealthIssue("loop", "its loop is late", grace, fatal=False))
+        behind = self._core.replication_lag.count_missing(now)
+        if behind > MAX_REPLICATION_LAG:
+            issues.append(HealthIssue("behind", "is far behind the other replicas", REPLICATION_LAG_GRACE, fatal=False))
+        return issues
 
-    def obstacle(self) -> str | None:
-        """Why the log cannot grow now."""
-        disk = self._disk()
+    def explain_disk_problem(self) -> str | None:
+        """Return why the log cannot grow now."""
+        disk = self._check_disk()
         return None if disk is None else f"{disk[1]} below {self._data.path}"
 
-    def _disk(self) -> tuple[str, str] | None:
-        """What is wrong with the disk, or None: a stable text for the mesh, and a text with the figures."""
+    def _check_disk(self) -> tuple[str, str] | None:
+        """Return what is wrong with the disk, or None: a stable text for the mesh, and a text with the figures."""
         stalled = self._driver.storage.stalled
         if stalled is not None:
             reason = str(stalled.strerror or stalled)
             return f"cannot write its log: {reason}", reason
         try:
-            free, reserve = self._data.free(), self._data.reserve
+            free, reserve = self._data.measure_free_bytes(), self._data.reserve
         except OSError as error:
             return f"cannot use its data directory: {error.strerror}", str(error.strerror)
         if free < reserve:
             return "its disk is nearly full", f"only {free >> 20} MiB are free"
         return None
 
-    def readiness(self) -> tuple[bool, list[str]]:
-        reasons = [] if self.compared else ["this node is comparing its state with its peers"]
-        obstacle = self.obstacle() or self._fitness.reason
+    def check_readiness(self) -> tuple[bool, list[str]]:
+        reasons = [] if self.synced else ["this node is comparing its state with its peers"]
+        obstacle = self.explain_disk_problem() or self._fitness.reason
         if obstacle:
             reasons.append(obstacle)
         return not reasons, reasons
 
     def check_intake(self) -> None:
-        """Raises Refused 507 while the disk has no room."""
-        obstacle = self.obstacle()
+        """Raise Refused 507 while the disk has no room."""
+        obstacle = self.explain_disk_problem()
         if obstacle is not None:
             name = self._config.node.name
             remedy = "free some space, or ask another node"
-            raise refuse(507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}", retry_after=5.0)
+            raise build_refusal(
+                507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}", retry_after=5.0
+            )
 
 
 @functools.lru_cache(maxsize=1)
-def _programs(plugins: frozenset[str]) -> frozenset[str]:
-    """The program names among the plugins that the nodes offer."""
-    return frozenset(name.removeprefix(PROGRAM) for name in plugins if name.startswith(PROGRAM))
+def _extract_program_names(plugins: frozenset[str]) -> frozenset[str]:
+    """Return the program names among the plugins that the nodes offer."""
+    return frozenset(name.removeprefix(PROGRAM_PREFIX) for name in plugins if name.startswith(PROGRAM_PREFIX))
 
 
 class StopConditions:
@@ -376,18 +379,20 @@ class StopConditions:
         self._core, self._data_dir = core, data_dir
         self.failure: str | None = None
 
-    def lost(self, *, joining: bool) -> bool:
-        """Whether this node must stop. `joining`: if two nodes have no common protocol, the newcomer stops."""
+    def should_stop(self, *, joining: bool) -> bool:
+        """Check whether this node must stop. `joining`: if two nodes have no common protocol, the newcomer stops."""
         if self._core.replicator.boot_reused:
             self._on_boot_reused(self._core.boot)
         elif joining:
-            others = sorted(self._core.ownership.live() - {self._core.me})
-            apart = strangers(self._core.ownership.members[node].meta for node in others)
-            if apart:
-                self._fail(f"no common protocol with the mesh: {apart[0]}; first use a version that speaks both")
+            others = sorted(self._core.ownership.get_live_nodes() - {self._core.me})
+            incompatible = describe_incompatible(self._core.ownership.members[node].meta for node in others)
+            if incompatible:
+                self._stop_node(
+                    f"no common protocol with the mesh: {incompatible[0]}; first use a version that speaks both"
+                )
         return self.failure is not None
 
-    def conflict(self, conflict: Conflict) -> None:
+    def handle_conflict(self, conflict: Conflict) -> None:
         """Handle a node key that is, or was, used by two processes."""
         if conflict.id == self._core.me and conflict.boot > self._core.boot:
             self._on_boot_reused(conflict.boot)
@@ -396,23 +401,23 @@ class StopConditions:
 
     def _on_boot_reused(self, used: Boot) -> None:
         """Stop before anything more is written under a boot number that was already used."""
-        self._keep_boot(used)
-        self._fail(
+        self._save_boot(used)
+        self._stop_node(
             f"the mesh knows a later life of this node (boot {used}): its data directory was restored from a "
             "backup while its clock is behind, or another node runs with a copy of it. This node has stopped; "
             "correct the clock, stop the copy, and start it again"
         )
 
-    def _keep_boot(self, used: Boot) -> None:
+    def _save_boot(self, used: Boot) -> None:
         """Save the boot number, so that the next start uses a higher one."""
         if self.failure is None:
             try:
-                raise_boot(self._data_dir, used)
+                increment_boot(self._data_dir, used)
             except (OSError, BadKey) as error:
                 log.error("cannot save the boot; the next start needs a correct clock", error=str(error))
 
-    def _fail(self, why: str) -> None:
+    def _stop_node(self, reason: str) -> None:
         if self.failure is None:
-            self.failure = why
-            log.critical(why)
+            self.failure = reason
+            log.critical(reason)
             os.kill(os.getpid(), signal.SIGTERM)

@@ -5,16 +5,16 @@ import asyncio
 from collect_node.schema.cluster import Lock
 from collect_node.schema.tasks import ProblemItem
 from node.calls import handles
-from node.clock import boottime, wall_ms
+from node.clock import read_boottime, read_wall_ms
 from node.core.machine import Core
-from node.core.protocol.leases import LOCKS, LeaseToken
-from node.core.quorum.request import Result
+from node.core.protocol.leases import LOCK_PREFIX, LeaseToken
+from node.core.quorum.request import LeaseResult
 from node.execution.plugin_calls import AcquireLock, ReleaseLock, RenewLock
-from node.problems import Refused, refuse
+from node.problems import Refused, build_refusal
 from node.runtime.driver import CoreDriver
-from sharding.slots import named_digest, slot_of
+from sharding.slots import digest_to_slot, hash_name
 
-FREE: LeaseToken = (0, "", 0)
+EMPTY_TOKEN: LeaseToken = (0, "", 0)
 
 
 class Locks:
@@ -27,27 +27,32 @@ class Locks:
         """Take the lock. Repeating a request with the same `key` succeeds again, perhaps with a larger token.
         Raises Refused 409 while another holder has the lock, and 503 without a majority.
         """
-        return self._held(tenant, name, await self._ask("take", tenant, name, (0, key, 0), ttl, holder), holder)
+        return self._require_granted(
+            tenant, name, await self._request_vote("take", tenant, name, (0, key, 0), ttl, holder), holder
+        )
 
     async def renew(self, tenant: str, name: str, *, token: int, holder: str, ttl: float) -> Lock:
         """Hold the lock for `ttl` seconds from now. Raises Refused 409 if it is no longer held under this token."""
-        whole, known = await self._whole(tenant, name, token)
-        return self._held(
-            tenant, name, await self._ask("renew", tenant, name, whole, ttl, holder or known), holder or known
+        lease_token, current_holder = await self._resolve_token(tenant, name, token)
+        return self._require_granted(
+            tenant,
+            name,
+            await self._request_vote("renew", tenant, name, lease_token, ttl, holder or current_holder),
+            holder or current_holder,
         )
 
     async def release(self, tenant: str, name: str, *, token: int) -> Lock:
         """Release the lock. Raises Refused 409 if it is not held under this token."""
-        whole, _ = await self._whole(tenant, name, token)
-        result = await self._ask("release", tenant, name, whole, 0.0, "")
+        lease_token, _ = await self._resolve_token(tenant, name, token)
+        result = await self._request_vote("release", tenant, name, lease_token, 0.0, "")
         if not result.won:
-            raise self._nobody(result)
+            raise self._build_no_majority_error(result)
         return Lock(name=name, tenant=tenant, held=False, token=token)
 
     async def read(self, tenant: str, name: str) -> Lock:
-        result = await self._ask("read", tenant, name, FREE, 0.0, "")
+        result = await self._request_vote("read", tenant, name, EMPTY_TOKEN, 0.0, "")
         if not result.won:
-            raise self._nobody(result)
+            raise self._build_no_majority_error(result)
         if result.grant is None:
             return Lock(name=name, tenant=tenant, held=False)
         return Lock(
@@ -68,39 +73,41 @@ class Locks:
             return await self.renew(call.tenant, call.name, token=call.token, holder=call.holder, ttl=call.ttl)
         return await self.release(call.tenant, call.name, token=call.token)
 
-    async def _whole(self, tenant: str, name: str, token: int) -> tuple[LeaseToken, str]:
-        """The full lease token for this epoch, and its holder."""
-        result = await self._ask("read", tenant, name, FREE, 0.0, "")
+    async def _resolve_token(self, tenant: str, name: str, token: int) -> tuple[LeaseToken, str]:
+        """Return the full lease token for this epoch, and its holder."""
+        result = await self._request_vote("read", tenant, name, EMPTY_TOKEN, 0.0, "")
         if not result.won:
-            raise self._nobody(result)
+            raise self._build_no_majority_error(result)
         if result.grant is None or result.grant[0] != token:
-            raise self._lost(name, token, result)
+            raise self._build_lost_error(name, token, result)
         return result.grant, result.note
 
-    async def _ask(self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str) -> Result:
-        found: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        slot = slot_of(named_digest(tenant, name), self._core.config.slots)
+    async def _request_vote(
+        self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str
+    ) -> LeaseResult:
+        future: asyncio.Future[LeaseResult] = asyncio.get_running_loop().create_future()
+        slot = digest_to_slot(hash_name(tenant, name), self._core.config.slots)
 
-        def done(result: Result) -> None:
-            if not found.done():
-                found.set_result(result)
+        def on_result(result: LeaseResult) -> None:
+            if not future.done():
+                future.set_result(result)
 
-        self._core.propose(
+        self._core.propose_lease(
             kind,
-            f"{LOCKS}{tenant}/{name}",
+            f"{LOCK_PREFIX}{tenant}/{name}",
             slot,
             token,
-            done,
+            on_result,
             ttl=ttl,
             note=holder,
-            now=boottime(),
-            wall_ms=wall_ms(),
+            now=read_boottime(),
+            wall_ms=read_wall_ms(),
         )
         self._driver.flush_soon()
-        return await found
+        return await future
 
-    def _held(self, tenant: str, name: str, result: Result, holder: str) -> Lock:
-        left = result.until - boottime()
+    def _require_granted(self, tenant: str, name: str, result: LeaseResult, holder: str) -> Lock:
+        left = result.until - read_boottime()
         if result.won and left > 0:
             return Lock(
                 name=name,
@@ -111,22 +118,22 @@ class Locks:
                 expires_in=round(left, 3),
             )
         if result.grant is not None and result.left > 0:
-            raise self._taken(name, result)
-        raise self._nobody(result)
+            raise self._build_taken_error(name, result)
+        raise self._build_no_majority_error(result)
 
-    def _taken(self, name: str, result: Result) -> Refused:
+    def _build_taken_error(self, name: str, result: LeaseResult) -> Refused:
         holder = result.note or "another holder"
         detail = f"lock {name} is held by {holder}, for at most {result.left:.1f} s if it is not renewed"
         item = ProblemItem(pointer="", message="held", value=holder, remedy="try again when it is free")
-        return refuse(409, "locked", detail, errors=[item], retry_after=max(1.0, min(result.left, 5.0)))
+        return build_refusal(409, "locked", detail, errors=[item], retry_after=max(1.0, min(result.left, 5.0)))
 
-    def _lost(self, name: str, token: int, result: Result) -> Refused:
+    def _build_lost_error(self, name: str, token: int, result: LeaseResult) -> Refused:
         now = f"{result.note or 'another'} holds it under token {result.grant[0]}" if result.grant else "it is free"
         detail = f"lock {name} is not held under token {token} any more: {now}; stop what relied on it"
-        return refuse(409, "lock-lost", detail)
+        return build_refusal(409, "lock-lost", detail)
 
-    def _nobody(self, result: Result) -> Refused:
-        """No majority of the voters answered, or this node cannot ask yet."""
+    def _build_no_majority_error(self, result: LeaseResult) -> Refused:
+        """Build the error for a request that no majority of the voters answered, or that this node cannot make yet."""
         if not result.ready:
             detail = "this node has not heard from every other node yet, which it needs before it deals with locks"
         else:
@@ -136,4 +143,4 @@ class Locks:
             detail = f"a lock needs a majority of the replicas of its slot{silent}"
             if not self._core.leases.live.issuperset(result.silent):
                 detail += "; if a node will not return: collect drain NODE --forget"
-        return refuse(503, "no-majority", detail, retry_after=1.0)
+        return build_refusal(503, "no-majority", detail, retry_after=1.0)

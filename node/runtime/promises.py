@@ -26,21 +26,23 @@ MAGIC = b"CMLEASE\x00"
 VERSION = 1
 _HEADER = struct.Struct("<8sH")
 _RECORD = struct.Struct("<II")
-GROWN = 1 << 20
+MIN_REWRITE_BYTES = 1 << 20
 """Above this many bytes, the file is replaced by a snapshot once it is also over twice the size of the last one."""
-RETRY = 0.5
+RETRY_INTERVAL = 0.5
 """Seconds between attempts while the disk refuses writes."""
 
 
 class LeaseFile:
-    """`submit` writes in order, on its own thread. `done` is called on that thread once the items are durable."""
+    """`submit_records` writes in order, on its own thread. `done` is called on that thread once the
+    items are durable.
+    """
 
     def __init__(self, path: Path, load: Callable[[bytes], None]) -> None:
-        """Raises CannotStart, OSError; what `load` raises counts as damage."""
+        """Raise CannotStart, OSError; what `load` raises counts as damage."""
         self.path = path
-        self._least = 0
+        self._snapshot_size = 0
         data = path.read_bytes() if path.exists() else b""
-        end = _read(path, data, load) if data else 0
+        end = _load_records(path, data, load) if data else 0
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if end == 0:
             replace_file(path, _HEADER.pack(MAGIC, VERSION))
@@ -52,13 +54,13 @@ class LeaseFile:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="leases")
 
     @property
-    def grown(self) -> bool:
+    def needs_rewrite(self) -> bool:
         """Whether a snapshot would be much smaller."""
-        return self.size > max(GROWN, 2 * self._least)
+        return self.size > max(MIN_REWRITE_BYTES, 2 * self._snapshot_size)
 
-    def submit(self, items: Sequence[bytes], done: Callable[[], None], *, whole: bool = False) -> None:
-        """`whole`: the items are a snapshot, and replace the file."""
-        self._thread.submit(self._write, b"".join(map(_framed, items)), done, whole)
+    def submit_records(self, items: Sequence[bytes], done: Callable[[], None], *, as_snapshot: bool = False) -> None:
+        """Queue the items for writing. `as_snapshot`: the items are a snapshot, and replace the file."""
+        self._thread.submit(self._write_with_retry, b"".join(map(_frame_record, items)), done, as_snapshot)
 
     def close(self) -> None:
         """Write what is queued, unless the disk refuses. Closing twice is harmless."""
@@ -68,29 +70,29 @@ class LeaseFile:
         self._thread.shutdown()
         os.close(self._fd)
 
-    def _write(self, data: bytes, done: Callable[[], None], whole: bool) -> None:  # noqa: FBT001 -- of our own submit
+    def _write_with_retry(self, data: bytes, done: Callable[[], None], as_snapshot: bool) -> None:  # noqa: FBT001 -- of our own submit
         while True:
             try:
-                if whole:
+                if as_snapshot:
                     replace_file(self.path, _HEADER.pack(MAGIC, VERSION) + data)
                     self._reopen()
-                    self._least = self.size
+                    self._snapshot_size = self.size
                 else:
-                    self._append(data)
+                    self._append_and_sync(data)
             except OSError:
-                if self._closing.wait(RETRY):
+                if self._closing.wait(RETRY_INTERVAL):
                     return
             else:
                 done()
                 return
 
-    def _append(self, data: bytes) -> None:
+    def _append_and_sync(self, data: bytes) -> None:
         os.ftruncate(self._fd, self.size)  # an earlier attempt may have written part of it
-        at = self.size
-        while at < self.size + len(data):
-            at += os.pwrite(self._fd, data[at - self.size :], at)
+        offset = self.size
+        while offset < self.size + len(data):
+            offset += os.pwrite(self._fd, data[offset - self.size :], offset)
         os.fdatasync(self._fd)
-        self.size = at
+        self.size = offset
 
     def _reopen(self) -> None:
         fresh = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
@@ -99,51 +101,51 @@ class LeaseFile:
         self.size = os.fstat(fresh).st_size
 
 
-def _framed(payload: bytes) -> bytes:
+def _frame_record(payload: bytes) -> bytes:
     return _RECORD.pack(len(payload), zlib.crc32(payload)) + payload
 
 
-def _read(path: Path, data: bytes, load: Callable[[bytes], None]) -> int:
+def _load_records(path: Path, data: bytes, load: Callable[[bytes], None]) -> int:
     """Pass every record to `load`. Returns the offset at which the intact records end."""
     if len(data) < _HEADER.size:
-        raise _damaged(path, 0)
+        raise _build_damage_error(path, 0)
     magic, version = _HEADER.unpack_from(data)
     if magic != MAGIC:
-        raise _damaged(path, 0)
+        raise _build_damage_error(path, 0)
     if version > VERSION:
         raise CannotStart(f"{path} has version {version}; this program reads up to {VERSION}: update it")
-    at = _HEADER.size
-    while at < len(data):
-        payload = _record(data, at)
+    offset = _HEADER.size
+    while offset < len(data):
+        payload = _read_record(data, offset)
         if payload is None:
-            if _interrupted(data, at):
-                return at
-            raise _damaged(path, at)
+            if _is_torn_write(data, offset):
+                return offset
+            raise _build_damage_error(path, offset)
         try:
             load(payload)
         except (ValueError, msgspec.MsgspecError):
-            raise _damaged(path, at) from None
-        at += _RECORD.size + len(payload)
-    return at
+            raise _build_damage_error(path, offset) from None
+        offset += _RECORD.size + len(payload)
+    return offset
 
 
-def _record(data: bytes, at: int) -> bytes | None:
-    if at + _RECORD.size > len(data):
+def _read_record(data: bytes, offset: int) -> bytes | None:
+    if offset + _RECORD.size > len(data):
         return None
-    length, checksum = _RECORD.unpack_from(data, at)
-    payload = data[at + _RECORD.size : at + _RECORD.size + length]
+    length, checksum = _RECORD.unpack_from(data, offset)
+    payload = data[offset + _RECORD.size : offset + _RECORD.size + length]
     return payload if length and len(payload) == length and zlib.crc32(payload) == checksum else None
 
 
-def _interrupted(data: bytes, at: int) -> bool:
-    if at + _RECORD.size > len(data):
+def _is_torn_write(data: bytes, offset: int) -> bool:
+    if offset + _RECORD.size > len(data):
         return True
-    end = at + _RECORD.size + int(_RECORD.unpack_from(data, at)[0])
-    return end > len(data) or not any(data[end:]) or not any(data[at:])
+    end = offset + _RECORD.size + int(_RECORD.unpack_from(data, offset)[0])
+    return end > len(data) or not any(data[end:]) or not any(data[offset:])
 
 
-def _damaged(path: Path, at: int) -> CannotStart:
+def _build_damage_error(path: Path, offset: int) -> CannotStart:
     return CannotStart(
-        f"{path} is damaged at byte {at}; move it away and start again: this node then votes on leases again "
+        f"{path} is damaged at byte {offset}; move it away and start again: this node then votes on leases again "
         "when it has heard every other node"
     )

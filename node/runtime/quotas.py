@@ -8,19 +8,19 @@ from typing import NamedTuple
 
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.tasks import ProblemItem
-from node.clock import boottime
-from node.core.task_view import instant
-from node.problems import Refused, problem
+from node.clock import read_boottime
+from node.core.task_view import format_timestamp
+from node.problems import Refused, build_problem
 
 DAY = 86_400
-BURST = 1.0
+BURST_SECONDS = 1.0
 """Seconds of `submit_rate` that may be used at once."""
-COUNTED_WITHIN = 3.0
+COUNT_DELAY = 3.0
 """Seconds until the mesh-wide count includes a new task."""
 NO_LIMITS = TenantPolicy()
 
 
-class Excess(NamedTuple):
+class QuotaExcess(NamedTuple):
     """A tenant is at a quota. `until`: seconds from now, or what must happen first."""
 
     tenant: str
@@ -31,16 +31,16 @@ class Excess(NamedTuple):
 
     def __str__(self) -> str:
         tenant, quota, limit, state, until = self
-        when = until if isinstance(until, str) else instant(round(time.time() + until) * 1000)
+        when = until if isinstance(until, str) else format_timestamp(round(time.time() + until) * 1000)
         return f"the tenant {tenant} {state}, and its quota {quota} is {limit:,}: it must wait until {when}"
 
 
-def over_quota(excess: Excess) -> Refused:
+def build_quota_error(excess: QuotaExcess) -> Refused:
     tenant, quota, limit, _, until = excess
     remedy = f"an admin of the mesh raises it with `collect tenant set {tenant} {quota}=NUMBER`"
     item = ProblemItem(pointer="/tenant", message="is at its quota", value=quota, allowed=limit, remedy=remedy)
     return Refused(
-        problem(429, "quota", str(excess), errors=[item]),
+        build_problem(429, "quota", str(excess), errors=[item]),
         retry_after=None if isinstance(until, str) else until,
     )
 
@@ -48,7 +48,7 @@ def over_quota(excess: Excess) -> Refused:
 class Quotas:
     """`used`: tenant -> quota -> its use in the mesh. `submitted`: tenant -> the tasks that this node has admitted."""
 
-    def __init__(self, clock: Callable[[], float] = boottime) -> None:
+    def __init__(self, clock: Callable[[], float] = read_boottime) -> None:
         self.tenants: Mapping[str, TenantPolicy] = {}
         self.used: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self.submitted = Counter[str]()
@@ -57,46 +57,48 @@ class Quotas:
         self._paid_at: dict[str, float] = {}
         """Tenant -> the time at which its rate has paid off all its submits."""
 
-    def policy_of(self, tenant: str) -> TenantPolicy | None:
+    def get_policy(self, tenant: str) -> TenantPolicy | None:
         return self.tenants.get(tenant)
 
-    def exhausted(self, tenant: str) -> Excess | None:
-        """Why the tenant may collect nothing now."""
+    def find_exhausted(self, tenant: str) -> QuotaExcess | None:
+        """Return the quota that keeps the tenant from collecting anything now, if any."""
         policy = self.tenants.get(tenant, NO_LIMITS)
         for quota in ("storage", "records_per_day", "bytes_per_day"):
             limit = getattr(policy, quota)
             if limit is not None and (used := self.used[tenant][quota]) >= limit:
                 until = "files are removed from its folder" if quota == "storage" else DAY - time.time() % DAY
-                return Excess(tenant, quota, limit, f"has used about {used:,}", until)
+                return QuotaExcess(tenant, quota, limit, f"has used about {used:,}", until)
         return None
 
-    def delays(self, tenant: str) -> list[str]:
-        """For `collect why`: the quota that keeps shards of the tenant waiting."""
-        if (exhausted := self.exhausted(tenant)) is not None:
+    def explain_delays(self, tenant: str) -> list[str]:
+        """Describe the quota that keeps shards of the tenant waiting, for `collect why`."""
+        if (exhausted := self.find_exhausted(tenant)) is not None:
             return [str(exhausted)]
-        most = self.tenants.get(tenant, NO_LIMITS).running
-        if most is not None and self.used[tenant]["running"] >= most:
-            return [f"the tenant {tenant} runs as many shards as its quota running allows, {most:,}"]
+        max_running = self.tenants.get(tenant, NO_LIMITS).running
+        if max_running is not None and self.used[tenant]["running"] >= max_running:
+            return [f"the tenant {tenant} runs as many shards as its quota running allows, {max_running:,}"]
         return []
 
-    def reserve(self, tenant: str, count: int) -> None:
+    def reserve_tasks(self, tenant: str, count: int) -> None:
         """Count new tasks. Raises Refused 429, and then counts nothing."""
         policy = self.tenants.get(tenant, NO_LIMITS)
         if policy.tasks is not None and (used := self.used[tenant]["tasks"]) + count > policy.tasks:
             state = f"has {used:,} tasks that have not ended and submits {count:,} more"
-            raise over_quota(Excess(tenant, "tasks", policy.tasks, state, "tasks have ended or are deleted"))
+            raise build_quota_error(
+                QuotaExcess(tenant, "tasks", policy.tasks, state, "tasks have ended or are deleted")
+            )
         if (rate := policy.submit_rate) is not None:
             ahead = self._paid_at.get(tenant, -math.inf) - self._clock()
-            if (wait := ahead - max(0.0, BURST - 1 / rate)) > 0:
+            if (wait := ahead - max(0.0, BURST_SECONDS - 1 / rate)) > 0:
                 state = f"is {math.ceil(ahead * rate):,} tasks ahead of its rate per second"
-                raise over_quota(Excess(tenant, "submit_rate", round(rate, 6), state, min(wait, 365 * DAY)))
-        self._add(tenant, count)
+                raise build_quota_error(QuotaExcess(tenant, "submit_rate", round(rate, 6), state, min(wait, 365 * DAY)))
+        self._add_usage(tenant, count)
 
-    def release(self, tenant: str, count: int) -> None:
+    def release_tasks(self, tenant: str, count: int) -> None:
         """Undo the reservation of tasks that were not created."""
-        self._add(tenant, -count)
+        self._add_usage(tenant, -count)
 
-    def _add(self, tenant: str, count: int) -> None:
+    def _add_usage(self, tenant: str, count: int) -> None:
         if tenant in self.tenants:
             self.submitted[tenant] += count
             self.charge_rate(tenant, count)
@@ -109,17 +111,17 @@ class Quotas:
         if (rate := self.tenants.get(tenant, NO_LIMITS).submit_rate) is not None:
             self._paid_at[tenant] = max(self._paid_at.get(tenant, -math.inf), self._clock()) + count / rate
 
-    def apply(self, tenants: Mapping[str, TenantPolicy]) -> None:
-        """A new rate applies at once, whatever the tenant owed under the old one."""
+    def set_policies(self, tenants: Mapping[str, TenantPolicy]) -> None:
+        """Replace the policies. A new rate applies at once, whatever the tenant owed under the old one."""
         for tenant, before in self.tenants.items():
             if tenants.get(tenant, NO_LIMITS).submit_rate != before.submit_rate:
                 self._paid_at.pop(tenant, None)
         self.tenants = tenants
 
-    def counted(self, tenant: str, used: Counter[str]) -> None:
+    def update_usage(self, tenant: str, used: Counter[str]) -> None:
         """Accept a new mesh-wide count. It may or may not include the latest tasks, so they stay reserved."""
         recent = self._recent[tenant]
-        while recent and recent[0][0] < self._clock() - COUNTED_WITHIN:
+        while recent and recent[0][0] < self._clock() - COUNT_DELAY:
             recent.popleft()
         at_most = min(self.used[tenant]["tasks"], used["tasks"] + sum(count for _, count in recent))
         self.used[tenant] = Counter({**used, "tasks": max(used["tasks"], at_most)})

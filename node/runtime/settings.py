@@ -15,11 +15,11 @@ from structlog import get_logger
 from node.config.config import KEYS
 from node.config.setting import Setting
 from node.membership.membership import Membership
-from node.problems import invalid, refuse
-from node.runtime.sharing import keep
-from node.security.revisions import HISTORY, UNSET, Revision, Revisions, counting
+from node.problems import build_refusal, build_validation_error
+from node.runtime.sharing import run_enrollment
+from node.security.revisions import MAX_HISTORY, UNSET, Revision, Revisions, find_effective_revisions
 from node.security.roster import BadRoster
-from node.spec.problems import Problems, escape
+from node.spec.problems import SpecProblems, escape_pointer
 
 T = TypeVar("T")
 
@@ -45,36 +45,36 @@ class MeshSettings:
         self._valid_until = 0.0
         self._changing = asyncio.Lock()
 
-    def declare(self, settings: Iterable[Setting[Any]]) -> None:
-        """Raises ValueError for a key that exists already, here or in node.toml."""
+    def declare_settings(self, settings: Iterable[Setting[Any]]) -> None:
+        """Raise ValueError for a key that exists already, here or in node.toml."""
         for setting in settings:
-            if self.declared.get(setting.key, setting) is not setting or any(map(setting.covers, KEYS)):
+            if self.declared.get(setting.key, setting) is not setting or any(map(setting.matches_key, KEYS)):
                 raise ValueError(f"the key {setting.key} exists twice")
             self.declared[setting.key] = setting
         self._valid_until = 0.0
         self.refresh()
 
-    def setting_of(self, key: str) -> Setting[Any] | None:
-        found = (setting for setting in self.declared.values() if setting.covers(key))
-        return max(found, key=lambda setting: len(setting.prefix), default=None)
+    def find_setting(self, key: str) -> Setting[Any] | None:
+        matches = (setting for setting in self.declared.values() if setting.matches_key(key))
+        return max(matches, key=lambda setting: len(setting.prefix), default=None)
 
     @property
     def revision(self) -> int:
         return self.applied[-1].number if self.applied else 0
 
     def get(self, setting: Setting[T], name: str = "") -> T:
-        """The value, or the default. `name`: the part that replaces the * in the key."""
+        """Return the value, or the default. `name`: the part that replaces the * in the key."""
         return cast("T", self._values.get(setting.prefix + name, setting.default))
 
-    def all(self, setting: Setting[T | None]) -> dict[str, T]:
-        """Name -> value for all keys of this setting that are set. The name is the part that replaces the *."""
+    def get_all(self, setting: Setting[T | None]) -> dict[str, T]:
+        """Return the values of all keys of this setting that are set, by name: the part that replaces the *."""
         return {
             key.removeprefix(setting.prefix): value
             for key, value in self._values.items()
-            if key.startswith(setting.prefix) and self.setting_of(key) is setting
+            if key.startswith(setting.prefix) and self.find_setting(key) is setting
         }
 
-    def listen(self, prefix: str, listener: Callable[[], object]) -> None:
+    def add_listener(self, prefix: str, listener: Callable[[], object]) -> None:
         """Call the listener now, and whenever keys that begin with `prefix` have changed."""
         self._listeners.append((prefix, listener))
         listener()
@@ -84,9 +84,9 @@ class MeshSettings:
         ordered, now = self._revisions.ordered, time.time()
         if ordered is self.applied and now < self._valid_until:
             return
-        self.applied, self.current = ordered, counting(ordered, now)
-        self._valid_until = min((revision.ends for revision in self.current.values()), default=math.inf)
-        before, self._values = self._values, self._read()
+        self.applied, self.current = ordered, find_effective_revisions(ordered, now)
+        self._valid_until = min((revision.expires_at for revision in self.current.values()), default=math.inf)
+        before, self._values = self._values, self._parse_values()
         changed = [key for key in before | self._values if before.get(key) != self._values.get(key)]
         for prefix, listener in self._listeners:
             if any(key.startswith(prefix) for key in changed):
@@ -95,48 +95,52 @@ class MeshSettings:
                 except Exception:
                     log.exception("a part of this node could not apply a setting", keys=changed)
 
-    def _read(self) -> dict[str, Any]:
+    def _parse_values(self) -> dict[str, Any]:
         values, self.rejected = {}, {}
         for key, revision in sorted(self.current.items()):
-            setting, text, problems = self.setting_of(key), revision.edits[key].value, Problems()
+            setting, text, problems = self.find_setting(key), revision.edits[key].value, SpecProblems()
             if setting is None or text == UNSET:
                 continue
-            value = setting.read(key, msgspec.json.decode(text), problems)
+            value = setting.parse_value(key, msgspec.json.decode(text), problems)
             if problems.items:
                 self.rejected[key], value = problems.items[0].message, self._values.get(key)
             if value is not None:
                 values[key] = value
         return values
 
-    def mistakes(self, changes: Mapping[str, Any]) -> Problems:
-        """The errors in these JSON values. None unsets a key, even one that only another version knows."""
-        problems = Problems()
+    def validate_changes(self, changes: Mapping[str, Any]) -> SpecProblems:
+        """Return the errors in these JSON values. None unsets a key, even one that only another version knows."""
+        problems = SpecProblems()
         for key, value in changes.items():
-            setting, pointer = self.setting_of(key), f"/{escape(key[:200])}"
+            setting, pointer = self.find_setting(key), f"/{escape_pointer(key[:200])}"
             if problems.full:
                 break
             if key in KEYS:
                 problems.add(pointer, "is a key of node.toml", remedy="change it there, and restart the node")
             elif setting is None and (value is not None or key not in self.current):
-                problems.unknown(pointer, "setting", key, self.declared)
+                problems.add_unknown_word(pointer, "setting", key, self.declared)
             elif setting is not None and value is not None:
-                setting.read(key, value, problems)
+                setting.parse_value(key, value, problems)
         return problems
 
-    def back_to(self, number: int) -> dict[str, Any]:
-        """The changes that restore the permanent values of a revision. Raises Refused 404."""
+    def plan_rollback(self, number: int) -> dict[str, Any]:
+        """Return the changes that restore the permanent values of a revision. Raises Refused 404."""
         self.refresh()
-        oldest = self.applied[-HISTORY].number if len(self.applied) > HISTORY else 0
+        oldest = self.applied[-MAX_HISTORY].number if len(self.applied) > MAX_HISTORY else 0
         if not oldest <= number <= self.revision:
-            raise refuse(404, "not-found", f"there is no revision {number}; choose from {oldest} to {self.revision}")
-        then = counting((each for each in self.applied if each.number <= number and not each.until_ms), 0)
+            raise build_refusal(
+                404, "not-found", f"there is no revision {number}; choose from {oldest} to {self.revision}"
+            )
+        then = find_effective_revisions(
+            (candidate for candidate in self.applied if candidate.number <= number and not candidate.until_ms), 0
+        )
         return {
             key: msgspec.json.decode(then[key].edits[key].value) if key in then else None
             for key, revision in self.current.items()
             if revision is not then.get(key)
         }
 
-    def plan(
+    def plan_update(
         self,
         changes: Mapping[str, Any],
         *,
@@ -144,20 +148,20 @@ class MeshSettings:
         lasts: float | None = None,
         if_revision: int | None = None,
     ) -> Revision:
-        """The revision that `update` would make. Raises Refused 412, 422."""
+        """Return the revision that `update` would make. Raises Refused 412, 422."""
         self.refresh()
         if if_revision not in (None, self.revision):
             detail = f"the settings are at revision {self.revision}, not at {if_revision}"
-            raise refuse(412, "revision", f"{detail}; read them again and repeat the change")
+            raise build_refusal(412, "revision", f"{detail}; read them again and repeat the change")
         texts = {key: _encode(value) for key, value in changes.items()}
-        problems = self.mistakes({key: msgspec.json.decode(text) for key, text in texts.items()})
-        revision = self._revisions.draft(texts, node=self._me, who=who, now=time.time(), lasts=lasts)
+        problems = self.validate_changes({key: msgspec.json.decode(text) for key, text in texts.items()})
+        revision = self._revisions.draft_revision(texts, node=self._me, who=who, now=time.time(), lasts=lasts)
         try:
-            revision.check(0)
+            revision.validate(0)
         except BadRoster as error:
             problems.add("", str(error), remedy="change fewer keys at once, or use shorter values")
         if problems.items:
-            raise invalid(problems.items, "the change")
+            raise build_validation_error(problems.items, "the change")
         return revision
 
     async def update(
@@ -173,9 +177,11 @@ class MeshSettings:
         If nothing changes, the revision has no edits and is not kept. Raises Refused 412, 422, 503.
         """
         async with self._changing:
-            revision = self.plan(changes, who=who, lasts=lasts, if_revision=if_revision)
+            revision = self.plan_update(changes, who=who, lasts=lasts, if_revision=if_revision)
             if revision.edits:
-                await keep(self._membership, lambda enrollment: enrollment.share(self._revisions, revision))
+                await run_enrollment(
+                    self._membership, lambda enrollment: enrollment.share_records(self._revisions, revision)
+                )
                 self.refresh()
                 log.info("settings were changed", revision=revision.number, keys=list(revision.edits), who=who)
             return revision

@@ -6,21 +6,21 @@ from typing import Any, TypeVar
 
 from node.membership.enrollment import Enrollment
 from node.membership.membership import Membership
-from node.problems import Refused, problem, refuse
+from node.problems import Refused, build_problem, build_refusal
 
 T = TypeVar("T")
-WAIT = 10.0  # seconds for the disk
+SAVE_TIMEOUT = 10.0  # seconds for the disk
 
 
-async def keep(membership: Membership, act: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
-    """Run `act` on that thread and return its result. Raises Refused if this node stops or cannot write to disk."""
+async def run_enrollment(membership: Membership, action: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
+    """Run `action` on that thread and return its result. Raises Refused if this node stops or cannot write to disk."""
     if not membership.alive:
-        raise refuse(503, "stopping", "this node is stopping: ask another one", retry_after=1.0)
+        raise build_refusal(503, "stopping", "this node is stopping: ask another one", retry_after=1.0)
     try:
-        async with asyncio.timeout(WAIT):
-            return await membership.keep(act)
+        async with asyncio.timeout(SAVE_TIMEOUT):
+            return await membership.run_enrollment(action)
     except (OSError, TimeoutError) as error:
-        reason = getattr(error, "strerror", None) or f"no answer within {WAIT:g} s"
+        reason = getattr(error, "strerror", None) or f"no answer within {SAVE_TIMEOUT:g} s"
         detail = f"the change is in effect, but this node could not save it: {reason}"
         # Not 503: clients would ask again, and a key would be rotated once more each time.
-        raise Refused(problem(500, "not-durable", detail, state_changed=True)) from None
+        raise Refused(build_problem(500, "not-durable", detail, state_changed=True)) from None

@@ -1,4 +1,4 @@
-"""A node's durable state: its log, the place of every envelope in the log, and its archive.
+"""A node's durable state: its log, the location of every envelope in the log, and its archive.
 
 The log holds what was written since the last compaction of each slot. The archive holds the compacted slots and the
 ended batches. One thread writes both, in order: nothing is removed from the log before the archive has it.
@@ -13,20 +13,20 @@ from pathlib import Path
 from structlog import get_logger
 
 from state.envelope import BadEnvelope, Writer
-from state.replay import Behind, Loader, Name
-from state.snapshot import Kept
-from state.storage.archive import REMEDY, Archive, Rotten, Row, unpacked
-from state.storage.check import rescue
+from state.replay import EnvelopeId, LogGap, LogReplayer
+from state.snapshot import StoredFact
+from state.storage.archive import REMEDY, Archive, ArchiveRow, CorruptData, decompress_facts
+from state.storage.check import salvage_archive
 from state.storage.cipher import PLAIN, Cipher
-from state.storage.log import Location, Log, Unreadable, rewrite_log
-from state.storage.log_files import numbered
+from state.storage.log import Log, LogLocation, UnreadableStorage, rewrite_log
+from state.storage.log_files import list_log_files
 from state.storage.writer import LogWriter
 
 log = get_logger(__name__)
 
 
 class Storage:
-    """Opened before the core, which gets its content with `load`.
+    """Opened before the core, which gets its content with `replay_log`.
 
     `on_damage`: called with the number of a log file in which a record cannot be read.
     """
@@ -36,37 +36,39 @@ class Storage:
         self.folder, self._salvage, self._cipher = data / "log", salvage, cipher
         self.folder.mkdir(parents=True, exist_ok=True)
         path = data / "archive.sqlite"
-        if not (salvage or path.exists()) and numbered(self.folder):
-            raise Unreadable(f"{path} is missing; the log alone is not all that this node had. {REMEDY}")
-        if salvage and (dropped := rescue(path)) != []:
+        if not (salvage or path.exists()) and list_log_files(self.folder):
+            raise UnreadableStorage(f"{path} is missing; the log alone is not all that this node had. {REMEDY}")
+        if salvage and (dropped := salvage_archive(path)) != []:
             log.error(
                 "a damaged part of the archive was put aside; replicas fill it in",
                 path=path,
                 slots=dropped or "all",
             )
         self.batches = ArchivedBatches(Archive(path, cipher))
-        self.places = Places()
+        self.log_index = LogIndex()
         self.on_damage: list[Callable[[int], None]] = []
         self.log: Log
         self._writer: LogWriter
-        self._loader: Loader[Location]
+        self._replayer: LogReplayer[LogLocation]
         self._loop: asyncio.AbstractEventLoop
 
-    def rewrite(self) -> None:
-        """Before `load`: write everything again with the cipher. Raises Unreadable, OSError."""
+    def reencrypt(self) -> None:
+        """Write everything again with the cipher. Call it before `replay_log`. Raises UnreadableStorage, OSError."""
         log.info("the encryption has changed; log and archive are rewritten")
         rewrite_log(self.folder, self._cipher)
-        self.batches.archive.rewrite()
+        self.batches.archive.reencrypt()
 
-    def load(self, apply: Callable[[bytes], Name | None], on_stall: Callable[[OSError | None], None]) -> None:
+    def replay_log(
+        self, apply: Callable[[bytes], EnvelopeId | None], on_stall: Callable[[OSError | None], None]
+    ) -> None:
         """Replay the log through `apply`.
 
         `on_stall`: called when the disk refuses writes, and with None when it takes them again.
         Raises Damaged, Unreadable, OSError.
         """
-        self._loader = Loader(apply, lambda name, at: self.places.note(*name, at))
-        self.log = Log.open(self.folder, self._record, salvage=self._salvage, cipher=self._cipher)
-        self._writer = LogWriter(self.log, lambda error: self.post(on_stall, error))
+        self._replayer = LogReplayer(apply, lambda name, location: self.log_index.record_location(*name, location))
+        self.log = Log.open(self.folder, self._replay_record, salvage=self._salvage, cipher=self._cipher)
+        self._writer = LogWriter(self.log, lambda error: self.post_to_loop(on_stall, error))
         if (torn := self.log.torn) is not None:
             log.warning(
                 "an interrupted write was cut off the log",
@@ -77,9 +79,9 @@ class Storage:
         for damage in self.log.salvaged:
             log.error("a damaged part of the log was skipped; replicas fill it in", damage=str(damage))
 
-    def _record(self, data: bytes, location: Location) -> None:
+    def _replay_record(self, data: bytes, location: LogLocation) -> None:
         try:
-            self._loader.record(data, location)
+            self._replayer.replay_record(data, location)
         except BadEnvelope as error:
             log.warning("an envelope in the log cannot be read", error=str(error), file=location.file)
 
@@ -88,7 +90,7 @@ class Storage:
         self._loop = asyncio.get_running_loop()
         self._writer.start()
 
-    def post(self, call: Callable[..., object], *arguments: object) -> None:
+    def post_to_loop(self, call: Callable[..., object], *arguments: object) -> None:
         """Schedule this call on the loop, from any thread. It is dropped once the loop is closed."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call, *arguments)
@@ -98,37 +100,37 @@ class Storage:
         self._writer.close()
         self.batches.archive.close()
 
-    def append(self, payloads: Sequence[bytes], done: Callable[[list[Location]], None]) -> None:
+    def append(self, payloads: Sequence[bytes], done: Callable[[list[LogLocation]], None]) -> None:
         """`done` is called once all payloads are durable."""
-        self._writer.submit(payloads, lambda places: self.post(done, places))
+        self._writer.submit_records(payloads, lambda locations: self.post_to_loop(done, locations))
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         """Do `work` on the log's thread, after everything that was appended before; then call `done` here."""
-        self._writer.call(work, lambda: self.post(done))
+        self._writer.submit_call(work, lambda: self.post_to_loop(done))
 
     @property
     def stalled(self) -> OSError | None:
         """Why the log cannot be written now."""
         return self._writer.stalled
 
-    def appended(self, names: Sequence[Name], places: Sequence[Location]) -> list[bytes]:
+    def on_appended(self, names: Sequence[EnvelopeId], locations: Sequence[LogLocation]) -> list[bytes]:
         """Record where these envelopes are stored. Returns the envelopes in the log that waited for one of them."""
-        for name, place in zip(names, places, strict=True):
-            self.places.note(*name, place)
-        return self._loader.released(list(names))
+        for name, location in zip(names, locations, strict=True):
+            self.log_index.record_location(*name, location)
+        return self._replayer.release_deferred(list(names))
 
-    def behind(self, head: Callable[[int, str], int]) -> list[Behind]:
-        """Envelopes that are durable here but not applied, because an earlier envelope is missing."""
-        return self._loader.behind(head)
+    def list_log_gaps(self, head: Callable[[int, str], int]) -> list[LogGap]:
+        """Return the envelopes that are durable here but not applied, because an earlier envelope is missing."""
+        return self._replayer.list_gaps(head)
 
-    def awaited_files(self) -> set[int]:
-        """Log files with envelopes that wait for an earlier one."""
-        return {place.file for place in self._loader.held()}
+    def find_deferred_files(self) -> set[int]:
+        """Return the log files with envelopes that wait for an earlier one."""
+        return {location.file for location in self._replayer.list_deferred()}
 
-    def trim(self) -> None:
+    def trim_log(self) -> None:
         """Remove the log files that nothing needs any more."""
-        before = min([*self.places.oldest(), *self.awaited_files()], default=1 << 62)
-        self.run_on_log_thread(lambda: self.log.drop(before), lambda: None)
+        before = min([*self.log_index.group_by_oldest_file(), *self.find_deferred_files()], default=1 << 62)
+        self.run_on_log_thread(lambda: self.log.delete_files(before), lambda: None)
 
 
 class ArchivedBatches:
@@ -140,125 +142,127 @@ class ArchivedBatches:
     def __init__(self, archive: Archive) -> None:
         self.archive = archive
         self.on_damage: list[Callable[[int, str], None]] = []
-        self._alive: dict[tuple[int, str], Row] = {}
+        self._live_rows: dict[tuple[int, str], ArchiveRow] = {}
 
-    def get(self, slot: int, batch: str) -> Row | None:
-        """The row of a batch, alive or not. Raises Rotten."""
+    def get(self, slot: int, batch: str) -> ArchiveRow | None:
+        """Return the row of a batch, alive or not. Raises Rotten."""
         try:
             return self.archive.get(slot, batch)
-        except Rotten:
-            self._damaged(slot, batch)
+        except CorruptData:
+            self._report_damage(slot, batch)
             raise
 
-    def outlines(self, slot: int) -> list[Row]:
-        """The slot's rows by name, without their data. Damaged rows are left out."""
-        return self.archive.outlines(slot, lambda batch: self._damaged(slot, batch))
+    def list_row_headers(self, slot: int) -> list[ArchiveRow]:
+        """Return the slot's rows by name, without their data. Damaged rows are left out."""
+        return self.archive.list_row_headers(slot, lambda batch: self._report_damage(slot, batch))
 
-    def _damaged(self, slot: int, batch: str) -> None:
-        for told in self.on_damage:
-            told(slot, batch)
+    def _report_damage(self, slot: int, batch: str) -> None:
+        for listener in self.on_damage:
+            listener(slot, batch)
 
-    def put(self, slot: int, row: Row) -> None:
-        before = self._alive.pop((slot, row.batch), None)
+    def put(self, slot: int, row: ArchiveRow) -> None:
+        before = self._live_rows.pop((slot, row.batch), None)
         if before is not None:
-            self.archive.discount(slot, before, 1)
-        self.archive.stage(slot, row)
+            self.archive.adjust_counts(slot, before, 1)
+        self.archive.stage_row(slot, row)
 
-    def revive(self, slot: int, row: Row) -> None:
+    def mark_live(self, slot: int, row: ArchiveRow) -> None:
         """Mark the row's batch as live: its ledger counts it from now on."""
-        if (slot, row.batch) not in self._alive:
-            self._alive[slot, row.batch] = row
-            self.archive.discount(slot, row, -1)
+        if (slot, row.batch) not in self._live_rows:
+            self._live_rows[slot, row.batch] = row
+            self.archive.adjust_counts(slot, row, -1)
 
-    def take_out(self, slot: int, batch: str) -> list[Kept]:
-        """The facts of an archived batch, which is alive from now on; none if it was alive before. Raises Rotten."""
-        row = None if (slot, batch) in self._alive else self.get(slot, batch)
+    def take_facts(self, slot: int, batch: str) -> list[StoredFact]:
+        """Mark an archived batch as live and return its facts; none if it was live before. Raises CorruptData."""
+        row = None if (slot, batch) in self._live_rows else self.get(slot, batch)
         if row is None:
             return []
-        facts = unpacked(row.data)
-        self.revive(slot, row)
+        facts = decompress_facts(row.data)
+        self.mark_live(slot, row)
         return facts
 
-    def load(self, slot: int, batch: str) -> list[Kept]:
-        """Like `take_out`, but a damaged row has no facts until it is repaired."""
+    def take_intact_facts(self, slot: int, batch: str) -> list[StoredFact]:
+        """Like `take_facts`, but a damaged row has no facts until it is repaired."""
         try:
-            return self.take_out(slot, batch)
-        except Rotten:
+            return self.take_facts(slot, batch)
+        except CorruptData:
             return []
 
-    def expire(self, before_ms: int) -> int:
+    def forget_expired(self, before_ms: int) -> int:
         """Forget the batches that ended before this. Returns how many; their rows are still to be deleted."""
-        gone = self.archive.expired(before_ms)
-        for slot, row in gone:
-            alive = self._alive.pop((slot, row.batch), None)
-            self.archive.discount(slot, row, 0 if alive else -1)
-        return len(gone)
+        expired = self.archive.list_expired(before_ms)
+        for slot, row in expired:
+            alive = self._live_rows.pop((slot, row.batch), None)
+            self.archive.adjust_counts(slot, row, 0 if alive else -1)
+        return len(expired)
 
 
-class Places:
-    """Where each envelope is in the log: a file and an offset in 64 bits. The places of one author ascend, except
-    after a repair of the log.
+class LogIndex:
+    """Where each envelope is in the log: a file and an offset in 64 bits. The locations of one author ascend,
+    except after a repair of the log.
     """
 
     def __init__(self) -> None:
         self._floors: dict[tuple[int, str], int] = {}
-        self._found: dict[tuple[int, str], array[int]] = {}
+        self._positions: dict[tuple[int, str], array[int]] = {}
         self._unordered: set[tuple[int, str]] = set()
 
-    def note(self, slot: int, author: str, seq: int, location: Location) -> None:
-        """Record the place of the author's next envelope. Repeated and compacted envelopes are ignored."""
-        places = self._found.get((slot, author))
-        if places is None:
-            places = self._found[slot, author] = array("Q")
-        if seq == self._floors.get((slot, author), 0) + len(places) + 1:
-            place = location.file << 40 | location.offset
-            if places and place < places[-1]:
+    def record_location(self, slot: int, author: str, seq: int, location: LogLocation) -> None:
+        """Record the location of the author's next envelope. Repeated and compacted envelopes are ignored."""
+        positions = self._positions.get((slot, author))
+        if positions is None:
+            positions = self._positions[slot, author] = array("Q")
+        if seq == self._floors.get((slot, author), 0) + len(positions) + 1:
+            position = location.file << 40 | location.offset
+            if positions and position < positions[-1]:
                 self._unordered.add((slot, author))
-            places.append(place)
+            positions.append(position)
 
-    def between(self, slot: int, author: str, first: int, last: int) -> list[Location]:
+    def locate_range(self, slot: int, author: str, first: int, last: int) -> list[LogLocation]:
         floor = self._floors.get((slot, author), 0)
-        places = self._found.get((slot, author), array("Q"))
-        return [_location(place) for place in places[max(0, first - floor - 1) : max(0, last - floor)]]
+        positions = self._positions.get((slot, author), array("Q"))
+        return [_decode_location(position) for position in positions[max(0, first - floor - 1) : max(0, last - floor)]]
 
-    def after(self, at: tuple[int, str, int], count: int) -> list[tuple[int, str, int, Location]]:
-        """The next envelopes, ordered by slot, author and sequence."""
-        found: list[tuple[int, str, int, Location]] = []
-        for slot, author in sorted(name for name in list(self._found) if name >= at[:2]):
+    def list_after(self, start: tuple[int, str, int], count: int) -> list[tuple[int, str, int, LogLocation]]:
+        """Return the next envelopes, ordered by slot, author and sequence."""
+        envelopes: list[tuple[int, str, int, LogLocation]] = []
+        for slot, author in sorted(name for name in list(self._positions) if name >= start[:2]):
             floor = self._floors.get((slot, author), 0)
-            first = max(floor, at[2]) if (slot, author) == at[:2] else floor
-            places = self.between(slot, author, first + 1, first + count - len(found))
-            found += [(slot, author, first + number, place) for number, place in enumerate(places, 1)]
-            if len(found) == count:
+            first = max(floor, start[2]) if (slot, author) == start[:2] else floor
+            locations = self.locate_range(slot, author, first + 1, first + count - len(envelopes))
+            envelopes += [(slot, author, first + number, location) for number, location in enumerate(locations, 1)]
+            if len(envelopes) == count:
                 break
-        return found
+        return envelopes
 
-    def slots_in(self, file: int) -> list[int]:
-        """The slots that have an envelope in this file."""
-        return sorted({slot for (slot, _), places in list(self._found.items()) if any(p >> 40 == file for p in places)})
+    def list_slots_in_file(self, file: int) -> list[int]:
+        """Return the slots that have an envelope in this file."""
+        return sorted(
+            {slot for (slot, _), positions in list(self._positions.items()) if any(p >> 40 == file for p in positions)}
+        )
 
-    def trim(self, slot: int, floors: Mapping[Writer, int]) -> None:
-        """Forget the places up to the floors, which are now compacted."""
+    def drop_compacted(self, slot: int, floors: Mapping[Writer, int]) -> None:
+        """Forget the locations up to the floors, which are now compacted."""
         for author, floor in floors.items():
             before = self._floors.get((slot, author), 0)
             if floor > before:
                 self._floors[slot, author] = floor
-                rest = self._found.get((slot, author), array("Q"))[floor - before :]
+                rest = self._positions.get((slot, author), array("Q"))[floor - before :]
                 if rest:
-                    self._found[slot, author] = rest
+                    self._positions[slot, author] = rest
                 else:
-                    self._found.pop((slot, author), None)
+                    self._positions.pop((slot, author), None)
                     self._unordered.discard((slot, author))
 
-    def oldest(self) -> dict[int, list[int]]:
-        """File number -> the slots whose first envelope is in that file."""
-        found: dict[int, list[int]] = {}
-        for (slot, author), places in self._found.items():
-            if places:
-                first = min(places) if (slot, author) in self._unordered else places[0]
-                found.setdefault(first >> 40, []).append(slot)
-        return found
+    def group_by_oldest_file(self) -> dict[int, list[int]]:
+        """Return, by file number, the slots whose first envelope is in that file."""
+        slots_by_file: dict[int, list[int]] = {}
+        for (slot, author), positions in self._positions.items():
+            if positions:
+                first = min(positions) if (slot, author) in self._unordered else positions[0]
+                slots_by_file.setdefault(first >> 40, []).append(slot)
+        return slots_by_file
 
 
-def _location(place: int) -> Location:
-    return Location(place >> 40, place & ((1 << 40) - 1))
+def _decode_location(position: int) -> LogLocation:
+    return LogLocation(position >> 40, position & ((1 << 40) - 1))

@@ -15,19 +15,19 @@ import msgspec
 
 from node.security.keys import to_base32
 from node.security.roster import BadRoster
-from node.security.shared_records import Commons
+from node.security.shared_records import SharedRecords
 
 PREFIX = "collect_"
 SECRET_LENGTH = 20
 CHECKSUM_DIGITS = 8
 VERIFIER_LENGTH = 32
 MAX_TOKENS = 4096
-KEPT = 7 * 86_400
+EXPIRED_RETENTION = 7 * 86_400
 """Seconds for which an expired token is still listed."""
-USE_STEP = 60
+USE_RECORD_INTERVAL = 60
 """Minimum seconds between two recorded uses of a token. Each is sent to all members."""
 MAX_TIME = 1 << 40
-NAME = re.compile(r"[A-Za-z0-9._@-]{1,63}")
+NAME_PATTERN = re.compile(r"[A-Za-z0-9._@-]{1,63}")
 
 
 class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -64,64 +64,68 @@ class AccessTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
 
     @property
     def kept_until(self) -> float:
-        return self.expires + KEPT if self.expires else float("inf")
+        return self.expires + EXPIRED_RETENTION if self.expires else float("inf")
 
-    def joined(self, other: "AccessTokenRecord") -> "AccessTokenRecord":
+    def merge(self, other: "AccessTokenRecord") -> "AccessTokenRecord":
         """Merge with another copy. Only use and withdrawal ever change."""
-        one = max(self, other, key=lambda copy: (copy.created, copy.name, copy.role, copy.expires))
+        base = max(self, other, key=lambda copy: (copy.created, copy.name, copy.role, copy.expires))
         return msgspec.structs.replace(
-            one, used=max(self.used, other.used), withdrawn=self.withdrawn or other.withdrawn
+            base, used=max(self.used, other.used), withdrawn=self.withdrawn or other.withdrawn
         )
 
-    def check(self, _now: float) -> None:
+    def validate(self, _now: float) -> None:
         """Raise BadRoster if a value is out of bounds."""
         times = (self.created, self.expires, self.used)
-        sound = len(self.verifier) == VERIFIER_LENGTH and all(0 <= time < MAX_TIME for time in times)
-        if not sound or not NAME.fullmatch(self.name):
+        in_bounds = len(self.verifier) == VERIFIER_LENGTH and all(0 <= time < MAX_TIME for time in times)
+        if not in_bounds or not NAME_PATTERN.fullmatch(self.name):
             raise BadRoster("the record of an access token has a value out of bounds")
 
-    def expired(self, now: float) -> bool:
+    def is_expired(self, now: float) -> bool:
         return 0 < self.expires <= now
 
-    def good(self, now: float) -> bool:
-        return not (self.withdrawn or self.expired(now))
+    def is_valid(self, now: float) -> bool:
+        return not (self.withdrawn or self.is_expired(now))
 
 
-class AccessTokens(Commons[AccessTokenRecord]):
+class AccessTokens(SharedRecords[AccessTokenRecord]):
     """All access tokens that this member knows. `uses`: token -> last use here, in Unix seconds."""
 
-    name, about = "access", "access tokens"
+    name, label = "access", "access tokens"
     file = "access"
-    kind = AccessTokenRecord
-    most = MAX_TOKENS
+    record_type = AccessTokenRecord
+    max_records = MAX_TOKENS
     backed_up = True
 
     def __init__(self, path: Path | None = None) -> None:
         super().__init__(path)
         self.uses: dict[bytes, int] = {}
 
-    def unheard(self) -> list[AccessTokenRecord]:
-        """The records whose latest use here should be sent to the other members."""
-        held = [(record, at) for key, at in self.uses.items() if (record := self.get(key)) is not None]
-        return [msgspec.structs.replace(record, used=at) for record, at in held if at >= record.used + USE_STEP]
+    def list_unshared_uses(self) -> list[AccessTokenRecord]:
+        """Return the records whose latest use here should be sent to the other members."""
+        used_records = [(record, at) for key, at in self.uses.items() if (record := self.get(key)) is not None]
+        return [
+            msgspec.structs.replace(record, used=at)
+            for record, at in used_records
+            if at >= record.used + USE_RECORD_INTERVAL
+        ]
 
 
-def new_token() -> str:
+def generate_token() -> str:
     secret = to_base32(secrets.token_bytes(SECRET_LENGTH))
-    return PREFIX + secret + _checksum(secret)
+    return PREFIX + secret + _compute_checksum(secret)
 
 
 def is_damaged(text: str) -> bool:
-    """Whether an access token was changed, for example by a typing error."""
+    """Check whether an access token was changed, for example by a typing error."""
     body = text.removeprefix(PREFIX)
-    return _checksum(body[:-CHECKSUM_DIGITS]) != body[-CHECKSUM_DIGITS:]
+    return _compute_checksum(body[:-CHECKSUM_DIGITS]) != body[-CHECKSUM_DIGITS:]
 
 
-def verifier_of(text: str) -> bytes:
+def hash_access_token(text: str) -> bytes:
     data = text.encode("utf-8", "surrogateescape")
     return hashlib.blake2b(data, digest_size=VERIFIER_LENGTH, person=b"access-token").digest()
 
 
-def _checksum(secret: str) -> str:
+def _compute_checksum(secret: str) -> str:
     data = secret.encode("utf-8", "surrogateescape")
     return to_base32(hashlib.blake2b(data, digest_size=5, person=b"access-check").digest())

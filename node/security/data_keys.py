@@ -16,13 +16,13 @@ from node.files import CannotStart
 from state.storage.cipher import Cipher, Undecryptable, is_encrypted
 from state.storage.durable import replace_file
 
-FILE = "data.keys"
-SHORTEST = 32
+DATA_KEYS_FILE = "data.keys"
+MIN_KEY_LENGTH = 32
 """Minimum length of the operator's key. It must be random: nothing slows down password guessing."""
 COMMAND_TIMEOUT = 60
 
 
-class _Stored(msgspec.Struct, kw_only=True):
+class _KeyFile(msgspec.Struct, kw_only=True):
     """`state`: the number of the key that encrypts log and archive, from 1. 0: unencrypted. -1: being rewritten."""
 
     version: int = 1
@@ -33,35 +33,36 @@ class _Stored(msgspec.Struct, kw_only=True):
 class DataKeys:
     """Reads the keys, and changes nothing. Raises CannotStart, OSError.
 
-    `secrets`, `state`: the ciphers for secrets and for log and archive. `stale`: log and archive must be rewritten.
+    `secrets`, `state`: the ciphers for secrets and for log and archive. `needs_rewrite`: log and archive must be
+    rewritten.
     """
 
     def __init__(self, data: Path, config: EncryptionConfig) -> None:
-        self._path = data / FILE
+        self._path = data / DATA_KEYS_FILE
         self._wrapper = Cipher([read_key("encryption.key", config.key)] if config.key else [])
-        self._stored, self._new = self._read(config)
+        self._stored, self._new = self._read_key_file(config)
         keys = self._stored.keys
         if self._new:
             keys.append(os.urandom(32))
         self.secrets, self.state = Cipher(keys), Cipher(keys, plain=not config.state)
         self._wanted = len(keys) if config.state else 0
-        self.stale = self._stored.state != self._wanted
+        self.needs_rewrite = self._stored.state != self._wanted
 
-    def _read(self, config: EncryptionConfig) -> tuple[_Stored, bool]:
-        """The keys, and whether the operator's key is new."""
+    def _read_key_file(self, config: EncryptionConfig) -> tuple[_KeyFile, bool]:
+        """Return the keys, and whether the operator's key is new."""
         if not self._path.exists():
-            return _Stored(), True
+            return _KeyFile(), True
         data = self._path.read_bytes()
         try:
             plain, new = self._wrapper.decrypt(data), bool(config.key) != is_encrypted(data)
         except Undecryptable:
-            plain, new = self._by_old_key(data, config), True
+            plain, new = self._decrypt_with_old_key(data, config), True
         try:
-            return msgspec.msgpack.decode(plain, type=_Stored), new
+            return msgspec.msgpack.decode(plain, type=_KeyFile), new
         except ValueError:
             raise CannotStart(f"{self._path} is damaged; put a copy back, or use a new data directory") from None
 
-    def _by_old_key(self, data: bytes, config: EncryptionConfig) -> bytes:
+    def _decrypt_with_old_key(self, data: bytes, config: EncryptionConfig) -> bytes:
         try:
             return Cipher([read_key("encryption.old_key", config.old_key)] if config.old_key else []).decrypt(data)
         except Undecryptable as error:
@@ -71,20 +72,20 @@ class DataKeys:
             ) from None
 
     def save(self) -> None:
-        """Call it before anything is encrypted."""
-        if self._new or self.stale:
-            self._write(-1 if self.stale else self._wanted)
+        """Store new keys, and mark a pending rewrite. Call it before anything is encrypted."""
+        if self._new or self.needs_rewrite:
+            self._write_key_file(-1 if self.needs_rewrite else self._wanted)
 
-    def rewritten(self) -> None:
-        self._write(self._wanted)
+    def mark_rewritten(self) -> None:
+        self._write_key_file(self._wanted)
 
-    def _write(self, state: int) -> None:
+    def _write_key_file(self, state: int) -> None:
         self._stored.state = state
         replace_file(self._path, self._wrapper.encrypt(msgspec.msgpack.encode(self._stored)))
 
 
-def secrets_cipher(config: Config) -> Cipher:
-    """The cipher for a command run on a node's host. If it cannot read the keys, only using a secret fails."""
+def load_secrets_cipher(config: Config) -> Cipher:
+    """Return the cipher for a command on a node's host. If the keys cannot be read, only using a secret fails."""
     try:
         return DataKeys(config.node.data_dir, config.encryption).secrets
     except (CannotStart, OSError):
@@ -92,31 +93,33 @@ def secrets_cipher(config: Config) -> Cipher:
 
 
 def read_key(field: str, source: str) -> bytes:
-    """`source`: see `node.config.values.key_source`. Raises CannotStart."""
-    kind, _, place = source.partition(":")
+    """`source`: see `node.config.values.parse_key_source`. Raises CannotStart."""
+    kind, _, argument = source.partition(":")
     try:
-        key = {"file": _from_file, "credential": _from_systemd, "command": _from_command}[kind](place).strip()
+        key = {"file": _read_from_file, "credential": _read_from_systemd, "command": _read_from_command}[kind](
+            argument
+        ).strip()
     except OSError as error:
         raise CannotStart(f"{field}: the {kind} gives no key: {error}") from None
-    if len(key) < SHORTEST:
+    if len(key) < MIN_KEY_LENGTH:
         raise CannotStart(
-            f"{field}: the {kind} gives {len(key)} characters; a key has at least {SHORTEST} random ones, "
+            f"{field}: the {kind} gives {len(key)} characters; a key has at least {MIN_KEY_LENGTH} random ones, "
             "as from `openssl rand -hex 32`"
         )
     return key
 
 
-def _from_file(path: str) -> bytes:
+def _read_from_file(path: str) -> bytes:
     return Path(path).read_bytes()
 
 
-def _from_systemd(name: str) -> bytes:
+def _read_from_systemd(name: str) -> bytes:
     if not (folder := os.environ.get("CREDENTIALS_DIRECTORY")):
         raise OSError(f"systemd has passed none; add LoadCredential={name}:FILE to the unit")
     return Path(folder, name).read_bytes()
 
 
-def _from_command(command: str) -> bytes:
+def _read_from_command(command: str) -> bytes:
     try:
         return subprocess.check_output(command, shell=True, timeout=COMMAND_TIMEOUT)  # noqa: S602 -- from node.toml
     except subprocess.CalledProcessError as error:

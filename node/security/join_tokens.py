@@ -13,9 +13,9 @@ It has the hash of the secret, never the secret. Two copies merge as a lattice j
 earlier expiry, the smaller number of uses, and a withdrawal that stays.
 
 A member redeems a token based on what it knows locally, and tells all others at once. During a partition, two members
-may both redeem the last use. When they meet, both see this and revoke the nodes that came too late (`surplus`): the
-earliest uses stay valid, with ties broken by id. So no member ever admits more nodes than a token allows, and the mesh
-corrects an excess once the partition heals. Expiry goes by the wall clock of the admitting member. A record is
+may both redeem the last use. When they meet, both see this and revoke the nodes that came too late (`excess_users`):
+the earliest uses stay valid, with ties broken by id. So no member ever admits more nodes than a token allows, and the
+mesh corrects an excess once the partition heals. Expiry goes by the wall clock of the admitting member. A record is
 forgotten a week after its expiry.
 
 Used on one loop; any thread may call `encode`.
@@ -30,10 +30,10 @@ import msgspec
 from zmq.utils import z85
 
 from gossip.identity import NodeId
-from node.address import BadAddress, split
+from node.address import BadAddress, split_address
 from node.security.keys import ClusterKey, from_base32, to_base32, unpack_cluster_key
 from node.security.roster import BadRoster
-from node.security.shared_records import Commons
+from node.security.shared_records import SharedRecords
 
 PREFIX = "cm1-"
 CLUSTER_KEY = 0
@@ -46,12 +46,12 @@ SECRET_LENGTH = 16
 JOIN_TOKENS_FILE = "join_tokens"
 MAX_JOIN_TOKENS = 256
 MAX_USES = 100
-MAX_LIFE = 30 * 86_400
+MAX_TOKEN_TTL = 30 * 86_400
 """Seconds from now to the latest expiry."""
-KEPT = 7 * 86_400
+EXPIRED_RETENTION = 7 * 86_400
 """Seconds for which a record is kept after its expiry. A partition longer than this hides a double use."""
 MAX_CLAIMS = 2 * MAX_USES
-MAX_ID = 64
+MAX_ID_LENGTH = 64
 VERIFIER_LENGTH = 32
 
 
@@ -73,9 +73,9 @@ class JoinToken:
     def mesh_id(self) -> str:
         return self.cluster.mesh_id
 
-    def text(self) -> str:
+    def to_text(self) -> str:
         kind = ROTATED_KEY if self.cluster.generation else CLUSTER_KEY
-        return _text((kind, self.cluster.packed(), self.addresses))
+        return _encode_token((kind, self.cluster.to_bytes(), self.addresses))
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,14 +87,14 @@ class OneTimeToken:
     server_key: bytes
     mesh_id: str
 
-    def text(self) -> str:
+    def to_text(self) -> str:
         key, mesh = z85.decode(self.server_key), bytes.fromhex(self.mesh_id)
-        return _text((ONE_TIME, self.secret, self.addresses, key, mesh))
+        return _encode_token((ONE_TIME, self.secret, self.addresses, key, mesh))
 
 
 def parse_token(text: str) -> JoinToken | OneTimeToken:
-    """Raises BadToken."""
-    body = _body(text.strip())
+    """Raise BadToken."""
+    body = _decode_body(text.strip())
     try:
         kind, secret, addresses, *more = msgspec.msgpack.decode(body, type=tuple[Any, ...])
         if kind not in (CLUSTER_KEY, ONE_TIME, ROTATED_KEY):
@@ -102,27 +102,27 @@ def parse_token(text: str) -> JoinToken | OneTimeToken:
                 f"the join token is of kind {kind}, but this version knows only kinds 0 to {ROTATED_KEY}: upgrade"
             )
         for address in addresses:
-            split(address)
+            split_address(address)
         if kind == ONE_TIME:
-            return _one_time(tuple(addresses), secret, *more)
+            return _build_one_time_token(tuple(addresses), secret, *more)
         return JoinToken(tuple(addresses), unpack_cluster_key(secret))
     except (ValueError, TypeError, AttributeError, RecursionError, msgspec.MsgspecError, BadAddress) as error:
         raise BadToken("the join token cannot be read: it was made by another version of collect-node") from error
 
 
-def _one_time(addresses: tuple[str, ...], secret: bytes, key: bytes, mesh: bytes, *_: Any) -> OneTimeToken:
-    """Raises ValueError, TypeError. Ignores further elements, which a later version may add."""
+def _build_one_time_token(addresses: tuple[str, ...], secret: bytes, key: bytes, mesh: bytes, *_: Any) -> OneTimeToken:
+    """Raise ValueError, TypeError. Ignores further elements, which a later version may add."""
     if (len(secret), len(key), len(mesh)) != (SECRET_LENGTH, RAW_KEY_LENGTH, MESH_LENGTH) or not addresses:
         raise ValueError("a part of the one-time token has the wrong length")
     return OneTimeToken(addresses, secret, z85.encode(key), mesh.hex())
 
 
-def _text(body: tuple[Any, ...]) -> str:
+def _encode_token(body: tuple[Any, ...]) -> str:
     encoded = msgspec.msgpack.encode(body)
-    return PREFIX + to_base32(_checksum(encoded) + encoded)
+    return PREFIX + to_base32(_compute_checksum(encoded) + encoded)
 
 
-def _body(text: str) -> bytes:
+def _decode_body(text: str) -> bytes:
     if not text.startswith(PREFIX):
         raise BadToken(f"a join token begins with {PREFIX}: copy the whole token that a member printed")
     try:
@@ -130,12 +130,12 @@ def _body(text: str) -> bytes:
     except ValueError as error:
         raise BadToken("the join token contains an invalid character: copy it again") from error
     checksum, body = data[:CHECKSUM_LENGTH], data[CHECKSUM_LENGTH:]
-    if checksum != _checksum(body):
+    if checksum != _compute_checksum(body):
         raise BadToken("the join token is damaged (its checksum is wrong): copy the whole token again")
     return body
 
 
-def _checksum(body: bytes) -> bytes:
+def _compute_checksum(body: bytes) -> bytes:
     return hashlib.blake2b(body, digest_size=CHECKSUM_LENGTH, person=b"join-token").digest()
 
 
@@ -163,7 +163,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
 
     @property
     def kept_until(self) -> float:
-        return self.expires + KEPT
+        return self.expires + EXPIRED_RETENTION
 
     @property
     def id(self) -> str:
@@ -171,20 +171,20 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
         return self.verifier[:6].hex()
 
     @property
-    def order(self) -> list[NodeId]:
+    def users_in_order(self) -> list[NodeId]:
         """The nodes that used it, earliest first."""
         return [node for _, node in sorted((at, node) for node, at in self.used)]
 
     @property
-    def surplus(self) -> frozenset[NodeId]:
+    def excess_users(self) -> frozenset[NodeId]:
         """Nodes that were admitted after all uses were spent. Members see this once they know all uses."""
-        return frozenset(self.order[self.uses :])
+        return frozenset(self.users_in_order[self.uses :])
 
-    def good(self, now: float) -> bool:
-        """Whether it would admit a new node."""
-        return self.obstacle(NodeId(""), now) is None
+    def is_valid(self, now: float) -> bool:
+        """Check whether it would admit a new node."""
+        return self.explain_refusal(NodeId(""), now) is None
 
-    def joined(self, other: "JoinTokenRecord") -> "JoinTokenRecord":
+    def merge(self, other: "JoinTokenRecord") -> "JoinTokenRecord":
         """Merge with another copy."""
         used = dict(self.used)
         for node, at in other.used:
@@ -198,20 +198,20 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
             withdrawn=self.withdrawn or other.withdrawn,
         )
 
-    def check(self, now: float) -> None:
+    def validate(self, now: float) -> None:
         """Raise BadRoster if a value is out of bounds."""
         valid = (
             len(self.verifier) == VERIFIER_LENGTH
             and 1 <= self.uses <= MAX_USES
-            and _id(self.issuer)
+            and _is_valid_id(self.issuer)
             and len(self.used) <= MAX_CLAIMS
-            and 0 <= self.expires <= now + 2 * MAX_LIFE
-            and all(0 <= at < 1 << 53 and _id(node) for node, at in self.used)
+            and 0 <= self.expires <= now + 2 * MAX_TOKEN_TTL
+            and all(0 <= at < 1 << 53 and _is_valid_id(node) for node, at in self.used)
         )
         if not valid:
             raise BadRoster("the record of a join token has a value out of bounds")
 
-    def obstacle(self, node: NodeId, now: float) -> str | None:
+    def explain_refusal(self, node: NodeId, now: float) -> str | None:
         """Return why it does not admit this node now, or None if it does.
 
         A node that it has admitted is admitted again, because the answer may have been lost.
@@ -225,50 +225,52 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
         return None
 
 
-class JoinTokens(Commons[JoinTokenRecord]):
+class JoinTokens(SharedRecords[JoinTokenRecord]):
     """All join tokens that this member knows."""
 
-    name, about = "join_tokens", "join tokens"
+    name, label = "join_tokens", "join tokens"
     file = JOIN_TOKENS_FILE
-    kind = JoinTokenRecord
-    most = MAX_JOIN_TOKENS
+    record_type = JoinTokenRecord
+    max_records = MAX_JOIN_TOKENS
 
-    def issue(self, *, uses: int, life: float, issuer: NodeId, now: float) -> tuple[JoinTokenRecord, bytes]:
+    def issue_token(self, *, uses: int, ttl: float, issuer: NodeId, now: float) -> tuple[JoinTokenRecord, bytes]:
         """Make a join token. Returns it with its secret, which is stored nowhere. Raises
         BadRoster if there are too many.
         """
         secret = secrets.token_bytes(SECRET_LENGTH)
-        join_token = JoinTokenRecord(verifier=verifier_of(secret), expires=int(now + life), uses=uses, issuer=issuer)
+        join_token = JoinTokenRecord(
+            verifier=hash_join_secret(secret), expires=int(now + ttl), uses=uses, issuer=issuer
+        )
         self.add(join_token, now)
         return join_token, secret
 
-    def redeem(self, secret: bytes, node: NodeId, now: float) -> JoinTokenRecord:
+    def redeem_token(self, secret: bytes, node: NodeId, now: float) -> JoinTokenRecord:
         """Record a use by this node. Raises JoinTokenRefused."""
-        join_token = self.get(verifier_of(secret))
+        join_token = self.get(hash_join_secret(secret))
         if join_token is None:
             raise JoinTokenRefused(
                 "the join token is not known here: it is for another mesh, or expired long ago; make another with "
                 "`collect token join`"
             )
-        obstacle = join_token.obstacle(node, now)
-        if obstacle is not None:
-            raise JoinTokenRefused(f"the join token {join_token.id} {obstacle}; make another with `collect token join`")
+        reason = join_token.explain_refusal(node, now)
+        if reason is not None:
+            raise JoinTokenRefused(f"the join token {join_token.id} {reason}; make another with `collect token join`")
         used = msgspec.structs.replace(join_token, used=((node, int(now * 1000)),))
-        self.join([used], now)
-        return self._held[join_token.verifier]
+        self.merge_records([used], now)
+        return self._records[join_token.verifier]
 
-    def withdraw(self, id_: str, now: float) -> JoinTokenRecord | None:
+    def withdraw_token(self, id_: str, now: float) -> JoinTokenRecord | None:
         """Make a token invalid. Returns None if there is no such token."""
-        for join_token in self.all(now):
+        for join_token in self.list_records(now):
             if join_token.id == id_:
-                self.join([msgspec.structs.replace(join_token, withdrawn=True)], now)
-                return self._held[join_token.verifier]
+                self.merge_records([msgspec.structs.replace(join_token, withdrawn=True)], now)
+                return self._records[join_token.verifier]
         return None
 
 
-def verifier_of(secret: bytes) -> bytes:
+def hash_join_secret(secret: bytes) -> bytes:
     return hashlib.blake2b(secret, digest_size=VERIFIER_LENGTH, person=b"join-ticket").digest()
 
 
-def _id(node: NodeId) -> bool:
-    return len(node) <= MAX_ID and node.isascii()
+def _is_valid_id(node: NodeId) -> bool:
+    return len(node) <= MAX_ID_LENGTH and node.isascii()

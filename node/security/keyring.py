@@ -15,8 +15,8 @@ from pathlib import Path
 from node.security.keys import ClusterKey, store_cluster_key, unpack_cluster_key
 from node.security.roster import BadRoster
 
-MAX_AHEAD = 64
-LEAP_PAUSE = 1.0
+MAX_GENERATION_JUMP = 64
+MIN_JUMP_INTERVAL = 1.0
 """Generations that a member may have missed, and seconds between two such leaps.
 
 Beyond the last generation (2^32) the key could never be replaced. With these bounds, a member that invents keys
@@ -30,39 +30,39 @@ class KeyRing:
     def __init__(self, key: ClusterKey, data_dir: Path | None = None) -> None:
         self.current = key
         self._data_dir = data_dir
-        self._leapt = float("-inf")
+        self._last_jump_at = float("-inf")
         self._listeners: list[Callable[[ClusterKey], None]] = []
 
     def subscribe(self, listener: Callable[[ClusterKey], None]) -> None:
         """Call the listener with each new key."""
         self._listeners.append(listener)
 
-    def rotate(self) -> ClusterKey:
+    def rotate_key(self) -> ClusterKey:
         """Make the next generation and switch to it."""
-        self._replace(self.current.rotated())
+        self._switch_key(self.current.generate_next())
         return self.current
 
-    def join(self, packed: bytes, now: float) -> bool:
+    def merge_key(self, encoded: bytes, now: float) -> bool:
         """Switch to this key if it is later than the current one. Returns whether it was. Raises
         BadRoster for an invalid key.
 
         Also raises BadRoster for a key more than one generation ahead, if the last such key came less than
-        `LEAP_PAUSE` seconds ago. It will be offered again.
+        `MIN_JUMP_INTERVAL` seconds ago. It will be offered again.
         """
         try:
-            key = unpack_cluster_key(packed)
+            key = unpack_cluster_key(encoded)
         except ValueError as error:
             raise BadRoster(f"not a cluster key: {error}") from error
         if key.mesh_id != self.current.mesh_id:
             raise BadRoster("a cluster key of another mesh")
-        later = key.replaces(self.current)
+        later = key.is_newer_than(self.current)
         ahead = key.generation - self.current.generation
         if ahead > 1:
-            if ahead > MAX_AHEAD or abs(now - self._leapt) < LEAP_PAUSE:
+            if ahead > MAX_GENERATION_JUMP or abs(now - self._last_jump_at) < MIN_JUMP_INTERVAL:
                 raise BadRoster(f"a cluster key {ahead} generations ahead")
-            self._leapt = now
+            self._last_jump_at = now
         if later:
-            self._replace(key)
+            self._switch_key(key)
         return later
 
     def save(self) -> None:
@@ -70,11 +70,11 @@ class KeyRing:
         if self._data_dir is not None:
             store_cluster_key(self._data_dir, self.current)
 
-    def digest(self) -> bytes:
-        """8 bytes that tell two keys apart without revealing either."""
-        return hashlib.blake2b(self.current.packed(), digest_size=8, person=b"key-digest").digest()
+    def compute_digest(self) -> bytes:
+        """Return 8 bytes that tell two keys apart without revealing either."""
+        return hashlib.blake2b(self.current.to_bytes(), digest_size=8, person=b"key-digest").digest()
 
-    def _replace(self, key: ClusterKey) -> None:
+    def _switch_key(self, key: ClusterKey) -> None:
         self.current = key
         for listener in self._listeners:
             listener(key)

@@ -9,7 +9,7 @@ from pathlib import Path
 import zmq
 from zmq.utils import z85
 
-from gossip.identity import Boot, NodeId, node_id
+from gossip.identity import Boot, NodeId, derive_node_id
 from gossip.member import MAX_BOOT
 from state.storage.durable import replace_file
 
@@ -17,7 +17,7 @@ NODE_KEY_FILE = "node.key"
 BOOT_FILE = "boot"
 _BOOT_EPOCH = 1_735_689_600
 """2025-01-01 in UTC, seconds since the epoch."""
-_BOOT_ROOM = 2**30
+_MAX_BOOT_FLOOR = 2**30
 """Half of the range of boots. However wrong a clock is, later boots can still be counted."""
 CLUSTER_KEY_FILE = "cluster.key"
 CLUSTER_KEY_PREFIX = "cmk1-"
@@ -34,7 +34,7 @@ class BadKey(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Pair:
+class KeyPair:
     """A CURVE key pair, both halves in Z85 (40 bytes). `repr` leaves out the secret half."""
 
     public: bytes
@@ -45,7 +45,7 @@ class Pair:
 class NodeKeys:
     """This node's CURVE pair, and its id, which is the hash of the public key."""
 
-    pair: Pair
+    pair: KeyPair
     id: NodeId
 
 
@@ -67,40 +67,42 @@ class ClusterKey:
         return self.mesh.hex() or hashlib.blake2b(self.secret, digest_size=8, person=b"mesh-id").hexdigest()
 
     @property
-    def join_server(self) -> Pair:
+    def join_server(self) -> KeyPair:
         """The key pair of every join socket of this mesh."""
         secret = z85.encode(hashlib.blake2b(self.secret, digest_size=32, person=b"join-server").digest())
-        return Pair(zmq.curve_public(secret), secret)
+        return KeyPair(zmq.curve_public(secret), secret)
 
-    def proof(self, public_key: bytes) -> bytes:
-        """Proof that the owner of `public_key` holds this cluster key. It is useless with any other public key."""
+    def compute_proof(self, public_key: bytes) -> bytes:
+        """Return a proof that the owner of `public_key` holds this cluster key. It is useless with any other public
+        key.
+        """
         message = public_key + self.join_server.public
         return hashlib.blake2b(message, digest_size=32, key=self.secret, person=b"join-proof").digest()
 
-    def rotated(self) -> "ClusterKey":
-        """The next generation of this mesh's key, with a new random secret."""
+    def generate_next(self) -> "ClusterKey":
+        """Return the next generation of this mesh's key, with a new random secret."""
         return ClusterKey(secrets.token_bytes(SECRET_LENGTH), self.generation + 1, bytes.fromhex(self.mesh_id))
 
-    def replaces(self, other: "ClusterKey") -> bool:
-        """Whether this is the later of two keys of one mesh. After two rotations at once,
+    def is_newer_than(self, other: "ClusterKey") -> bool:
+        """Check whether this is the later of two keys of one mesh. After two rotations at once,
         the larger secret is later.
         """
         return self.mesh_id == other.mesh_id and ((self.generation, self.secret) > (other.generation, other.secret))
 
-    def packed(self) -> bytes:
-        """32 bytes for a first key, 44 for a rotated one."""
+    def to_bytes(self) -> bytes:
+        """Return 32 bytes for a first key, 44 for a rotated one."""
         if not self.generation:
             return self.secret
         return self.secret + self.generation.to_bytes(GENERATION_LENGTH, "big") + self.mesh
 
-    def text(self) -> str:
-        """The content of a key file: one line."""
+    def to_text(self) -> str:
+        """Return the content of a key file: one line."""
         prefix = ROTATED_KEY_PREFIX if self.generation else CLUSTER_KEY_PREFIX
-        return prefix + to_base32(self.packed())
+        return prefix + to_base32(self.to_bytes())
 
 
 def unpack_cluster_key(data: bytes) -> ClusterKey:
-    """Reverse `ClusterKey.packed`. Raises ValueError."""
+    """Reverse `ClusterKey.to_bytes`. Raises ValueError."""
     if len(data) == SECRET_LENGTH:
         return ClusterKey(data)
     if len(data) != ROTATED_LENGTH:
@@ -112,16 +114,16 @@ def unpack_cluster_key(data: bytes) -> ClusterKey:
 
 
 def to_base32(data: bytes) -> str:
-    """Lower case without padding: one word that people can copy and read aloud."""
+    """Encode in lower case without padding: one word that people can copy and read aloud."""
     return base64.b32encode(data).decode().rstrip("=").lower()
 
 
 def from_base32(text: str) -> bytes:
-    """Raises ValueError."""
+    """Raise ValueError."""
     return base64.b32decode(text.upper() + "=" * (-len(text) % 8))
 
 
-def new_cluster_key() -> ClusterKey:
+def generate_cluster_key() -> ClusterKey:
     return ClusterKey(secrets.token_bytes(SECRET_LENGTH))
 
 
@@ -130,7 +132,7 @@ def parse_cluster_key(text: str, where: str) -> ClusterKey:
     line = text.strip()
     try:
         key = unpack_cluster_key(from_base32(line.partition("-")[2]))
-        if line.lower() != key.text():
+        if line.lower() != key.to_text():
             raise ValueError("another form")
     except ValueError:
         raise BadKey(
@@ -141,7 +143,7 @@ def parse_cluster_key(text: str, where: str) -> ClusterKey:
 
 
 def read_cluster_key(path: Path) -> ClusterKey:
-    """Raises BadKey if the file is missing, unreadable or has no key."""
+    """Raise BadKey if the file is missing, unreadable or has no key."""
     try:
         text = path.read_text(encoding="ascii", errors="replace")
     except OSError as error:
@@ -150,7 +152,7 @@ def read_cluster_key(path: Path) -> ClusterKey:
 
 
 def load_cluster_key(data_dir: Path) -> ClusterKey | None:
-    """The cluster key in this data directory. None if the directory belongs to no mesh."""
+    """Return the cluster key in this data directory. None if the directory belongs to no mesh."""
     path = data_dir / CLUSTER_KEY_FILE
     if not path.exists():
         return None
@@ -159,16 +161,16 @@ def load_cluster_key(data_dir: Path) -> ClusterKey | None:
 
 
 def store_cluster_key(data_dir: Path, key: ClusterKey) -> None:
-    replace_file(data_dir / CLUSTER_KEY_FILE, key.text().encode() + b"\n")
+    replace_file(data_dir / CLUSTER_KEY_FILE, key.to_text().encode() + b"\n")
 
 
 def load_keys(data_dir: Path) -> NodeKeys:
-    """The node key in this data directory, which is made on first use. Raises BadKey."""
+    """Return the node key in this data directory, which is made on first use. Raises BadKey."""
     path = data_dir / NODE_KEY_FILE
     if not path.exists():
         public, secret = zmq.curve_keypair()
         replace_file(path, secret + b"\n")
-        return NodeKeys(Pair(public, secret), node_id(public))
+        return NodeKeys(KeyPair(public, secret), derive_node_id(public))
     _require_private(path)
     secret = path.read_bytes().strip()
     try:
@@ -177,30 +179,30 @@ def load_keys(data_dir: Path) -> NodeKeys:
         raise BadKey(
             f"{path} holds no node key: restore it from a backup, or remove it to start as a new node"
         ) from error
-    return NodeKeys(Pair(public, secret), node_id(public))
+    return NodeKeys(KeyPair(public, secret), derive_node_id(public))
 
 
-def boot_floor(wall_s: float) -> int:
+def compute_boot_floor(wall_s: float) -> int:
     """Return a boot number above all earlier ones: whole seconds since 2025, by the clock.
 
     A counter alone would repeat boots if the data directory was restored from a backup, or only its key was kept.
     The node's envelopes would then reuse sequence numbers that the replicas already hold.
     """
-    return max(0, min(int(wall_s) - _BOOT_EPOCH, _BOOT_ROOM))
+    return max(0, min(int(wall_s) - _BOOT_EPOCH, _MAX_BOOT_FLOOR))
 
 
-def raise_boot(data_dir: Path, above: int = 0) -> Boot:
+def increment_boot(data_dir: Path, above: int = 0) -> Boot:
     """Return the boot number for this start: the last one plus one, saved before it is used. Raises BadKey.
 
     `above`: a boot of this node that others have seen, in case the data directory was restored from a backup.
     """
-    boot = next_boot(data_dir, above)
+    boot = peek_next_boot(data_dir, above)
     replace_file(data_dir / BOOT_FILE, b"%d\n" % boot)
     return boot
 
 
-def next_boot(data_dir: Path, above: int = 0) -> Boot:
-    """Return the boot that `raise_boot` will return. Changes nothing, as the start may still
+def peek_next_boot(data_dir: Path, above: int = 0) -> Boot:
+    """Return the boot that `increment_boot` will return. Changes nothing, as the start may still
     be refused. Raises BadKey.
     """
     path = data_dir / BOOT_FILE

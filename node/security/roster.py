@@ -20,8 +20,8 @@ from pathlib import Path
 
 import msgspec
 
-from gossip.identity import NodeId, node_id
-from node.address import BadAddress, split
+from gossip.identity import NodeId, derive_node_id
+from node.address import BadAddress, split_address
 from node.security.keys import KEY_LENGTH
 from state.storage.durable import replace_file
 
@@ -29,7 +29,7 @@ ROSTER_FILE = "roster"
 VERSION = 1
 MAX_ENTRIES = 4096
 BUCKETS = 16
-MAX_NAME = 63
+MAX_NAME_LENGTH = 63
 MAX_BOOT = 1 << 31
 _Z85 = re.compile(rb"[0-9a-zA-Z.\-:+=^!/*?&<>()\[\]{}@%%$#]{%d}" % KEY_LENGTH)
 
@@ -38,7 +38,7 @@ class BadRoster(Exception):
     """The data or entry is not valid for a roster. Nothing was changed."""
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class RosterEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """One member. `boot`: the boot in which it stated the other facts. Addresses are `host:port`, "" if unknown.
 
     `verdicts`: how often the node was revoked or readmitted; odd means revoked. A revoked entry with 0 verdicts
@@ -56,28 +56,28 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     @property
     def id(self) -> NodeId:
-        return node_id(self.public_key)
+        return derive_node_id(self.public_key)
 
-    def joined(self, other: "Entry") -> "Entry":
+    def merge(self, other: "RosterEntry") -> "RosterEntry":
         """Merge with another entry of the same key."""
         later = max(self, other, key=lambda e: (e.boot, e.name, e.gossip, e.bulk, e.join))
-        return later.judged(max(self.judgement, other.judgement))
+        return later.with_verdicts(max(self.verdict_count, other.verdict_count))
 
     @property
-    def judgement(self) -> int:
+    def verdict_count(self) -> int:
         """The number of verdicts. A revocation by a version that did not count them is 1."""
         return max(self.verdicts, int(self.revoked))
 
-    def judged(self, verdicts: int) -> "Entry":
+    def with_verdicts(self, verdicts: int) -> "RosterEntry":
         """Return the same facts with this number of verdicts."""
         return msgspec.structs.replace(self, revoked=verdicts % 2 == 1, verdicts=verdicts)
 
-    def check(self) -> None:
-        """Raises BadRoster."""
+    def validate(self) -> None:
+        """Raise BadRoster."""
         valid = (
             _Z85.fullmatch(self.public_key) is not None
             and 0 <= self.boot < MAX_BOOT
-            and len(self.name) <= MAX_NAME
+            and len(self.name) <= MAX_NAME_LENGTH
             and (self.name.isprintable() or not self.name)
             and 0 <= self.verdicts < MAX_BOOT
         )
@@ -85,25 +85,25 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             raise BadRoster("an entry has a key, boot, name or number of verdicts out of bounds")
         try:
             for address in filter(None, (self.gossip, self.bulk, self.join)):
-                split(address)
+                split_address(address)
         except BadAddress as error:
             raise BadRoster(f"entry {self.id}: {error}") from error
 
 
-class _File(msgspec.Struct, array_like=True):
+class _RosterFile(msgspec.Struct, array_like=True):
     version: int
-    entries: list[Entry]
+    entries: list[RosterEntry]
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(_File).decode
+_decode = msgspec.msgpack.Decoder(_RosterFile).decode
 
 
 @dataclass(frozen=True)
-class View:
+class RosterView:
     """An immutable state of the roster."""
 
-    entries: Mapping[NodeId, Entry]
+    entries: Mapping[NodeId, RosterEntry]
 
     @cached_property
     def keys(self) -> Mapping[NodeId, bytes]:
@@ -119,27 +119,27 @@ class View:
         """One digest (8 bytes) for each bucket. A bucket has the ids that begin with the same hex digit."""
         hashes = [hashlib.blake2b(digest_size=8) for _ in range(BUCKETS)]
         for id_ in sorted(self.entries):
-            hashes[bucket(id_)].update(_encode(self.entries[id_]))
+            hashes[get_bucket(id_)].update(_encode(self.entries[id_]))
         return tuple(digest.digest() for digest in hashes)
 
 
-def bucket(node: NodeId) -> int:
+def get_bucket(node: NodeId) -> int:
     return int(node[0], 16)
 
 
-Listener = Callable[[frozenset[NodeId]], None]
+RosterListener = Callable[[frozenset[NodeId]], None]
 
 
 class Roster:
     """All members known to this node. Only grows; thread-safe. `path`: where `save` writes it."""
 
-    def __init__(self, entries: Iterable[Entry] = (), *, path: Path | None = None) -> None:
+    def __init__(self, entries: Iterable[RosterEntry] = (), *, path: Path | None = None) -> None:
         self._path = path
         self._lock = threading.Lock()
         self._saving = threading.Lock()
-        self._listeners: tuple[Listener, ...] = ()
-        self.view = View({})
-        self.join(entries)
+        self._listeners: tuple[RosterListener, ...] = ()
+        self.view = RosterView({})
+        self.merge_entries(entries)
 
     @classmethod
     def load(cls, path: Path) -> "Roster":
@@ -147,7 +147,7 @@ class Roster:
         if not path.exists():
             return cls(path=path)
         try:
-            return cls(decode(path.read_bytes()), path=path)
+            return cls(decode_roster(path.read_bytes()), path=path)
         except BadRoster as error:
             raise BadRoster(
                 f"{path} is damaged ({error}): remove it, and the node fetches the roster from other members"
@@ -165,100 +165,100 @@ class Roster:
         """Public keys of the nodes that may speak. Immutable, so any thread may read it."""
         return self.view.keys
 
-    def admitted(self, public_key: bytes) -> NodeId | None:
-        """The node with this public key, or None if it may not speak."""
+    def find_admitted(self, public_key: bytes) -> NodeId | None:
+        """Return the node with this public key, or None if it may not speak."""
         return self.view.admitted.get(public_key)
 
-    def entry(self, node: NodeId) -> Entry | None:
+    def get_entry(self, node: NodeId) -> RosterEntry | None:
         return self.view.entries.get(node)
 
-    def entries(self) -> list[Entry]:
-        """By id."""
-        held = self.view.entries
-        return [held[id_] for id_ in sorted(held)]
+    def list_entries(self) -> list[RosterEntry]:
+        """Return all entries, sorted by id."""
+        by_id = self.view.entries
+        return [by_id[id_] for id_ in sorted(by_id)]
 
-    def join(self, entries: Iterable[Entry]) -> frozenset[NodeId]:
+    def merge_entries(self, entries: Iterable[RosterEntry]) -> frozenset[NodeId]:
         """Merge entries. Returns the ids that changed. Raises BadRoster, and then changes nothing."""
         with self._lock:
-            held, changed = dict(self.view.entries), set()
+            by_id, changed = dict(self.view.entries), set()
             for entry in entries:
-                entry.check()
-                known = held.get(entry.id)
-                after = (known or entry).joined(entry)
+                entry.validate()
+                known = by_id.get(entry.id)
+                after = (known or entry).merge(entry)
                 if after != known:
-                    held[entry.id] = after
+                    by_id[entry.id] = after
                     changed.add(entry.id)
-            if len(held) > MAX_ENTRIES:
+            if len(by_id) > MAX_ENTRIES:
                 raise BadRoster(f"a roster holds at most {MAX_ENTRIES} nodes")
             if changed:
-                self.view = View(held)
-        return self._notify(changed)
+                self.view = RosterView(by_id)
+        return self._notify_listeners(changed)
 
-    def _notify(self, changed: set[NodeId]) -> frozenset[NodeId]:
+    def _notify_listeners(self, changed: set[NodeId]) -> frozenset[NodeId]:
         if changed:
             for listener in self._listeners:
                 listener(frozenset(changed))
         return frozenset(changed)
 
-    def correct(self, entries: Iterable[Entry]) -> frozenset[NodeId]:
+    def apply_self_reports(self, entries: Iterable[RosterEntry]) -> frozenset[NodeId]:
         """Accept what nodes state about themselves, even if others have reported facts of a later boot.
 
         Returns the ids that changed. Undoes no verdict.
         """
         with self._lock:
-            held, changed = dict(self.view.entries), set()
+            by_id, changed = dict(self.view.entries), set()
             for entry in entries:
-                known = held.get(entry.id)
+                known = by_id.get(entry.id)
                 if known is not None and entry.boot < known.boot:
-                    entry.check()
-                    held[entry.id] = entry.judged(max(known.judgement, entry.judgement))
+                    entry.validate()
+                    by_id[entry.id] = entry.with_verdicts(max(known.verdict_count, entry.verdict_count))
                     changed.add(entry.id)
             if changed:
-                self.view = View(held)
-        return self._notify(changed)
+                self.view = RosterView(by_id)
+        return self._notify_listeners(changed)
 
-    def revoke(self, node: NodeId) -> bool:
+    def revoke_node(self, node: NodeId) -> bool:
         """Refuse this node from now on. False if it is unknown or already revoked."""
-        return self._judge(node, revoked=True)
+        return self._set_revoked(node, revoked=True)
 
-    def readmit(self, node: NodeId) -> bool:
+    def readmit_node(self, node: NodeId) -> bool:
         """Undo a revocation. False if there is none."""
-        return self._judge(node, revoked=False)
+        return self._set_revoked(node, revoked=False)
 
-    def _judge(self, node: NodeId, *, revoked: bool) -> bool:
-        known = self.entry(node)
+    def _set_revoked(self, node: NodeId, *, revoked: bool) -> bool:
+        known = self.get_entry(node)
         if known is None or known.revoked == revoked:
             return False
-        return bool(self.join([known.judged(known.judgement + 1)]))
+        return bool(self.merge_entries([known.with_verdicts(known.verdict_count + 1)]))
 
-    def revoked(self) -> list[Entry]:
-        """The revocation list, by id."""
-        return [entry for entry in self.entries() if entry.revoked]
+    def list_revoked(self) -> list[RosterEntry]:
+        """Return the revocation list, by id."""
+        return [entry for entry in self.list_entries() if entry.revoked]
 
-    def merge(self, data: bytes) -> bool:
+    def merge_encoded(self, data: bytes) -> bool:
         """Merge an encoded roster. Returns whether anything changed. Raises BadRoster."""
-        return bool(self.join(decode(data)))
+        return bool(self.merge_entries(decode_roster(data)))
 
     def encode(self) -> bytes:
-        return _encode(_File(VERSION, self.entries()))
+        return _encode(_RosterFile(VERSION, self.list_entries()))
 
-    def digest(self) -> bytes:
-        """16 bytes; equal for equal rosters."""
+    def compute_digest(self) -> bytes:
+        """Return 16 bytes that are equal for equal rosters."""
         return hashlib.blake2b(b"".join(self.view.digests), digest_size=16).digest()
 
-    def subscribe(self, listener: Listener) -> Callable[[], None]:
+    def subscribe(self, listener: RosterListener) -> Callable[[], None]:
         """Call `listener` with the ids that change. Returns a function that ends this."""
         with self._lock:
             self._listeners = (*self._listeners, listener)
 
         def unsubscribe() -> None:
             with self._lock:
-                self._listeners = tuple(each for each in self._listeners if each is not listener)
+                self._listeners = tuple(other for other in self._listeners if other is not listener)
 
         return unsubscribe
 
 
-def decode(data: bytes) -> list[Entry]:
+def decode_roster(data: bytes) -> list[RosterEntry]:
     """Return the entries of an encoded roster, unchecked. Raises BadRoster."""
     try:
         file = _decode(data)

@@ -1,10 +1,10 @@
-"""The commons: small records that every member holds, such as join tokens and access tokens.
+"""Shared records: small records that every member holds, such as join tokens and access tokens.
 
 A kind of record says how two copies merge. The merge is a lattice join: every holder gets the same records, in whatever
 order and however often copies arrive. A withdrawal stays, so no older copy undoes it.
 
-`Commons` holds all records of one kind, and writes them to a file. `node.membership.roster_sync` sends changes to all
-live members at once, and compares the records with those of a member that was away.
+`SharedRecords` holds all records of one kind, and writes them to a file. `node.membership.roster_sync` sends changes to
+all live members at once, and compares the records with those of a member that was away.
 
 Records change on the membership loop. Any thread may read them.
 """
@@ -23,16 +23,16 @@ from state.storage.durable import replace_file
 VERSION = 1
 
 
-class Record(Protocol):
+class SharedRecord(Protocol):
     """A msgspec struct. Copies with the same key merge."""
 
     @property
     def key(self) -> bytes: ...
 
-    def joined(self, other: Self) -> Self:
+    def merge(self, other: Self) -> Self:
         """Merge with another copy."""
 
-    def check(self, now: float, /) -> None:
+    def validate(self, now: float, /) -> None:
         """Raise BadRoster if a value is out of bounds."""
 
     @property
@@ -40,43 +40,43 @@ class Record(Protocol):
         """Unix time at which all members forget it. A withdrawal must not change it: some may have missed that."""
 
 
-R = TypeVar("R", bound=Record)
+R = TypeVar("R", bound=SharedRecord)
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Commons(Generic[R]):
+class SharedRecords(Generic[R]):
     """The records of one kind. `path`: where `save` writes them.
 
-    `name`: the kind's name in protocol messages. `about`: its name for users. `most`: how many records `add`
-    allows. Copies from other members always merge, or two halves of a mesh could not become one again.
+    `name`: the kind's name in protocol messages. `label`: its name for users. `max_records`: the limit of `add`. Copies
+    from other members always merge, or two halves of a mesh could not become one again.
     """
 
     name: ClassVar[str]
-    about: ClassVar[str]
+    label: ClassVar[str]
     file: ClassVar[str]
     """The name of its file in the data directory."""
-    kind: ClassVar[type[Any]]
-    most: ClassVar[int]
+    record_type: ClassVar[type[Any]]
+    max_records: ClassVar[int]
     backed_up: ClassVar[bool] = False
     """Whether a backup has these records, and may bring them into another mesh."""
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path
-        self._held: Mapping[bytes, R] = {}
+        self._records: Mapping[bytes, R] = {}
 
     @classmethod
     def load(cls, path: Path, now: float) -> Self:
         """Read the records at `path`; there are none if there is no file. Raises BadRoster for a damaged file."""
-        made = cls(path)
+        store = cls(path)
         if path.exists():
             try:
                 _, records = msgspec.msgpack.decode(path.read_bytes(), type=tuple[int, msgspec.Raw])
-                made.merge(records, now)
+                store.merge_encoded(records, now)
             except (msgspec.MsgspecError, RecursionError, BadRoster) as error:
                 raise BadRoster(
-                    f"{path} is damaged ({error}): remove it, and the node fetches the {cls.about} from other members"
+                    f"{path} is damaged ({error}): remove it, and the node fetches the {cls.label} from other members"
                 ) from error
-        return made
+        return store
 
     def save(self) -> None:
         """Durable on return."""
@@ -85,46 +85,47 @@ class Commons(Generic[R]):
 
     def add(self, record: R, now: float) -> None:
         """Take a new record. Raises BadRoster if there are too many."""
-        if len(self.all(now)) >= self.most:
+        if len(self.list_records(now)) >= self.max_records:
             raise BadRoster(
-                f"there are {self.most} {self.about} already: wait until one is forgotten, a week after its expiry"
+                f"there are {self.max_records} {self.label} already: wait until one is forgotten, "
+                "a week after its expiry"
             )
-        self.join([record], now)
+        self.merge_records([record], now)
 
-    def join(self, records: Iterable[R], now: float) -> list[R]:
+    def merge_records(self, records: Iterable[R], now: float) -> list[R]:
         """Merge copies. Returns the records that changed. Raises BadRoster, and then changes nothing."""
-        held = {key: record for key, record in self._held.items() if now < record.kept_until}
+        by_key = {key: record for key, record in self._records.items() if now < record.kept_until}
         changed = []
         for record in records:
-            record.check(now)
-            known = held.get(record.key)
-            after = (known or record).joined(record)
-            after.check(now)
+            record.validate(now)
+            known = by_key.get(record.key)
+            after = (known or record).merge(record)
+            after.validate(now)
             if now < after.kept_until and after != known:
-                held[record.key] = after
+                by_key[record.key] = after
                 changed.append(after)
-        self._held = held
+        self._records = by_key
         return changed
 
-    def merge(self, records: bytes, now: float) -> list[R]:
+    def merge_encoded(self, records: bytes, now: float) -> list[R]:
         """Merge an encoded list. Returns the records that changed. Raises BadRoster, and then changes nothing."""
         try:
-            decoded = msgspec.msgpack.decode(records, type=GenericAlias(list, self.kind))
+            decoded = msgspec.msgpack.decode(records, type=GenericAlias(list, self.record_type))
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-            raise BadRoster(f"not {self.about}: {error}") from error
-        return self.join(decoded, now)
+            raise BadRoster(f"not {self.label}: {error}") from error
+        return self.merge_records(decoded, now)
 
     def get(self, key: bytes) -> R | None:
-        return self._held.get(key)
+        return self._records.get(key)
 
-    def all(self, now: float) -> list[R]:
-        """All records that are not forgotten yet, in the order in which they will be."""
-        found = [record for record in self._held.values() if now < record.kept_until]
-        return sorted(found, key=lambda record: (record.kept_until, record.key))
+    def list_records(self, now: float) -> list[R]:
+        """Return all records that are still retained, in the order in which their retention ends."""
+        records = [record for record in self._records.values() if now < record.kept_until]
+        return sorted(records, key=lambda record: (record.kept_until, record.key))
 
     def encode(self) -> bytes:
-        return _encode((VERSION, [record for _, record in sorted(self._held.items())]))
+        return _encode((VERSION, [record for _, record in sorted(self._records.items())]))
 
-    def digest(self, now: float) -> bytes:
-        """16 bytes; equal for equal records."""
-        return hashlib.blake2b(_encode(self.all(now)), digest_size=16).digest()
+    def compute_digest(self, now: float) -> bytes:
+        """Return 16 bytes that are equal for equal records."""
+        return hashlib.blake2b(_encode(self.list_records(now)), digest_size=16).digest()

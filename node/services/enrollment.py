@@ -15,15 +15,15 @@ from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Revocati
 from node.api.request import PathId
 from node.api.response import Reply
 from node.api.route import delete, get, post
-from node.clock import wall_ms
-from node.core.task_view import instant
-from node.problems import invalid, refuse
-from node.runtime.sharing import keep
-from node.security.join_tokens import MAX_LIFE, MAX_USES, JoinTokenRecord
-from node.security.roster import BadRoster, Entry
+from node.clock import read_wall_ms
+from node.core.task_view import format_timestamp
+from node.problems import build_refusal, build_validation_error
+from node.runtime.sharing import run_enrollment
+from node.security.join_tokens import MAX_TOKEN_TTL, MAX_USES, JoinTokenRecord
+from node.security.roster import BadRoster, RosterEntry
 from node.service import Metric, Service
-from node.spec.model import Section
-from node.spec.problems import Problems
+from node.spec.model import RequestBody
+from node.spec.problems import SpecProblems
 
 log = get_logger(__name__)
 
@@ -32,19 +32,19 @@ Life = Annotated[
     float,
     Meta(
         description='Seconds, or text such as "2h" or "7d".',
-        extra_json_schema={"minimum": MIN_LIFE, "maximum": MAX_LIFE},
+        extra_json_schema={"minimum": MIN_LIFE, "maximum": MAX_TOKEN_TTL},
     ),
 ]
 
 
-class TokenBody(Section):
+class TokenBody(RequestBody):
     """How long the token is valid, and how many nodes it admits."""
 
     expires: Life = 3600.0
     uses: Annotated[int, Meta(ge=1, le=MAX_USES)] = 1
 
 
-class RevokeBody(Section):
+class RevokeBody(RequestBody):
     """`keep_key`: do not rotate the mesh key. The revoked node knows that key and could use it to let others in."""
 
     keep_key: bool = False
@@ -53,9 +53,9 @@ class RevokeBody(Section):
 class EnrollmentService(Service):
     tag = "admission"
 
-    async def metrics(self) -> Iterable[Metric]:
+    async def collect_metrics(self) -> Iterable[Metric]:
         about = "Connections and messages from nodes that are not members."
-        return [Metric("collect_strangers_refused_total", "counter", about, self.host.refused())]
+        return [Metric("collect_strangers_refused_total", "counter", about, self.host.count_refused())]
 
     @post("/v1/join-tokens", role="admin", status=201, problems=(409, 503))
     async def issue_join_token(self, body: TokenBody) -> Reply[IssuedToken]:
@@ -63,33 +63,33 @@ class EnrollmentService(Service):
 
         The answer is the only place where the token is ever shown.
         """
-        if not MIN_LIFE <= body.expires <= MAX_LIFE:
-            problems = Problems()
-            problems.add("/expires", f"must be from 1s to {MAX_LIFE // 86_400}d", value=body.expires)
-            raise invalid(problems.items, "the request")
+        if not MIN_LIFE <= body.expires <= MAX_TOKEN_TTL:
+            problems = SpecProblems()
+            problems.add("/expires", f"must be from 1s to {MAX_TOKEN_TTL // 86_400}d", value=body.expires)
+            raise build_validation_error(problems.items, "the request")
         try:
-            record, token = await keep(
-                self.host.membership, lambda enrollment: enrollment.issue(uses=body.uses, life=body.expires)
+            record, token = await run_enrollment(
+                self.host.membership, lambda enrollment: enrollment.issue_token(uses=body.uses, ttl=body.expires)
             )
         except BadRoster as error:
-            raise refuse(409, "too-many-tokens", str(error)) from None
+            raise build_refusal(409, "too-many-tokens", str(error)) from None
         log.info("a join token was made", token=record.id, uses=body.uses, life=body.expires)
         fields = msgspec.structs.asdict(_describe_token(record))
-        issued = IssuedToken(**fields, token=token.text(), command=f"collect-node --join {token.text()}")
+        issued = IssuedToken(**fields, token=token.to_text(), command=f"collect-node --join {token.to_text()}")
         return Reply(issued, {"Location": f"/v1/join-tokens/{issued.id}"})
 
     @get("/v1/join-tokens", role="admin", problems=(503,))
     async def list_join_tokens(self) -> list[JoinToken]:
         """List the one-time tokens, without their secrets. Tokens that expired less than a week ago are included."""
-        records = await keep(self.host.membership, lambda enrollment: enrollment.join_tokens())
+        records = await run_enrollment(self.host.membership, lambda enrollment: enrollment.list_join_tokens())
         return list(map(_describe_token, records))
 
     @delete("/v1/join-tokens/{id}", role="admin", problems=(404, 503))
     async def withdraw_join_token(self, token: PathId) -> JoinToken:
         """Withdraw a one-time token, so that it admits no more nodes. Nodes that joined with it stay."""
-        record = await keep(self.host.membership, lambda enrollment: enrollment.withdraw(token))
+        record = await run_enrollment(self.host.membership, lambda enrollment: enrollment.withdraw_token(token))
         if record is None:
-            raise refuse(404, "not-found", f"there is no join token {token!r}; `collect token list` names them")
+            raise build_refusal(404, "not-found", f"there is no join token {token!r}; `collect token list` names them")
         log.info("a join token was withdrawn", token=token)
         return _describe_token(record)
 
@@ -99,7 +99,7 @@ class EnrollmentService(Service):
 
         Members keep running, and offline members get the new key on return. Old key files and tokens stop working.
         """
-        key = await keep(self.host.membership, lambda enrollment: enrollment.rotate())
+        key = await run_enrollment(self.host.membership, lambda enrollment: enrollment.rotate_key())
         return JoinKey(mesh=key.mesh_id, generation=key.generation)
 
     @post("/v1/nodes/{id}/revoke", role="admin", problems=(404, 409, 503))
@@ -109,11 +109,11 @@ class EnrollmentService(Service):
         Every live node closes its connections to the node within a second, and the node cannot rejoin. The mesh key
         is also rotated, unless `keep_key` is set.
         """
-        entry = _find_entry(node, [entry for entry in self.host.roster.entries() if not entry.revoked])
+        entry = _find_entry(node, [entry for entry in self.host.roster.list_entries() if not entry.revoked])
         if entry.id == self.host.core.me:
-            raise refuse(409, "oneself", "a node cannot shut itself out: ask another node to")
+            raise build_refusal(409, "oneself", "a node cannot shut itself out: ask another node to")
         # Revoke before rotating, so that no member passes the new key to the revoked node.
-        await keep(self.host.membership, lambda enrollment: enrollment.judge(entry.id, revoked=True))
+        await run_enrollment(self.host.membership, lambda enrollment: enrollment.set_revoked(entry.id, revoked=True))
         if not body.keep_key:
             await self.rotate_join_key()
         return self._describe_revocation(entry)
@@ -121,21 +121,21 @@ class EnrollmentService(Service):
     @post("/v1/nodes/{id}/readmit", role="admin", problems=(404, 409, 503))
     async def readmit_node(self, node: PathId) -> Revocation:
         """Undo a revocation."""
-        entry = _find_entry(node, self.host.roster.revoked(), "revoked ")
-        await keep(self.host.membership, lambda enrollment: enrollment.judge(entry.id, revoked=False))
+        entry = _find_entry(node, self.host.roster.list_revoked(), "revoked ")
+        await run_enrollment(self.host.membership, lambda enrollment: enrollment.set_revoked(entry.id, revoked=False))
         return self._describe_revocation(entry)
 
     @get("/v1/revocations", role="admin")
     async def list_revocations(self) -> list[Revocation]:
         """List the nodes that are shut out."""
-        return list(map(self._describe_revocation, self.host.roster.revoked()))
+        return list(map(self._describe_revocation, self.host.roster.list_revoked()))
 
-    def _describe_revocation(self, entry: Entry) -> Revocation:
-        entry, generation = self.host.roster.entry(entry.id) or entry, self.host.ring.current.generation
+    def _describe_revocation(self, entry: RosterEntry) -> Revocation:
+        entry, generation = self.host.roster.get_entry(entry.id) or entry, self.host.ring.current.generation
         return Revocation(node=entry.id, name=entry.name, revoked=entry.revoked, generation=generation)
 
 
-def _find_entry(ref: str, entries: list[Entry], kind: str = "") -> Entry:
+def _find_entry(ref: str, entries: list[RosterEntry], kind: str = "") -> RosterEntry:
     """Find a node by id, name or id prefix. Raises Refused 404, 409."""
     matches = (
         [entry for entry in entries if entry.id == ref]
@@ -143,10 +143,10 @@ def _find_entry(ref: str, entries: list[Entry], kind: str = "") -> Entry:
         or [entry for entry in entries if ref and entry.id.startswith(ref)]
     )
     if not matches:
-        raise refuse(404, "not-found", f"there is no {kind}node {ref!r} on the roster of the mesh")
+        raise build_refusal(404, "not-found", f"there is no {kind}node {ref!r} on the roster of the mesh")
     if len(matches) > 1:
         ids = ", ".join(entry.id for entry in matches)
-        raise refuse(409, "ambiguous", f"more than one node is called {ref!r}: give an id of {ids}")
+        raise build_refusal(409, "ambiguous", f"more than one node is called {ref!r}: give an id of {ids}")
     return matches[0]
 
 
@@ -155,8 +155,8 @@ def _describe_token(join_token: JoinTokenRecord) -> JoinToken:
         id=join_token.id,
         state=_derive_state(join_token),
         uses=join_token.uses,
-        used=[str(node) for node in join_token.order],
-        expires_at=instant(join_token.expires * 1000),
+        used=[str(node) for node in join_token.users_in_order],
+        expires_at=format_timestamp(join_token.expires * 1000),
         issued_by=join_token.issuer,
     )
 
@@ -166,4 +166,4 @@ def _derive_state(join_token: JoinTokenRecord) -> Literal["open", "used", "expir
         return "withdrawn"
     if len(join_token.used) >= join_token.uses:
         return "used"
-    return "expired" if wall_ms() >= join_token.expires * 1000 else "open"
+    return "expired" if read_wall_ms() >= join_token.expires * 1000 else "open"

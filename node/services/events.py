@@ -28,29 +28,29 @@ from node.api.signature import Param
 from node.calls import Call, find_handlers, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
-from node.runtime.events import Event, EventStream
-from node.service import Host, Service
+from node.runtime.events import EventStream, StreamEvent
+from node.service import Service, ServiceHost
 
-OF_EVERY_NODE = ("member", "settings", "settings-conflict", "reset")
+LOCAL_EVENT_KINDS = ("member", "settings", "settings-conflict", "reset")
 """Kinds of events that each node generates on its own. They are not passed on."""
-PATIENCE = 10.0
+LONG_POLL_TIMEOUT = 10.0
 """Seconds for which a node holds a request for events. The asking node waits twice as long."""
-PAUSE = 1.0
+RETRY_INTERVAL = 1.0
 """Seconds between two checks of the members, and after an unanswered request."""
 LINGER = 60.0
 """Seconds for which the mesh is followed after the last listener has gone."""
-MOST = 500
+MAX_EVENTS = 500
 """Maximum events in one answer."""
-FIRST = 1.0
+STARTUP_TIMEOUT = 1.0
 """Seconds to wait for all nodes to report their position before a stream begins."""
 HEARTBEAT_INTERVAL = 15.0
 """Seconds without an event after which a comment is sent; proxies cut idle connections after 30 to 60."""
-FOR_ALL = ("member", "reset")
+PUBLIC_EVENT_KINDS = ("member", "reset")
 """Any other event reaches a tenant only if it names the tenant."""
 END: Any = object()
 
 
-class Recent(msgspec.Struct):
+class EventPage(msgspec.Struct):
     """`last`: the number of the last event covered. `events`: (kind, data). `gap`: some earlier events were lost."""
 
     epoch: str
@@ -59,7 +59,7 @@ class Recent(msgspec.Struct):
     gap: bool = False
 
 
-class PollEvents(Call[Recent], name="events"):
+class PollEvents(Call[EventPage], name="events"):
     """Any node -> all nodes: wait for the events after `after`. With another `epoch`, the answer has no events."""
 
     epoch: str
@@ -73,12 +73,12 @@ class MeshEvents:
         self.own, self.all = own, EventStream()
         self._me, self.epoch, self._live, self._rpc = rpc.me, epoch, live, rpc
         self._listeners = 0
-        self._left = 0.0
-        self._attending: asyncio.Task[None] | None = None
-        self._following: dict[NodeId, asyncio.Task[None]] = {}
-        self._begun: dict[NodeId, asyncio.Event] = {}
+        self._last_listener_at = 0.0
+        self._supervisor: asyncio.Task[None] | None = None
+        self._pollers: dict[NodeId, asyncio.Task[None]] = {}
+        self._synced: dict[NodeId, asyncio.Event] = {}
 
-    async def listen(self, *, after: int | None, task: str | None, mesh: bool) -> AsyncIterator[Event | None]:
+    async def listen(self, *, after: int | None, task: str | None, mesh: bool) -> AsyncIterator[StreamEvent | None]:
         """Like `EventStream.listen`. `mesh`: include the events of all nodes."""
         if not mesh:
             async for event in self.own.listen(after=after, task=task):
@@ -86,101 +86,101 @@ class MeshEvents:
             return
         self._listeners += 1
         try:
-            await self._begin()
+            await self._start_polling()
             async for event in self.all.listen(after=after, task=task):
                 yield event
         finally:
             self._listeners -= 1
-            self._left = asyncio.get_running_loop().time()
+            self._last_listener_at = asyncio.get_running_loop().time()
 
     @handles
-    async def poll_events(self, call: PollEvents) -> Recent:
+    async def poll_events(self, call: PollEvents) -> EventPage:
         if call.epoch != self.epoch:
-            return Recent(self.epoch, self.own.last)
+            return EventPage(self.epoch, self.own.last_number)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.own.beyond(call.after), PATIENCE)
-        events = self.own.since(call.after)
-        page = events[:MOST]
-        return Recent(
+            await asyncio.wait_for(self.own.wait_for_event(call.after), LONG_POLL_TIMEOUT)
+        events = self.own.list_since(call.after)
+        page = events[:MAX_EVENTS]
+        return EventPage(
             self.epoch,
-            page[-1][0] if page else self.own.last,
-            [(kind, data) for _, kind, data in page if kind not in OF_EVERY_NODE],
+            page[-1][0] if page else self.own.last_number,
+            [(kind, data) for _, kind, data in page if kind not in LOCAL_EVENT_KINDS],
             gap=any(kind == "reset" for _, kind, _ in events),
         )
 
     async def close(self) -> None:
-        if self._attending is not None:
-            self._attending.cancel()
-            await asyncio.gather(self._attending, return_exceptions=True)
+        if self._supervisor is not None:
+            self._supervisor.cancel()
+            await asyncio.gather(self._supervisor, return_exceptions=True)
 
     # ---- following the others
 
-    async def _begin(self) -> None:
+    async def _start_polling(self) -> None:
         """Follow all live nodes, and wait until each has sent its position."""
-        if self._attending is None:
-            self._attending = asyncio.get_running_loop().create_task(self._attend())
+        if self._supervisor is None:
+            self._supervisor = asyncio.get_running_loop().create_task(self._supervise_pollers())
             await asyncio.sleep(0)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(FIRST):
-                for begun in list(self._begun.values()):
-                    await begun.wait()
+            async with asyncio.timeout(STARTUP_TIMEOUT):
+                for synced in list(self._synced.values()):
+                    await synced.wait()
 
-    async def _attend(self) -> None:
+    async def _supervise_pollers(self) -> None:
         loop = asyncio.get_running_loop()
         try:
-            while self._listeners or loop.time() < self._left + LINGER:
+            while self._listeners or loop.time() < self._last_listener_at + LINGER:
                 live = self._live()
-                for node in live - self._following.keys():
-                    self._begun[node] = asyncio.Event()
-                    follow = self._relay() if node == self._me else self._follow(node)
-                    self._following[node] = loop.create_task(follow)
-                for node in self._following.keys() - live:
-                    self._following.pop(node).cancel()
-                    del self._begun[node]
-                    self._lost(node, "it is gone")
-                await asyncio.sleep(PAUSE)
+                for node in live - self._pollers.keys():
+                    self._synced[node] = asyncio.Event()
+                    follow = self._relay_own_events() if node == self._me else self._poll_node(node)
+                    self._pollers[node] = loop.create_task(follow)
+                for node in self._pollers.keys() - live:
+                    self._pollers.pop(node).cancel()
+                    del self._synced[node]
+                    self._publish_gap(node, "it is gone")
+                await asyncio.sleep(RETRY_INTERVAL)
         finally:
-            self._attending = None  # the next listener starts afresh
-            following = list(self._following.values())
-            self._following.clear()
-            self._begun.clear()
+            self._supervisor = None  # the next listener starts afresh
+            following = list(self._pollers.values())
+            self._pollers.clear()
+            self._synced.clear()
             self.all.publish("reset", {"reason": "nobody has listened for a while"})
-            for one in following:
-                one.cancel()
+            for poller in following:
+                poller.cancel()
             await asyncio.gather(*following, return_exceptions=True)
 
-    async def _relay(self) -> None:
+    async def _relay_own_events(self) -> None:
         async for event in self.own.listen(after=None, task=None):
             if event is None:
-                self._begun[self._me].set()
+                self._synced[self._me].set()
             else:
                 self.all.publish(event[1], event[2])
 
-    async def _follow(self, node: NodeId) -> None:
+    async def _poll_node(self, node: NodeId) -> None:
         epoch, after = "", 0
         while True:
             try:
-                answer = await self._rpc.call(node, PollEvents(epoch, after), timeout=2 * PATIENCE)
+                answer = await self._rpc.call_node(node, PollEvents(epoch, after), timeout=2 * LONG_POLL_TIMEOUT)
             except (NoAnswer, Refused):
-                await asyncio.sleep(PAUSE)
+                await asyncio.sleep(RETRY_INTERVAL)
                 continue
             if epoch and (answer.epoch != epoch or answer.gap):
-                self._lost(node, "it restarted" if answer.epoch != epoch else "it was too fast")
+                self._publish_gap(node, "it restarted" if answer.epoch != epoch else "it was too fast")
             epoch, after = answer.epoch, answer.last
             for kind, data in answer.events:
                 self.all.publish(kind, data)
-            self._begun[node].set()
+            self._synced[node].set()
 
-    def _lost(self, node: NodeId, why: str) -> None:
+    def _publish_gap(self, node: NodeId, why: str) -> None:
         self.all.publish("reset", {"node": node, "reason": f"events of node {node} may be missing: {why}"})
 
 
 class Events(Service):
     tag = "mesh"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._events = MeshEvents(host.events, secrets.token_hex(4), host.core.ownership.live, host.rpc)
+        self._events = MeshEvents(host.events, secrets.token_hex(4), host.core.ownership.get_live_nodes, host.rpc)
         self.calls = find_handlers(self._events)
 
     async def run(self) -> None:
@@ -232,14 +232,16 @@ class Events(Service):
         return response
 
 
-async def _filter_by_tenant(tenant: str, source: AsyncIterator[Event | None]) -> AsyncIterator[Event | None]:
+async def _filter_by_tenant(
+    tenant: str, source: AsyncIterator[StreamEvent | None]
+) -> AsyncIterator[StreamEvent | None]:
     async for event in source:
-        if event is None or event[1] in FOR_ALL or event[2].get("tenant") == tenant:
+        if event is None or event[1] in PUBLIC_EVENT_KINDS or event[2].get("tenant") == tenant:
             yield event
 
 
 async def _forward_events(
-    response: web.StreamResponse, epoch: str, source: AsyncIterator[Event | None], closing: asyncio.Event
+    response: web.StreamResponse, epoch: str, source: AsyncIterator[StreamEvent | None], closing: asyncio.Event
 ) -> None:
     """Send events until either side ends."""
     stop = asyncio.ensure_future(closing.wait())

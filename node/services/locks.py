@@ -13,9 +13,9 @@ from node.api.request import IdempotencyKey, OwningTenant
 from node.api.response import Reply
 from node.api.route import delete, get, put
 from node.api.signature import Param
-from node.problems import invalid
+from node.problems import build_validation_error
 from node.service import Service
-from node.spec.model import Section
+from node.spec.model import RequestBody
 
 MIN_TTL, MAX_TTL = 1.0, 3600.0
 """Seconds. A shorter lock would be lost to one slow disk, and a longer one outlives its holder for too long."""
@@ -35,7 +35,7 @@ Ttl = Annotated[
 ]
 
 
-class LockBody(Section):
+class LockBody(RequestBody):
     """`ttl`: how long to hold the lock. `holder`: the name others see. `token`: the current token, to renew it."""
 
     ttl: Ttl = 30.0
@@ -88,4 +88,4 @@ def _check_ttl(ttl: float) -> None:
             allowed=["1s", "1h"],
             remedy="renew the lock to hold it longer",
         )
-        raise invalid([item], "the lock")
+        raise build_validation_error([item], "the lock")

@@ -15,15 +15,15 @@ from structlog import get_logger
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 from collect_node.schema.access import Secret, SecretChange, TenantPolicy
 from node.api.context import Caller, record_change
-from node.api.request import read_table
+from node.api.request import read_typed_body
 from node.api.route import delete, get, put
 from node.api.signature import From, Param
 from node.calls import Call, find_handlers, handles
-from node.execution.secrets import valid_name
-from node.problems import Refused, bad_parameter, invalid, refuse
-from node.service import Host, Service
-from node.spec.model import Section
-from node.spec.problems import MASK, Problems
+from node.execution.secrets import is_valid_name
+from node.problems import Refused, build_parameter_error, build_refusal, build_validation_error
+from node.service import Service, ServiceHost
+from node.spec.model import RequestBody
+from node.spec.problems import MASK, SpecProblems
 from node.spec.tenant_grants import may_use_secret, owns_secret
 
 log = get_logger(__name__)
@@ -47,7 +47,7 @@ _NAME = Param(
 )
 
 
-class SecretBody(Section):
+class SecretBody(RequestBody):
     """`hosts`: the only hosts that may receive the secret; `*.example.org` means its subdomains. Default: any host."""
 
     value: Annotated[str, Meta(extra_json_schema={"minLength": 1, "maxLength": MAX_VALUE_LENGTH})]
@@ -69,11 +69,13 @@ class DeleteSecret(Call[bool], name="secret-delete"):
 
 
 def _check_name(name: Annotated[str, _NAME], caller: Caller) -> str:
-    if not valid_name(name):
+    if not is_valid_name(name):
         allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
-        raise bad_parameter("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
+        raise build_parameter_error("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
     if caller.tenant is not None and not owns_secret(caller.tenant, name):
-        raise refuse(403, "tenant", f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}")
+        raise build_refusal(
+            403, "tenant", f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
+        )
     return name
 
 
@@ -83,7 +85,7 @@ SecretName = Annotated[str, From(_check_name)]
 class SecretService(Service):
     tag = "secrets"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.calls = find_handlers(self)
 
@@ -94,8 +96,8 @@ class SecretService(Service):
         If nodes bind a secret to different hosts, it is listed once per binding. A tenant sees only the secrets that
         its tasks may use.
         """
-        policy = self.host.quotas.policy_of(caller.tenant or "") or TenantPolicy()
-        live = self.host.core.ownership.live()
+        policy = self.host.quotas.get_policy(caller.tenant or "") or TenantPolicy()
+        live = self.host.core.ownership.get_live_nodes()
         holders: dict[tuple[str, tuple[str, ...] | None], list[str]] = {}
         for node, facts in self.host.node_facts.items():
             for name in facts.secrets if node in live else ():
@@ -117,7 +119,7 @@ class SecretService(Service):
         before = next(({"hosts": secret.hosts} for secret in secrets if secret.name == name), None)
         if caller.tenant and before is None and len(secrets) >= MAX_SECRETS_PER_TENANT:
             detail = f"a tenant may store {MAX_SECRETS_PER_TENANT} secrets: delete one first"
-            raise refuse(403, "too-many-secrets", detail)
+            raise build_refusal(403, "too-many-secrets", detail)
         record_change(request, before, {"hosts": body.hosts, "value": MASK})
         outcomes = await self.host.collect_outcomes(StoreSecret(name, body.value, body.hosts), within=TIMEOUT)
         return self._summarize_change(name, outcomes)
@@ -127,7 +129,9 @@ class SecretService(Service):
         """Delete a secret on all live nodes."""
         outcomes = await self.host.collect_outcomes(DeleteSecret(name), within=TIMEOUT)
         if all(outcome is False for _, outcome in outcomes):
-            raise refuse(404, "not-found", f"no live node has the secret {name!r}; `collect secrets list` names them")
+            raise build_refusal(
+                404, "not-found", f"no live node has the secret {name!r}; `collect secrets list` names them"
+            )
         return self._summarize_change(name, outcomes)
 
     def _summarize_change(self, name: str, outcomes: list[tuple[str, bool | Exception]]) -> SecretChange:
@@ -139,7 +143,7 @@ class SecretService(Service):
     @handles
     async def _store_here(self, call: StoreSecret) -> bool:
         with self._guard_change(call.name):
-            self.host.secrets.store(call.name, call.value, call.hosts)
+            self.host.secrets.put(call.name, call.value, call.hosts)
         log.info("a secret was stored", secret=call.name, hosts=call.hosts)
         return True
 
@@ -153,25 +157,25 @@ class SecretService(Service):
     @contextlib.contextmanager
     def _guard_change(self, name: str) -> Iterator[None]:
         """Refuse a change that cannot last, and tell the other nodes of it before the caller gets its answer."""
-        if (variable := self.host.secrets.variable(name)) is not None:
-            raise refuse(409, "environment", f"the environment variable {variable} sets it there; change that")
+        if (variable := self.host.secrets.find_variable(name)) is not None:
+            raise build_refusal(409, "environment", f"the environment variable {variable} sets it there; change that")
         try:
             yield
         except OSError as error:
-            raise refuse(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
+            raise build_refusal(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
         finally:
-            self.host.health.tell()
+            self.host.health.broadcast_facts()
 
 
 async def _read_secret(request: web.Request) -> SecretBody:
     """Read the body. Errors never echo the input, because it may be the secret value in the wrong place."""
     try:
-        body, _ = await read_table(request, SecretBody)
+        body, _ = await read_typed_body(request, SecretBody)
     except Refused as refused:
         for item in refused.problem.errors:
             item.value = None
         raise
-    problems = Problems()
+    problems = SpecProblems()
     if not 0 < len(body.value) <= MAX_VALUE_LENGTH:
         problems.add("/value", f"must have 1 to {MAX_VALUE_LENGTH} characters", value=MASK)
     if len(" ".join(body.hosts or ())) > MAX_HOSTS_LENGTH:
@@ -188,7 +192,7 @@ async def _read_secret(request: web.Request) -> SecretBody:
             allowed = ["api.example.com", "*.example.com", "192.0.2.7"]
             problems.add(f"/hosts/{index}", "is not a host", value=host, allowed=allowed, remedy=remedy)
     if problems.items:
-        raise invalid(problems.items, "the secret")
+        raise build_validation_error(problems.items, "the secret")
     return body
 
 

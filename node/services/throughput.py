@@ -15,8 +15,8 @@ import msgspec
 from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, find_handlers, handles
-from node.core.task_view import instant
-from node.service import Host, Service
+from node.core.task_view import format_timestamp
+from node.service import Service, ServiceHost
 from state.storage.durable import replace_file
 
 FILE, VERSION = "history", 1
@@ -24,12 +24,12 @@ STEP = 5
 SPANS = {"hour": (STEP, 720), "day": (60, 1440), "month": (3600, 720)}
 """Name -> seconds of a step, and the number of steps."""
 SERIES = ("records", "bytes", "dead_letters", "runs", "failed_runs")
-SAVE_EVERY = 300.0
+SAVE_INTERVAL = 300.0
 
 Span = Annotated[Literal["hour", "day", "month"], Param(error="must be hour, day or month")]
 
 
-class Ring(msgspec.Struct):
+class RingBuffer(msgspec.Struct):
     """Sums per time step; the oldest steps are dropped.
 
     `step`: seconds. `length`: steps that are kept. `sums`: steps since 1970 -> a sum for each series.
@@ -68,15 +68,15 @@ class History(msgspec.Struct, kw_only=True):
 class ThroughputService(Service):
     tag = "mesh"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.calls = find_handlers(self)
         self._path = host.data / FILE
-        self._rings = {span: Ring(*shape) for span, shape in SPANS.items()}
+        self._rings = {span: RingBuffer(*shape) for span, shape in SPANS.items()}
         self._counted = [0] * len(SERIES)
         self._unsaved = False
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):  # the charts start empty
-            version, rings = msgspec.json.decode(self._path.read_bytes(), type=tuple[int, dict[str, Ring]])
+            version, rings = msgspec.json.decode(self._path.read_bytes(), type=tuple[int, dict[str, RingBuffer]])
             self._rings |= rings if version == VERSION else {}
 
     async def run(self) -> None:
@@ -84,15 +84,15 @@ class ThroughputService(Service):
         try:
             while True:
                 await asyncio.sleep(STEP - time.time() % STEP)
-                self.record(time.time() - STEP / 2)
-                if time.monotonic() - saved >= SAVE_EVERY:
+                self.record_counts(time.time() - STEP / 2)
+                if time.monotonic() - saved >= SAVE_INTERVAL:
                     saved = time.monotonic()
-                    await asyncio.to_thread(self.save)
+                    await asyncio.to_thread(self.save_rings)
         finally:
-            self.record(time.time())
-            self.save()
+            self.record_counts(time.time())
+            self.save_rings()
 
-    def record(self, at: float) -> None:
+    def record_counts(self, at: float) -> None:
         """Attribute everything counted since the last call to the time `at`."""
         counters = self.host.run_counters
         written, dead = (counters.records[kind].total() for kind in ("written", "dead"))
@@ -103,7 +103,7 @@ class ThroughputService(Service):
                 ring.add(at, [now - before for now, before in zip(counted, self._counted, strict=True)])
             self._counted, self._unsaved = counted, True
 
-    def save(self) -> None:
+    def save_rings(self) -> None:
         if self._unsaved:
             with contextlib.suppress(OSError):  # the node's health check reports disk problems
                 replace_file(self._path, msgspec.json.encode((VERSION, self._rings)))
@@ -128,7 +128,7 @@ class ThroughputService(Service):
     async def build_history(self, span: str, now: float) -> History:
         """Add up the rings of all nodes. The last step may be shorter: it ends at the last count that all have made."""
         ownership, (step, length) = self.host.core.ownership, SPANS[span]
-        metas = {node: ownership.members[node].meta for node in ownership.live()}
+        metas = {node: ownership.members[node].meta for node in ownership.get_live_nodes()}
         parts = await self.host.rpc.call_all(metas, ReadRing(span))
         end = int(now - 1) // STEP * STEP
         first = (end - 1) // step - length + 1
@@ -138,4 +138,4 @@ class ThroughputService(Service):
                 for values, amount in zip(regions[metas[node].region].values(), sums, strict=False):
                     values[number - first] += round(amount / min(step, end - number * step), 6)
         missing = [metas[node].name for node, part in parts.items() if part is None]
-        return History(start=instant(first * step * 1000), step=step, regions=regions, missing=missing)
+        return History(start=format_timestamp(first * step * 1000), step=step, regions=regions, missing=missing)

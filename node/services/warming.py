@@ -10,17 +10,17 @@ from collections.abc import Iterator
 
 from gossip.identity import NodeId
 from node.calls import Call, find_handlers, handles
-from node.clock import boottime, wall_ms
+from node.clock import read_boottime, read_wall_ms
 from node.core.protocol.jobs import Job, JobKey
 from node.core.scheduling.task import LiveTask
-from node.service import Host, Service
+from node.service import Service, ServiceHost
 from sharding.ownership import NO_TOKEN
 
-AHEAD = 8.0
+LEAD_SECONDS = 8.0
 """Seconds before a run, at most. Many servers soon close a connection that brings no request."""
-EVERY = 4.0
+SEARCH_INTERVAL = 4.0
 """Seconds between two searches. Each search covers a window of this length."""
-MOST = 16
+MAX_TASKS_PER_SEARCH = 16
 """Tasks for each search. If more start together, the first ones have loaded the plugins for them."""
 
 
@@ -32,31 +32,34 @@ class WarmUp(Call[None], name="warm"):
     spec: bytes
 
 
-class Warming(Service):
-    def __init__(self, host: Host) -> None:
+class WarmingService(Service):
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.calls = find_handlers(self)
 
     async def run(self) -> None:
         while True:
-            await asyncio.gather(asyncio.sleep(EVERY), *map(self._tell, itertools.islice(self._near(), MOST)))
+            await asyncio.gather(
+                asyncio.sleep(SEARCH_INTERVAL),
+                *map(self._request_warmup, itertools.islice(self._find_upcoming(), MAX_TASKS_PER_SEARCH)),
+            )
 
-    def _near(self) -> Iterator[LiveTask]:
-        table, latest, now_ms = self.host.core.table, boottime() + AHEAD, wall_ms()
-        for work in table.tasks.values():
-            waits = work.run is None and work.wake_at <= latest and work.scheduled and not work.desired.paused
-            allowed = waits and table.may_run(work) and not self.host.quotas.exhausted(work.tenant)
-            if allowed and AHEAD - EVERY < work.until_next(now_ms) <= AHEAD:
-                yield work
+    def _find_upcoming(self) -> Iterator[LiveTask]:
+        table, latest, now_ms = self.host.core.scheduler, read_boottime() + LEAD_SECONDS, read_wall_ms()
+        for task in table.tasks.values():
+            waits = task.run is None and task.wake_at <= latest and task.scheduled and not task.desired.paused
+            allowed = waits and table.can_run_here(task) and not self.host.quotas.find_exhausted(task.tenant)
+            if allowed and LEAD_SECONDS - SEARCH_INTERVAL < task.seconds_until_check(now_ms) <= LEAD_SECONDS:
+                yield task
 
-    async def _tell(self, work: LiveTask) -> None:
-        await self.host.rpc.call_all(self._nodes(work), WarmUp(str(work.id), work.tenant, work.effective.raw))
+    async def _request_warmup(self, task: LiveTask) -> None:
+        await self.host.rpc.call_all(self._predict_nodes(task), WarmUp(str(task.id), task.tenant, task.effective.raw))
 
-    def _nodes(self, work: LiveTask) -> list[NodeId]:
+    def _predict_nodes(self, task: LiveTask) -> list[NodeId]:
         """A steward prefers its own node. Shards are placed by a hash, so they mostly run where they ran last."""
-        core, runs = self.host.core, work.facts.runs
+        core, runs = self.host.core, task.facts.runs
         likely = {core.me, *(ended.node for ended in (runs[max(runs)].ended.values() if runs else ()))}
-        eligible = core.steward.leasing.eligible(work.needs)
+        eligible = core.steward.leasing.list_eligible_nodes(task.needs)
         return [node for node in eligible if node in likely] or eligible[:1]
 
     @handles

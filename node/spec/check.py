@@ -20,24 +20,24 @@ from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_patte
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, PluginTable, TaskSpec
 from collect_node.schema.tasks import ProblemItem
-from node.problems import MOST
-from node.spec.effective import Shape
-from node.spec.fields import Step, check_fields, step
+from node.problems import MAX_ERRORS
+from node.spec.effective import SpecShape
+from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import MAX_HINTS, PluginChecker, describe_usage
-from node.spec.problems import InvalidSpec, Problems, escape, kind, shown
+from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_rules, require_section
 from node.spec.sinks import split_sinks
-from node.spec.tenant_grants import DEFAULT, context_for
-from node.spec.units import with_numbers
+from node.spec.tenant_grants import DEFAULT, restrict_context
+from node.spec.units import parse_amounts
 from plugins.option_renames import to_stored_spelling
 from plugins.registry import Registry
 
 S = TypeVar("S", bound=msgspec.Struct)
-NOTHING: Mapping[str, Any] = MappingProxyType({})
+EMPTY_MAPPING: Mapping[str, Any] = MappingProxyType({})
 MAX_BYTES = 64 * 1024
 """Largest canonical spec. Every replica stores it, and every lease carries it."""
-MAX_MATCHED = 256
+MAX_MATCHED_LENGTH = 256
 """Characters up to which a sink's path is matched against a source's pattern. Longer ones could hold up the node, so
 only their folders are compared.
 """
@@ -48,7 +48,7 @@ _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
 
 
-class Checked(msgspec.Struct, frozen=True):
+class CheckedSpec(msgspec.Struct, frozen=True):
     """A task that passed. `data`: its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes.
 
     `hints`: a warning for each option that was written in an old spelling.
@@ -61,31 +61,35 @@ class Checked(msgspec.Struct, frozen=True):
     hints: tuple[str, ...] = ()
 
 
-class Precedent(msgspec.Struct, frozen=True):
+class SpecCache(msgspec.Struct, frozen=True):
     """A task that passed. For a task with the same shape, only the source's options need checking.
 
     `usage`: how these tasks use their source. None if the source has no options that it could ignore.
     `hints`: those about the sinks and transforms.
     """
 
-    shape: Shape
+    shape: SpecShape
     spec: TaskSpec
     usage: PluginUsage | None
     hints: tuple[str, ...]
 
-    def check(self, text: bytes) -> Checked | None:
-        """None if this JSON text needs the full check. Paths, programs and secrets always do."""
-        if (found := self.shape.source_of(text)) is None or (self.usage and list(found[1].find_ignored(self.usage))):
+    def check_similar(self, text: bytes) -> CheckedSpec | None:
+        """Check a task of the same shape. Returns None if it needs the full check, as paths, programs and secrets
+        do.
+        """
+        if (parsed := self.shape.parse_source(text)) is None or (
+            self.usage and list(parsed[1].find_ignored(self.usage))
+        ):
             return None
-        source, hints = found[0], self.hints
+        source, hints = parsed[0], self.hints
         if self.shape.has_renames:
-            source, old_spellings = to_stored_spelling(type(found[1]), source)
+            source, old_spellings = to_stored_spelling(type(parsed[1]), source)
             hints = (*(spelling.format_hint("/source") for spelling in old_spellings[:MAX_HINTS]), *hints)
         spec = msgspec.structs.replace(self.spec, source=source)
         data = _ENCODER.encode(spec)
-        names_more = b'"secret"' in data or "path" in spec.source or "program" in spec.source
+        has_references = b'"secret"' in data or "path" in spec.source or "program" in spec.source
         large = len(data) > MAX_BYTES or text.count(b"[") + text.count(b"{") > MAX_DEPTH
-        return None if names_more or large else Checked(data, spec.tenant, spec.name, spec, hints)
+        return None if has_references or large else CheckedSpec(data, spec.tenant, spec.name, spec, hints)
 
 
 class SpecChecker:
@@ -100,68 +104,72 @@ class SpecChecker:
         registry: Registry,
         context: SpecContext | Callable[[], SpecContext],
         *,
-        tenants: Mapping[str, TenantPolicy] = NOTHING,
+        tenants: Mapping[str, TenantPolicy] = EMPTY_MAPPING,
         own: str | None = None,
     ) -> None:
         self._plugins = PluginChecker(registry, context)
-        self._before: Precedent | None = None
-        self._tenants, self._own = tenants, own
+        self._previous: SpecCache | None = None
+        self._tenants, self._token_tenant = tenants, own
         self._isolated: dict[str, PluginChecker] = {}
 
-    def plugins_for(self, spec: TaskSpec) -> PluginChecker:
-        """A checker that knows only the folders and secrets that this task may use."""
+    def get_plugin_checker(self, spec: TaskSpec) -> PluginChecker:
+        """Return a checker that knows only the folders and secrets that this task may use."""
         if not spec.isolated:
             return self._plugins
         if spec.tenant not in self._isolated:
-            context = context_for(spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._plugins.context)
+            context = restrict_context(
+                spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._plugins.context
+            )
             self._isolated[spec.tenant] = PluginChecker(self._plugins.registry, context)
         return self._isolated[spec.tenant]
 
-    def _assign_tenant(self, spec: TaskSpec, problems: Problems) -> None:
-        if self._own is not None:
-            if spec.tenant not in (DEFAULT, self._own):
-                message = f"your token is for the tenant {self._own!r}"
+    def _assign_tenant(self, spec: TaskSpec, problems: SpecProblems) -> None:
+        if self._token_tenant is not None:
+            if spec.tenant not in (DEFAULT, self._token_tenant):
+                message = f"your token is for the tenant {self._token_tenant!r}"
                 problems.add("/tenant", message, value=spec.tenant, remedy="leave out tenant")
-            spec.tenant = self._own
-        spec.isolated = self._isolates(spec.tenant)
+            spec.tenant = self._token_tenant
+        spec.isolated = self._is_isolated(spec.tenant)
 
-    def _isolates(self, tenant: str) -> bool:
-        return self._own is not None or (tenant != DEFAULT and tenant in self._tenants)
+    def _is_isolated(self, tenant: str) -> bool:
+        return self._token_tenant is not None or (tenant != DEFAULT and tenant in self._tenants)
 
-    def check_line(self, line: bytes) -> Checked:
-        """Check a task given as JSON text. The previous line is its `Precedent`. Raises InvalidSpec."""
-        if self._before is not None and (checked := self._before.check(line)) is not None:
+    def check_line(self, line: bytes) -> CheckedSpec:
+        """Check a task given as JSON text, reusing the result for the previous line. Raises InvalidSpec."""
+        if self._previous is not None and (checked := self._previous.check_similar(line)) is not None:
             return checked
         checked = self._check_text(line)
-        self._before = self._precedent(line, checked)
+        self._previous = self._build_cache(line, checked)
         return checked
 
-    def lasting_precedent(self, text: bytes, checked: Checked) -> Precedent | None:
-        """A precedent for later requests. None if the check depended on the state of the mesh, or on the time."""
+    def build_lasting_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
+        """Build a cache for later requests. Returns None if the check depended on the mesh's state, or on the time."""
         if self._plugins.has_context or checked.spec.schedule is not None:
             return None
-        return self._precedent(text, checked)
+        return self._build_cache(text, checked)
 
-    def check_like(self, precedent: Precedent, text: bytes) -> Checked | None:
-        """Check a task by a lasting precedent. None: it needs the full check, as all tasks of isolated tenants do."""
-        return None if self._isolates(precedent.spec.tenant) else precedent.check(text)
+    def check_cached(self, cache: SpecCache, text: bytes) -> CheckedSpec | None:
+        """Check a task against a cache. Returns None if it needs the full check, as tasks of isolated tenants do."""
+        return None if self._is_isolated(cache.spec.tenant) else cache.check_similar(text)
 
-    def _precedent(self, text: bytes, checked: Checked) -> Precedent | None:
-        collector = self._plugins.registry.collector(checked.spec.source["plugin"])
-        names_more = (
-            collector.list_paths is not Source.list_paths or b'"secret"' in checked.data or b'"program"' in checked.data
+    def _build_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
+        source_class = self._plugins.registry.get_source(checked.spec.source["plugin"])
+        has_references = (
+            source_class.list_paths is not Source.list_paths
+            or b'"secret"' in checked.data
+            or b'"program"' in checked.data
         )
-        if checked.name is not None or names_more:
+        if checked.name is not None or has_references:
             return None
-        can_ignore = collector.Options.find_ignored is not PluginOptions.find_ignored
+        can_ignore = source_class.Options.find_ignored is not PluginOptions.find_ignored
         usage = describe_usage(checked.spec) if can_ignore else None
         hints = tuple(hint for hint in checked.hints if not hint.startswith("source."))
         try:
-            return Precedent(Shape(text, collector), checked.spec, usage, hints)
+            return SpecCache(SpecShape(text, source_class), checked.spec, usage, hints)
         except RecursionError:  # the text has a key twice, and the first value was not checked
             return None
 
-    def _check_text(self, line: bytes) -> Checked:
+    def _check_text(self, line: bytes) -> CheckedSpec:
         try:
             value = parse_json(line)
         except ValueError as error:
@@ -171,20 +179,20 @@ class SpecChecker:
             raise InvalidSpec([ProblemItem(pointer="/sinks", message=message, remedy=remedy)])
         return self.check_object(value)
 
-    def check_file(self, value: Any) -> list[Checked]:
+    def check_file(self, value: Any) -> list[CheckedSpec]:
         """Check a task that may have `sinks`. Returns a task for each of them. Raises InvalidSpec with every error."""
         return [checked for checked in self._check_each_sink(value) if checked is not None]
 
-    async def check_file_in_turns(self, value: Any) -> list[Checked]:
+    async def check_file_async(self, value: Any) -> list[CheckedSpec]:
         """Like `check_file`, but yield to the event loop between two sinks, because each repeats the whole check."""
-        results: list[Checked | None] = []
+        results: list[CheckedSpec | None] = []
         for checked in self._check_each_sink(value):
             results.append(checked)
             if isinstance(value, dict) and "sinks" in value:
                 await asyncio.sleep(0)
         return [checked for checked in results if checked is not None]
 
-    def _check_each_sink(self, value: Any) -> Iterator[Checked | None]:
+    def _check_each_sink(self, value: Any) -> Iterator[CheckedSpec | None]:
         """Yield the task of each sink, or None if it is invalid. Raises InvalidSpec after the last one."""
         items: dict[tuple[str, str], ProblemItem] = {}
         for sink, table in split_sinks(value).items():
@@ -197,47 +205,47 @@ class SpecChecker:
                     items[item.pointer, item.message] = item
                 yield None
         if items:
-            raise InvalidSpec(list(items.values())[:MOST])
+            raise InvalidSpec(list(items.values())[:MAX_ERRORS])
 
-    def check_object(self, value: Any) -> Checked:
+    def check_object(self, value: Any) -> CheckedSpec:
         """Check a task given as a decoded JSON value. Raises InvalidSpec with every error."""
-        problems = Problems()
+        problems = SpecProblems()
         _check_depth(value, problems)
-        problems.raise_any()
-        table = with_numbers(value, problems)
+        problems.raise_if_any()
+        table = parse_amounts(value, problems)
         single = isinstance(table, dict) and isinstance(table.get("sink"), dict)
         if single:
             table["sink"] = [table["sink"]]
         if not problems.items:
             try:
-                return self._finish(msgspec.convert(table, NewTask), problems, single=single)
+                return self._check_converted(msgspec.convert(table, NewTask), problems, single=single)
             except msgspec.ValidationError:
                 pass
-        return self._explain(table, problems, single=single)
+        return self._check_each_field(table, problems, single=single)
 
-    def _explain(self, table: Any, problems: Problems, *, single: bool) -> Checked:
+    def _check_each_field(self, table: Any, problems: SpecProblems, *, single: bool) -> CheckedSpec:
         """Convert each field separately, so that every error is found."""
         spec = convert_fields(NewTask, table, "", problems, instead={"source": {}, "sink": []})
         if spec is None:
             raise InvalidSpec(problems.items)
-        return self._finish(spec, problems, single=single)
+        return self._check_converted(spec, problems, single=single)
 
-    def _finish(self, spec: TaskSpec, problems: Problems, *, single: bool) -> Checked:
+    def _check_converted(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> CheckedSpec:
         """`single`: the user gave one sink as a table, not a list."""
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
         _encode_within_limit(spec, problems)  # the size bounds the effort of checking the options
         self._check_plugins(spec, problems, single=single)
-        problems.raise_any()
-        return Checked(_encode_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints))
+        problems.raise_if_any()
+        return CheckedSpec(_encode_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints))
 
-    def _check_plugins(self, spec: TaskSpec, problems: Problems, *, single: bool) -> None:
-        placed, plugins = spec.placement != PlacementSpec(), self.plugins_for(spec)
+    def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> None:
+        placed, plugins = spec.placement != PlacementSpec(), self.get_plugin_checker(spec)
         if not problems.has_error_at("/source"):
             source = plugins.check_source(spec.source, describe_usage(spec), problems, placed=placed)
             _check_cursor(spec, source, problems)
             _check_sharing(spec, source, problems)
-        steps = self._steps(spec, problems, placed=placed)
+        steps = self._check_transforms(spec, problems, placed=placed)
         if problems.has_error_at("/sink"):
             return
         if not spec.sink:
@@ -248,7 +256,7 @@ class SpecChecker:
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
-            if not wrong and _reads_itself(spec.source, plugins.registry.locate_output(table)):
+            if not wrong and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
                 problems.add(
                     f"{pointer}/path",
                     "lies where the source reads: the next run would read the result of this one",
@@ -256,22 +264,22 @@ class SpecChecker:
                     remedy="write into another folder",
                 )
 
-    def _steps(self, spec: TaskSpec, problems: Problems, *, placed: bool) -> list[Step]:
-        """The transforms; none if one has an error."""
-        plugins, usage = self.plugins_for(spec), describe_usage(spec)
-        found = [
+    def _check_transforms(self, spec: TaskSpec, problems: SpecProblems, *, placed: bool) -> list[TransformStep]:
+        """Check the transforms and return them. Returns an empty list if one has an error."""
+        plugins, usage = self.get_plugin_checker(spec), describe_usage(spec)
+        checked = [
             (
-                plugins.check("transform", table, f"/transform/{index}", problems, placed=placed, usage=usage),
+                plugins.check_table("transform", table, f"/transform/{index}", problems, placed=placed, usage=usage),
                 table,
             )
             for index, table in enumerate(spec.transform)
         ]
         if problems.has_error_at("/transform"):
             return []
-        return [step(cast("type[Transform]", plugin), table) for plugin, table in found if plugin is not None]
+        return [build_step(cast("type[Transform]", plugin), table) for plugin, table in checked if plugin is not None]
 
 
-def _encode_within_limit(spec: TaskSpec, problems: Problems) -> bytes:
+def _encode_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
     """Return the canonical form of the task. Raises InvalidSpec if it is too large, or cannot be encoded."""
     try:
         data = _ENCODER.encode(spec)
@@ -280,11 +288,11 @@ def _encode_within_limit(spec: TaskSpec, problems: Problems) -> bytes:
         raise InvalidSpec([*problems.items, ProblemItem(pointer="", message=message)]) from None
     if len(data) > MAX_BYTES:
         problems.add("", f"the task has {len(data)} bytes; the limit is {MAX_BYTES}", remedy="shorten its options")
-        problems.raise_any()
+        problems.raise_if_any()
     return data
 
 
-def _check_depth(task: Any, problems: Problems) -> None:
+def _check_depth(task: Any, problems: SpecProblems) -> None:
     level = list(task.items()) if isinstance(task, dict) else []
     for _ in range(MAX_DEPTH - 1):
         level = [
@@ -297,22 +305,22 @@ def _check_depth(task: Any, problems: Problems) -> None:
             return
     for key in dict.fromkeys(key for key, value in level if type(value) in (dict, list)):
         message = f"is nested more than {MAX_DEPTH} levels deep"
-        problems.add(f"/{escape(key)}", message, remedy="use fewer tables and lists within each other")
+        problems.add(f"/{escape_pointer(key)}", message, remedy="use fewer tables and lists within each other")
 
 
-def _reads_itself(source: PluginTable, output: OutputFiles | None) -> bool:
+def _reads_own_output(source: PluginTable, output: OutputFiles | None) -> bool:
     """Check whether the path of the source matches a file that the sink writes."""
     if output is None or not isinstance(source.get("path"), str):
         return False
     (root, pattern), (other, target) = split_path(source["path"]), split_path(output.example)
     if root != other:
         return False
-    if is_pattern(pattern) and max(len(pattern), len(target)) > MAX_MATCHED:
+    if is_pattern(pattern) and max(len(pattern), len(target)) > MAX_MATCHED_LENGTH:
         return f"{target}/".startswith(get_fixed_prefix(pattern))
     return matches_pattern(target, pattern)
 
 
-def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: Problems) -> None:
+def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
     """A source that tracks what is new on its own needs no incremental field."""
     continues = source is not None and source.resumes_last_run
     if continues and spec.incremental is not None:
@@ -325,7 +333,7 @@ def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: Problem
         require_section("incremental", problems)
 
 
-def _check_sharing(spec: TaskSpec, source: type[Source] | None, problems: Problems) -> None:
+def _check_sharing(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
     """The tasks NAME.SINK read the same source, so it must give its records to each of them."""
     if "." in (spec.name or "") and not (source or Source).replayable:
         problems.add(
@@ -350,7 +358,7 @@ def parse_json(text: bytes) -> Any:
 
 
 def convert_fields(
-    shape: type[S], table: Any, pointer: str, problems: Problems, *, instead: Mapping[str, Any] = NOTHING
+    shape: type[S], table: Any, pointer: str, problems: SpecProblems, *, instead: Mapping[str, Any] = EMPTY_MAPPING
 ) -> S | None:
     """Convert `table` to `shape`. Wrong fields are reported and keep their defaults.
 
@@ -358,34 +366,34 @@ def convert_fields(
     value.
     """
     if not isinstance(table, dict):
-        problems.add(pointer, f"expected a table, got {kind(table)}", value=table)
+        problems.add(pointer, f"expected a table, got {describe_type(table)}", value=table)
         return None
     fields = {field.encode_name: field for field in msgspec.structs.fields(shape)}
     values = dict(instead)
     for key, value in table.items():
         if not isinstance(key, str) or key not in fields:
-            problems.unknown_key(pointer, str(key), fields)
+            problems.add_unknown_key(pointer, str(key), fields)
         else:
-            ok, converted = convert_value(fields[key].type, value, f"{pointer}/{escape(key)}", problems)
+            ok, converted = convert_value(fields[key].type, value, f"{pointer}/{escape_pointer(key)}", problems)
             if ok:
                 values[fields[key].name] = converted
     for name, field in fields.items():
         if field.required and name not in table:
-            problems.add(f"{pointer}/{escape(name)}", f"{name!r} is missing", remedy=f"add {name!r}")
+            problems.add(f"{pointer}/{escape_pointer(name)}", f"{name!r} is missing", remedy=f"add {name!r}")
     if any(field.required and field.name not in values for field in fields.values()):
         return None
     return shape(**values)
 
 
-def convert_value(type_: Any, value: Any, pointer: str, problems: Problems) -> tuple[bool, Any]:
-    section = next(filter(is_struct, type_parts(type_)), None)
+def convert_value(type_: Any, value: Any, pointer: str, problems: SpecProblems) -> tuple[bool, Any]:
+    section = next(filter(is_struct, walk_type(type_)), None)
     if section is not None and value is not None:
         converted = convert_fields(section, value, pointer, problems)
         return converted is not None, converted
     try:
         return True, msgspec.convert(value, type_)
     except msgspec.ValidationError as error:
-        explain(error, type_, value, pointer, problems)
+        report_validation_error(error, type_, value, pointer, problems)
     return False, None
 
 
@@ -393,45 +401,47 @@ def is_struct(type_: Any) -> bool:
     return isinstance(type_, type) and issubclass(type_, msgspec.Struct)
 
 
-def type_parts(type_: Any) -> Iterator[Any]:
-    """The type itself, then the members of its unions and the metadata of its `Annotated` types."""
+def walk_type(type_: Any) -> Iterator[Any]:
+    """Yield the type itself, then the members of its unions and the metadata of its `Annotated` types."""
     yield type_
     if get_origin(type_) in (Annotated, Union, UnionType):
         for part in get_args(type_):
-            yield from type_parts(part)
+            yield from walk_type(part)
 
 
-def explain(error: msgspec.ValidationError, type_: Any, value: Any, pointer: str, problems: Problems) -> None:
+def report_validation_error(
+    error: msgspec.ValidationError, type_: Any, value: Any, pointer: str, problems: SpecProblems
+) -> None:
     """Report msgspec's error about `value` in words that a user understands."""
-    words = choices(type_)
+    words = list_choices(type_)
     if words and isinstance(value, str):
-        problems.unknown(pointer, "value", value, words)
+        problems.add_unknown_word(pointer, "value", value, words)
         return
-    if {NAME, TASK_NAME}.intersection(type_parts(type_)) and isinstance(value, str):
+    if {NAME, TASK_NAME}.intersection(walk_type(type_)) and isinstance(value, str):
         problems.add(
             pointer,
-            f"{shown(value)!r} is not a valid name",
+            f"{redact_value(value)!r} is not a valid name",
             value=value,
             allowed="a-z, 0-9 and -, 1 to 63 characters",
         )
         return
-    path, message = split(error)
+    path, message = split_validation_error(error)
     problems.add(pointer + path, message, value=None if path else value, allowed=words or None)
 
 
-def split(error: msgspec.ValidationError) -> tuple[str, str]:
+def split_validation_error(error: msgspec.ValidationError) -> tuple[str, str]:
     """Split msgspec's message into a JSON pointer and what is wrong there."""
     text = str(error)
     match = _AT.search(text)
     steps = list(_STEP.finditer(match["path"])) if match else []
-    path = "".join("/" + escape(step["key"] or step["index"]) for step in steps)
+    path = "".join("/" + escape_pointer(step["key"] or step["index"]) for step in steps)
     message = text[: match.start()] if match else text
     return path, (message[:1].lower() + message[1:]).replace("`", "")
 
 
-def choices(type_: Any) -> list[str]:
-    """The words that a Literal type allows; [] for any other type."""
-    for part in type_parts(type_):
+def list_choices(type_: Any) -> list[str]:
+    """Return the values that a Literal type allows, or [] for any other type."""
+    for part in walk_type(type_):
         if get_origin(part) is Literal:
             return [str(word) for word in get_args(part)]
     return []

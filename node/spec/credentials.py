@@ -14,53 +14,53 @@ _NAME = re.compile(
 
 
 def is_credential(name: str) -> bool:
-    """Whether a header or parameter of this name usually holds a credential."""
+    """Check whether a header or parameter of this name usually holds a credential."""
     return _NAME.fullmatch(name) is not None
 
 
-def warnings(spec: TaskSpec) -> list[str]:
-    """One warning for each credential, with its place and the remedy."""
-    found = [*_credentials(spec.source, "source")]
+def list_credential_warnings(spec: TaskSpec) -> list[str]:
+    """Return one warning for each credential, with its location and the remedy."""
+    credentials = [*_find_credentials(spec.source, "source")]
     for name, tables in (("sink", spec.sink), ("transform", spec.transform)):
         for table in tables:
-            found += _credentials(table, name)
+            credentials += _find_credentials(table, name)
     return [
-        f"{place} holds a credential as plain text, which everybody with access to the API can read: store it with "
+        f"{location} holds a credential as plain text, which everybody with access to the API can read: store it with "
         f"`collect secrets set NAME`, and write {remedy} instead"
-        for place, remedy in found
+        for location, remedy in credentials
     ]
 
 
-def _credentials(value: Any, place: str) -> Iterator[tuple[str, str]]:
-    """(place, what to write instead)"""
+def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
+    """Yield the location of each credential, and what to write instead."""
     if isinstance(value, dict):
-        sensitive = place.endswith((".headers", ".params", ".config"))
+        sensitive = location.endswith((".headers", ".params", ".config"))
         for key, inner in value.items():
-            at = f"{place}.{key}"
-            if sensitive and _NAME.fullmatch(key) and _is_plain(inner):
+            at = f"{location}.{key}"
+            if sensitive and _NAME.fullmatch(key) and _is_literal(inner):
                 yield at, '{secret = "NAME"}'
             elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
-                yield from _credentials(inner, at)
+                yield from _find_credentials(inner, at)
     elif isinstance(value, list):
         for inner in value:
-            yield from _credentials(inner, place)
+            yield from _find_credentials(inner, location)
     elif isinstance(value, str) and "://" in value:
-        yield from _in_url(value, place)
+        yield from _find_in_url(value, location)
 
 
-def _in_url(url: str, place: str) -> Iterator[tuple[str, str]]:
+def _find_in_url(url: str, location: str) -> Iterator[tuple[str, str]]:
     try:
         parts = urlsplit(url)
         query = parse_qsl(parts.query)
     except ValueError:  # more than a URL parser understands, such as a list of hosts
         return
     if ":" in parts.netloc.rpartition("@")[0]:
-        yield place, 'password = {secret = "NAME"}'
+        yield location, 'password = {secret = "NAME"}'
     for name, value in query:
-        if _NAME.fullmatch(name) and _is_plain(value):
-            yield place, '{secret = "NAME"} in params or headers'
+        if _NAME.fullmatch(name) and _is_literal(value):
+            yield location, '{secret = "NAME"} in params or headers'
 
 
-def _is_plain(value: Any) -> bool:
-    """Whether it is a text without a placeholder, such as `{cursor}`."""
+def _is_literal(value: Any) -> bool:
+    """Check whether the value is a text without a placeholder such as `{cursor}`."""
     return isinstance(value, str) and value != "" and "{" not in value

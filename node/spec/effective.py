@@ -17,16 +17,16 @@ from collect_node.schema.spec import (
 )
 from plugins.option_decoding import build_converter
 from plugins.option_renames import has_renames
-from state.coverage import Interval, gaps
-from state.facts import CommandFact, Fact, Part
-from state.merge import Desired
+from state.coverage import Interval, find_gaps
+from state.facts import CommandFact, Fact, SubmitPart
+from state.merge import DesiredState
 
 
 class BriefSource(msgspec.Struct):
     plugin: str
 
 
-class Brief(msgspec.Struct):
+class BriefSpec(msgspec.Struct):
     """The fields of a spec that decide how a bulk task is queued. Decoding only these is twice as fast."""
 
     source: BriefSource
@@ -41,7 +41,7 @@ class Brief(msgspec.Struct):
     transform: tuple[dict[str, Any], ...] = ()
 
 
-class Kind(NamedTuple):
+class BulkKind(NamedTuple):
     """Tasks of the same kind can be queued together."""
 
     priority: int
@@ -50,44 +50,44 @@ class Kind(NamedTuple):
     transforms: tuple[str, ...]
 
 
-decode_brief = msgspec.json.Decoder(Brief).decode
+decode_brief = msgspec.json.Decoder(BriefSpec).decode
 _decode = msgspec.json.Decoder(TaskSpec).decode
-_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_table = msgspec.json.Decoder(PluginTable).decode
+_decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_table = msgspec.json.Decoder(PluginTable).decode
 
-REMEMBERED = 256
+MAX_CACHED_SPECS = 256
 """Number of decoded specs that are cached. That is enough for the submits that wait for a disk at the same time."""
-LARGE = 8192
+MAX_CACHED_BYTES = 8192
 """Bytes. A larger spec is decoded each time, because it may take thirty times its size in memory."""
 _recent = OrderedDict[bytes, TaskSpec]()
 
 
 def decode_spec(raw: bytes) -> TaskSpec:
     """Callers share the result, so do not change it, and do not give it to a plugin."""
-    return _recent.get(raw) or _keep(raw, _decode(raw))
+    return _recent.get(raw) or _cache_spec(raw, _decode(raw))
 
 
-def remember(raw: bytes, checked: TaskSpec) -> None:
+def cache_checked_spec(raw: bytes, checked: TaskSpec) -> None:
     """Cache the checked spec for `decode_spec`. Options are sorted as they are in `raw`."""
     if b"null" not in raw:  # it may stand for nan or inf
         tables = {"source": checked.source, "sink": checked.sink, "transform": checked.transform}
         fields = msgspec.structs.asdict(checked) | msgspec.to_builtins(tables, order="deterministic")
-        _keep(raw, TaskSpec(**fields))
+        _cache_spec(raw, TaskSpec(**fields))
 
 
-def _keep(raw: bytes, spec: TaskSpec) -> TaskSpec:
-    if len(raw) > LARGE:
+def _cache_spec(raw: bytes, spec: TaskSpec) -> TaskSpec:
+    if len(raw) > MAX_CACHED_BYTES:
         return spec
     _recent.pop(raw, None)  # it becomes the newest
-    if len(_recent) >= REMEMBERED:
+    if len(_recent) >= MAX_CACHED_SPECS:
         _recent.popitem(last=False)
     _recent[raw] = spec
     return spec
 
 
-def bulk_kind(specs: list[bytes]) -> Kind | None:
-    """The kind of all these tasks. None if they differ, or if a steward must handle one of them individually."""
-    if not specs or not _alike(specs):
+def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
+    """Return the kind of these tasks, or None if they differ or a steward must handle one of them individually."""
+    if not specs or not _are_same_kind(specs):
         return None
     spec, text = decode_spec(specs[0]), b"".join(specs)
     plain = (
@@ -102,38 +102,38 @@ def bulk_kind(specs: list[bytes]) -> Kind | None:
     )
     sinks = tuple(str(sink.get("plugin")) for sink in spec.sink)
     transforms = tuple(str(step.get("plugin")) for step in spec.transform)
-    return Kind(spec.priority, str(spec.source.get("plugin")), sinks, transforms) if plain else None
+    return BulkKind(spec.priority, str(spec.source.get("plugin")), sinks, transforms) if plain else None
 
 
-def _alike(specs: list[bytes]) -> bool:
+def _are_same_kind(specs: list[bytes]) -> bool:
     if len(specs) == 1:
         return True
     briefs = list(map(decode_brief, specs))
     return briefs.count(briefs[0]) == len(briefs)
 
 
-def check(fact: Fact) -> None:
+def validate_fact(fact: Fact) -> None:
     """Refuse a fact whose spec, or change to a spec, no node could run.
 
     Raises msgspec.DecodeError, ValueError or RecursionError.
     """
-    if isinstance(fact, Part):
+    if isinstance(fact, SubmitPart):
         decode = decode_spec if len(fact.specs) == 1 else _decode
         for spec in set(fact.specs):  # many are equal
             decode(spec)
     elif isinstance(fact, CommandFact):
-        _check_wish(fact.arguments)
+        _validate_command(fact.arguments)
 
 
-def _check_wish(arguments: dict[str, Any]) -> None:
+def _validate_command(arguments: dict[str, Any]) -> None:
     if isinstance(spec := arguments.get("spec"), bytes):
         decode_spec(spec)
     for name, shape in (("limits", Limits()), ("retry", Retry())):
         if isinstance(changes := arguments.get(name), dict):
-            _merged(shape, changes)
+            _merge_section(shape, changes)
 
 
-class Effective(msgspec.Struct, frozen=True, kw_only=True):
+class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A task's spec with the user's later changes applied."""
 
     raw: bytes
@@ -150,12 +150,12 @@ class Effective(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self.spec, priority=self.priority, limits=self.limits, retry=self.retry)
 
 
-def effective(original: bytes, desired: Desired) -> Effective:
+def apply_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
     raw = desired.spec or original
     spec = decode_spec(raw)
-    limits = spec.limits if desired.limits is None else _merged(spec.limits, desired.limits)
-    retry = spec.retry if desired.retry is None else _merged(spec.retry, desired.retry)
-    return Effective(
+    limits = spec.limits if desired.limits is None else _merge_section(spec.limits, desired.limits)
+    retry = spec.retry if desired.retry is None else _merge_section(spec.retry, desired.retry)
+    return EffectiveSpec(
         raw=raw,
         spec=spec,
         priority=spec.priority if desired.priority is None else desired.priority,
@@ -166,63 +166,62 @@ def effective(original: bytes, desired: Desired) -> Effective:
     )
 
 
-def _merged(base: Any, changes: dict[str, Any]) -> Any:
+def _merge_section(base: Any, changes: dict[str, Any]) -> Any:
     merged = {**msgspec.to_builtins(base), **changes}
     return msgspec.convert(merged, type(base))
 
 
-def all_keyed(spec: TaskSpec) -> bool:
-    """Whether every sink recognises records by a key."""
+def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
     return bool(spec.sink) and all(sink.get("key") for sink in spec.sink)
 
 
-def program_of(table: PluginTable) -> str | None:
-    """The program of `[exec]` that a source or a sink runs."""
+def get_program_name(table: PluginTable) -> str | None:
+    """Return the program in `[exec]` that a source or a sink runs."""
     return str(table.get("program")) if table.get("plugin") in ("airbyte", "exec", "singer") else None
 
 
-def lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
-    """Where an incremental run starts reading, as `(value, inclusive)`. `cursor`: None before the first run."""
+def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
+    """Return where an incremental run starts reading, as `(value, inclusive)`. `cursor`: None before the first run."""
     section = spec.incremental
     assert section is not None
     if cursor is None:
         return section.start, True
-    keyed = all_keyed(spec)
+    keyed = has_keys_in_all_sinks(spec)
     lag = float(section.lag or 0)
     if keyed and lag:
         return ordering.move_back(cursor, lag), True
     return cursor, keyed
 
 
-def wanted_ranges(spec: TaskSpec, covered: list[Interval], *, force: bool) -> list[Interval]:
-    """The parts of the spec's range that a run collects: the gaps, or with `force` the whole range."""
+def find_ranges_to_collect(spec: TaskSpec, covered: list[Interval], *, force: bool) -> list[Interval]:
+    """Return the gaps in the spec's range, or with `force` the whole range."""
     section = spec.range
     assert section is not None
     whole = [(section.from_, section.to)]
-    return whole if force else gaps(whole, covered, ordering.to_sort_key)
+    return whole if force else find_gaps(whole, covered, ordering.to_sort_key)
 
 
-class Shape:
+class SpecShape:
     """Recognises tasks that differ only in the options of their source, as most tasks of a bulk submit do.
 
     The results of checking the first one hold for the others.
-    `text`: a valid task as JSON. `collector`: the class of its source.
+    `text`: a valid task as JSON. `source_class`: the class of its source.
     """
 
-    def __init__(self, text: bytes, collector: type[Source]) -> None:
-        self._rest = _sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
-        self._plugin = _table(self._rest.pop("source"))["plugin"]
-        self._convert = build_converter(collector.Options)
-        self.has_renames = has_renames(collector.Options)
+    def __init__(self, text: bytes, source_class: type[Source]) -> None:
+        self._rest = _decode_sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
+        self._plugin = _decode_table(self._rest.pop("source"))["plugin"]
+        self._convert = build_converter(source_class.Options)
+        self.has_renames = has_renames(source_class.Options)
 
-    def source_of(self, text: bytes) -> tuple[PluginTable, Any] | None:
+    def parse_source(self, text: bytes) -> tuple[PluginTable, Any] | None:
         """The source of a task, as a table and as the plugin's options. Secrets in them are names.
 
         None if the task has another shape, or any error.
         """
         try:
-            rest = _sections(text)
-            source = _table(rest.pop("source"))
+            rest = _decode_sections(text)
+            source = _decode_table(rest.pop("source"))
             given = {**source}
             if given.pop("plugin") != self._plugin or rest != self._rest:
                 return None

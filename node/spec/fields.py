@@ -5,49 +5,49 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin import Transform
 from collect_node.schema.spec import PluginTable
-from node.spec.problems import Problems, shown
+from node.spec.problems import SpecProblems, redact_value
 from plugins.option_decoding import decode_options
 
-NEEDED = ("key", "partition", "columns")
+FIELD_OPTIONS = ("key", "partition", "columns")
 """The options of sinks that name fields. In `partition`, a time unit may follow the name."""
 
 
-class Step(NamedTuple):
+class TransformStep(NamedTuple):
     """A transform. `source_field`: see `Transform.source_field`."""
 
     options: Any
     source_field: Callable[[Any, str], str]
 
 
-def step(plugin: type[Transform], table: PluginTable) -> Step:
+def build_step(plugin: type[Transform], table: PluginTable) -> TransformStep:
     """`table`: a transform without errors."""
     options = decode_options(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
-    return Step(options, plugin.source_field)
+    return TransformStep(options, plugin.source_field)
 
 
-def check_fields(steps: Sequence[Step], sink: PluginTable, pointer: str, problems: Problems) -> None:
+def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str, problems: SpecProblems) -> None:
     """Report the fields that a sink needs and that no record has any more."""
-    for option, field in _needed(sink):
+    for option, field in _list_needed_fields(sink):
         try:
-            _trace(steps, field)
+            _trace_field(steps, field)
         except LookupError as error:
             problems.add(
                 f"{pointer}/{option}",
-                f"names the field {shown(field)!r}, which {error.args[0]}",
+                f"names the field {redact_value(field)!r}, which {error.args[0]}",
                 value=field,
                 remedy="name a field that the records have after the transforms",
             )
 
 
-def _needed(sink: PluginTable) -> Iterator[tuple[str, str]]:
-    for option in NEEDED:
+def _list_needed_fields(sink: PluginTable) -> Iterator[tuple[str, str]]:
+    for option in FIELD_OPTIONS:
         names = sink.get(option)
         for name in names if isinstance(names, list) else ():
             if isinstance(name, str):
                 yield option, (name.rpartition(":")[0] or name) if option == "partition" else name
 
 
-def _trace(steps: Sequence[Step], field: str) -> None:
+def _trace_field(steps: Sequence[TransformStep], field: str) -> None:
     """Follow a field back to the source. Raises LookupError if a transform takes it away."""
     for options, source_field in reversed(steps):
         if not (field := source_field(options, field)):

@@ -7,7 +7,7 @@ import msgspec
 DEFAULT_ROOT = "default"
 
 
-class Section(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class RequestBody(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A table that a client sends. Unknown keys are errors."""
 
 

@@ -16,10 +16,10 @@ from collect_node.plugin import Plugin, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
 from collect_node.plugin.tree import is_in_data_dir, is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.spec.effective import program_of
+from node.spec.effective import get_program_name
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
-from node.spec.problems import MASK, Problems, kind, shown
-from node.spec.tenant_grants import grant_remedy, own_folder, owns_secret
+from node.spec.problems import MASK, SpecProblems, describe_type, redact_value
+from node.spec.tenant_grants import explain_grant, get_tenant_folder, owns_secret
 from plugins.option_decoding import (
     HOST_REMEDY,
     OptionErrors,
@@ -31,7 +31,7 @@ from plugins.option_decoding import (
 from plugins.option_renames import has_renames, to_stored_spelling
 from plugins.registry import Registry, UnknownPlugin
 
-LOOKED_AT = 100
+MAX_CHECKED_FILES = 100
 """Files that a submit checks when a pattern matches many."""
 MAX_HINTS = 20
 """Old spellings that are reported for one plugin."""
@@ -42,12 +42,12 @@ MAX_PART = 255
 """Bytes. MAX_PATH and MAX_PART are Linux's PATH_MAX and NAME_MAX; a part with 60,000 brackets took a minute
 to compile.
 """
-MAX_WILD = 32
+MAX_WILDCARD_PARTS = 32
 """Parts with a wildcard. Each costs one level of recursion in the standard library."""
 _SERVER_URL = re.compile(r"[^/?]*/\s*/[^/]")
 """A URL that names a server, unlike `/v1/items` or `file:///data`. Parsers drop tabs and line ends."""
 SINK_MODES = ("append", "replace", "upsert")
-HOST_KEYS = {
+RESERVED_KEYS = {
     "source": frozenset({"plugin"}),
     "transform": frozenset({"plugin"}),
     "sink": frozenset({"plugin", "key", "mode"}),
@@ -76,8 +76,8 @@ class PluginChecker:
         """False as long as no check has asked for the context."""
         return isinstance(self._context, SpecContext)
 
-    def check(
-        self, role: str, table: Any, pointer: str, problems: Problems, *, placed: bool, usage: PluginUsage
+    def check_table(
+        self, role: str, table: Any, pointer: str, problems: SpecProblems, *, placed: bool, usage: PluginUsage
     ) -> type[Plugin] | None:
         """Check one table, and give its options the spelling that the mesh stores. `role`: source, sink or transform.
 
@@ -86,24 +86,24 @@ class PluginChecker:
         if problems.full:
             return None
         if not isinstance(table, dict):
-            problems.add(pointer, f"expected a table, got {kind(table)}")
+            problems.add(pointer, f"expected a table, got {describe_type(table)}")
             return None
-        plugin = self._find(role, table, pointer, problems)
+        plugin = self._find_plugin(role, table, pointer, problems)
         if plugin is None:
             return None
-        given = {key: value for key, value in table.items() if key not in HOST_KEYS[role]}
+        given = {key: value for key, value in table.items() if key not in RESERVED_KEYS[role]}
         try:
             options = decode_options(plugin.Options, given)
         except OptionErrors as error:
             for problem in error.problems:
-                _report(problem, pointer, problems)
+                _report_option_problem(problem, pointer, problems)
             return plugin
         _check_addresses(plugin, options, pointer, problems)
         if not any(map(problems.has_error_at, ("/mode", "/range", "/incremental"))):
             for problem in options.find_ignored(usage):
-                _report(problem, pointer, problems)
+                _report_option_problem(problem, pointer, problems)
         self._check_secrets(plugin, given, options, pointer, problems)
-        self._check_program(program_of(table), f"{pointer}/program", problems)
+        self._check_program(get_program_name(table), f"{pointer}/program", problems)
         self._check_paths(role, plugin, options, pointer, problems, placed=placed)
         if has_renames(plugin.Options):
             stored, old_spellings = to_stored_spelling(plugin.Options, table)
@@ -112,9 +112,11 @@ class PluginChecker:
             problems.hints += [spelling.format_hint(pointer) for spelling in old_spellings[:MAX_HINTS]]
         return plugin
 
-    def check_source(self, table: Any, usage: PluginUsage, problems: Problems, *, placed: bool) -> type[Source] | None:
-        """Like `check`, and also check that the source supports this mode."""
-        plugin = self.check("source", table, "/source", problems, placed=placed, usage=usage)
+    def check_source(
+        self, table: Any, usage: PluginUsage, problems: SpecProblems, *, placed: bool
+    ) -> type[Source] | None:
+        """Like `check_table`, and also check that the source supports this mode."""
+        plugin = self.check_table("source", table, "/source", problems, placed=placed, usage=usage)
         if plugin is None or not issubclass(plugin, Source):
             return None
         modes = plugin.modes
@@ -127,10 +129,10 @@ class PluginChecker:
             )
         return plugin
 
-    def check_sink(self, table: Any, mode: str, pointer: str, problems: Problems, *, placed: bool) -> None:
+    def check_sink(self, table: Any, mode: str, pointer: str, problems: SpecProblems, *, placed: bool) -> None:
         given = table if isinstance(table, dict) else {}
         usage = PluginUsage(str(given.get("mode") or ("upsert" if given.get("key") else "append")))
-        plugin = self.check("sink", table, pointer, problems, placed=placed, usage=usage)
+        plugin = self.check_table("sink", table, pointer, problems, placed=placed, usage=usage)
         if plugin is None:
             return
         _check_sink_keys(plugin, table, pointer, problems, full=mode == "full")
@@ -144,23 +146,23 @@ class PluginChecker:
                 remedy='use mode = "upsert" if the sink supports it, or leave out key',
             )
 
-    def _find(self, role: str, table: PluginTable, pointer: str, problems: Problems) -> type[Plugin] | None:
+    def _find_plugin(self, role: str, table: PluginTable, pointer: str, problems: SpecProblems) -> type[Plugin] | None:
         name = table.get("plugin")
         if not isinstance(name, str):
-            problem = "'plugin' is missing" if name is None else f"expected a string, got {kind(name)}"
-            problems.add(f"{pointer}/plugin", problem, allowed=self.registry.names(KINDS[role]))
+            problem = "'plugin' is missing" if name is None else f"expected a string, got {describe_type(name)}"
+            problems.add(f"{pointer}/plugin", problem, allowed=self.registry.list_names(KINDS[role]))
             return None
-        plugin = self.registry.find(KINDS[role], name)
+        plugin = self.registry.find_plugin(KINDS[role], name)
         if plugin is None:
             self._report_unknown(role, name, pointer, problems)
         return plugin
 
-    def _report_unknown(self, role: str, name: str, pointer: str, problems: Problems) -> None:
+    def _report_unknown(self, role: str, name: str, pointer: str, problems: SpecProblems) -> None:
         try:
             self.registry.get(KINDS[role], name)
         except UnknownPlugin as error:
             if error.reason is None:
-                problems.unknown(f"{pointer}/plugin", KINDS[role], name, error.known)
+                problems.add_unknown_word(f"{pointer}/plugin", KINDS[role], name, error.known)
             else:
                 problems.add(
                     f"{pointer}/plugin",
@@ -170,7 +172,7 @@ class PluginChecker:
                 )
 
     def _check_secrets(
-        self, plugin: type[Plugin], given: PluginTable, options: Any, pointer: str, problems: Problems
+        self, plugin: type[Plugin], given: PluginTable, options: Any, pointer: str, problems: SpecProblems
     ) -> None:
         if not any(isinstance(value, dict | list) for value in given.values()):
             return  # secrets are tables, so there are none
@@ -181,14 +183,14 @@ class PluginChecker:
             if tenant and name not in self.context.secrets and not owns_secret(tenant, name):
                 problems.add(
                     pointer,
-                    f"the tenant {tenant} has no secret {shown(name)!r}",
+                    f"the tenant {tenant} has no secret {redact_value(name)!r}",
                     allowed=sorted(self.context.secrets),
                     remedy=f"name it {tenant}.{name}, and store it: collect secrets set {tenant}.{name} --host HOST",
                 )
             elif name not in self.context.secrets:
                 problems.add(
                     pointer,
-                    f"no live node has the secret {shown(name)!r}",
+                    f"no live node has the secret {redact_value(name)!r}",
                     allowed=sorted(self.context.secrets),
                     remedy=f"store it on the nodes: collect secrets set {name} --host HOST",
                 )
@@ -197,7 +199,7 @@ class PluginChecker:
             if reason is not None:
                 problems.add(pointer, reason, allowed=sorted(allowed), remedy=HOST_REMEDY)
 
-    def _check_program(self, name: str | None, pointer: str, problems: Problems) -> None:
+    def _check_program(self, name: str | None, pointer: str, problems: SpecProblems) -> None:
         if name is not None and self.context.tenant:
             problems.add(pointer, "an isolated tenant cannot run programs", value=name, remedy="use another plugin")
         elif name is not None and name not in self.context.programs:
@@ -211,20 +213,20 @@ class PluginChecker:
             )
 
     def _check_paths(
-        self, role: str, plugin: type[Plugin], options: Any, pointer: str, problems: Problems, *, placed: bool
+        self, role: str, plugin: type[Plugin], options: Any, pointer: str, problems: SpecProblems, *, placed: bool
     ) -> None:
         for path in plugin.list_paths(options):
-            place = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
+            location = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
             root, relative = split_path(path)
-            if (excess := too_long(relative)) is not None:
-                problems.add(place, excess, value=path, remedy="use a shorter path")
+            if (excess := explain_too_long(relative)) is not None:
+                problems.add(location, excess, value=path, remedy="use a shorter path")
             elif placed:
                 continue
             elif root not in self.context.roots:
-                self._unknown_root(root, path, place, problems)
-            elif outside(relative):
+                self._report_unknown_root(root, path, location, problems)
+            elif escapes_root(relative):
                 problems.add(
-                    place,
+                    location,
                     "lies outside its root",
                     value=path,
                     remedy="write it relative to a root: root:relative",
@@ -233,46 +235,46 @@ class PluginChecker:
                 continue
             elif is_in_data_dir(Path(folder, relative)):
                 problems.add(
-                    place,
+                    location,
                     "belongs to a node, so tasks cannot use it",
                     value=path,
                     remedy="use another folder",
                 )
-            elif role == "source" and not exists(folder, relative):
+            elif role == "source" and not may_exist(folder, relative):
                 problems.add(
-                    place,
+                    location,
                     f"there is no such file in the root {root!r}",
                     value=path,
-                    remedy=f"check the path; the root is {self._about_root(root)} of the node that you submit to",
+                    remedy=f"check the path; the root is {self._describe_root(root)} of the node that you submit to",
                 )
             elif issubclass(plugin, Source):
                 self._check_content(plugin, options, (folder, relative), pointer, problems)
-            elif role == "sink" and (obstacle := what_blocks(folder, relative)) is not None:
+            elif role == "sink" and (obstacle := find_unwritable_part(folder, relative)) is not None:
                 problems.add(
-                    place,
+                    location,
                     f"this node cannot write to {obstacle} in the root {root!r}",
                     value=path,
                     remedy="use another path, or give the node's user write access",
                 )
 
-    def _about_root(self, root: str) -> str:
+    def _describe_root(self, root: str) -> str:
         tenant = self.context.tenant
-        return f"the folder {own_folder(tenant)}" if tenant and root == DEFAULT_ROOT else "a folder"
+        return f"the folder {get_tenant_folder(tenant)}" if tenant and root == DEFAULT_ROOT else "a folder"
 
-    def _unknown_root(self, root: str, path: str, place: str, problems: Problems) -> None:
+    def _report_unknown_root(self, root: str, path: str, location: str, problems: SpecProblems) -> None:
         remedy = f"declare [roots.{root}] with its path in node.toml"
         if self.context.tenant and root != DEFAULT_ROOT:
-            remedy += f"; then {grant_remedy(self.context.tenant, 'roots', root)}"
+            remedy += f"; then {explain_grant(self.context.tenant, 'roots', root)}"
         problems.add(
-            place,
-            f"this node has no root {shown(root)!r}",
+            location,
+            f"this node has no root {redact_value(root)!r}",
             value=path,
             allowed=sorted(self.context.roots),
             remedy=remedy,
         )
 
     def _check_content(
-        self, plugin: type[Source], options: Any, where: tuple[str, str], pointer: str, problems: Problems
+        self, plugin: type[Source], options: Any, where: tuple[str, str], pointer: str, problems: SpecProblems
     ) -> None:
         """Let the plugin check the source files on this node; report the first that it refuses.
 
@@ -280,7 +282,7 @@ class PluginChecker:
         """
         if plugin.check_file is Source.check_file:
             return
-        for file in files(*where):
+        for file in list_first_files(*where):
             try:
                 plugin.check_file(options, file)
             except InvalidOption as error:
@@ -296,15 +298,15 @@ class PluginChecker:
                 continue  # the run reports it
 
 
-def _check_addresses(plugin: type[Plugin], options: Any, pointer: str, problems: Problems) -> None:
+def _check_addresses(plugin: type[Plugin], options: Any, pointer: str, problems: SpecProblems) -> None:
     """Refuse URLs with an invalid host, also for plugins that do not check their own."""
     for address in plugin.list_hosts(options):
         try:
             if _SERVER_URL.match(address):
                 check_hosts("url", address)
         except InvalidOption as error:
-            place = f"{pointer}/url" if getattr(options, "url", None) == address else pointer
-            problems.add(place, error.message, value=address, allowed=error.allowed)
+            location = f"{pointer}/url" if getattr(options, "url", None) == address else pointer
+            problems.add(location, error.message, value=address, allowed=error.allowed)
 
 
 def describe_usage(spec: TaskSpec) -> PluginUsage:
@@ -312,7 +314,7 @@ def describe_usage(spec: TaskSpec) -> PluginUsage:
     return PluginUsage(spec.mode, "" if section is None else section.field)
 
 
-def _report(problem: OptionProblem, pointer: str, problems: Problems) -> None:
+def _report_option_problem(problem: OptionProblem, pointer: str, problems: SpecProblems) -> None:
     unknown = problem.message.startswith("is not an option")
     problems.add(
         pointer + problem.pointer,
@@ -323,7 +325,9 @@ def _report(problem: OptionProblem, pointer: str, problems: Problems) -> None:
     )
 
 
-def _check_sink_keys(plugin: type[Plugin], table: PluginTable, pointer: str, problems: Problems, *, full: bool) -> None:
+def _check_sink_keys(
+    plugin: type[Plugin], table: PluginTable, pointer: str, problems: SpecProblems, *, full: bool
+) -> None:
     """Check `key` and `mode` of a sink.
 
     The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
@@ -337,7 +341,7 @@ def _check_sink_keys(plugin: type[Plugin], table: PluginTable, pointer: str, pro
     if mode is None:
         mode = "upsert" if key and "upsert" in modes else "append"
     if not isinstance(mode, str) or mode not in modes:
-        _refuse_mode(mode, modes, table["plugin"], pointer, problems)
+        _report_bad_mode(mode, modes, table["plugin"], pointer, problems)
     elif key and "upsert" not in modes:
         problems.add(
             f"{pointer}/key",
@@ -356,7 +360,7 @@ def _check_sink_keys(plugin: type[Plugin], table: PluginTable, pointer: str, pro
         table["mode"] = mode
 
 
-def _refuse_mode(mode: Any, modes: frozenset[str], plugin: str, pointer: str, problems: Problems) -> None:
+def _report_bad_mode(mode: Any, modes: frozenset[str], plugin: str, pointer: str, problems: SpecProblems) -> None:
     if isinstance(mode, str) and mode in SINK_MODES:
         problems.add(
             f"{pointer}/mode",
@@ -365,23 +369,23 @@ def _refuse_mode(mode: Any, modes: frozenset[str], plugin: str, pointer: str, pr
             allowed=sorted(modes),
         )
     else:
-        problems.unknown(f"{pointer}/mode", "mode", str(mode), modes)
+        problems.add_unknown_word(f"{pointer}/mode", "mode", str(mode), modes)
 
 
-def outside(relative: str) -> bool:
-    """Whether a path leaves the folder that it is relative to."""
+def escapes_root(relative: str) -> bool:
+    """Check whether a path leaves the folder that it is relative to."""
     return relative.startswith("/") or "\0" in relative or ".." in relative.split("/")
 
 
-def too_long(relative: str) -> str | None:
-    """What is too long in a path, or None."""
+def explain_too_long(relative: str) -> str | None:
+    """Say which length limit a path exceeds, or return None."""
     parts = relative.encode("utf-8", "surrogatepass").split(b"/")
     if sum(map(len, parts)) + len(parts) > MAX_PATH:
         return f"is longer than {MAX_PATH} bytes"
     if max(map(len, parts)) > MAX_PART:
         return f"has a part longer than {MAX_PART} bytes"
-    if sum(is_pattern(part) for part in relative.split("/")) > MAX_WILD:
-        return f"has more than {MAX_WILD} parts with a wildcard"
+    if sum(is_pattern(part) for part in relative.split("/")) > MAX_WILDCARD_PARTS:
+        return f"has more than {MAX_WILDCARD_PARTS} parts with a wildcard"
     return None
 
 
@@ -408,16 +412,16 @@ def find_candidates(folder: str, relative: str) -> list[Path] | None:
     matching = [name for name in names if name.startswith(prefix) and name[len(prefix) :].endswith(suffix)]
     if not matching and len(names) == MAX_LISTED:
         return None
-    return [Path(folder, parent, name) for name in matching[:LOOKED_AT]]
+    return [Path(folder, parent, name) for name in matching[:MAX_CHECKED_FILES]]
 
 
-def exists(folder: str, relative: str) -> bool:
-    """Whether a source may exist. A pattern needs one match."""
+def may_exist(folder: str, relative: str) -> bool:
+    """Check whether a source may exist. A pattern needs one match."""
     return find_candidates(folder, relative) != []
 
 
-def files(folder: str, relative: str) -> Iterator[Path]:
-    """The first files that a path or pattern matches, except those that a link leads to outside the folder."""
+def list_first_files(folder: str, relative: str) -> Iterator[Path]:
+    """Yield the first files that a path or pattern matches, except links that lead outside the folder."""
     real = Path(folder).resolve()
     try:
         for file in find_candidates(folder, relative) or ():
@@ -427,12 +431,12 @@ def files(folder: str, relative: str) -> Iterator[Path]:
         return
 
 
-def what_blocks(folder: str, relative: str) -> str | None:
-    """The part of a sink's path that this node cannot write to, or None."""
-    place = Path(folder, relative)
+def find_unwritable_part(folder: str, relative: str) -> str | None:
+    """Return the part of a sink's path that this node cannot write to, or None."""
+    path = Path(folder, relative)
     try:
-        while not place.exists() and place != Path(folder):
-            place = place.parent
+        while not path.exists() and path != Path(folder):
+            path = path.parent
     except OSError:  # the full path is longer than the system allows
         return relative
-    return None if os.access(place, os.W_OK) or not place.exists() else str(place.relative_to(folder))
+    return None if os.access(path, os.W_OK) or not path.exists() else str(path.relative_to(folder))

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
-from node.problems import MOST
+from node.problems import MAX_ERRORS
 
 MASK = "***"
-SHOWN = 200
+MAX_SHOWN_LENGTH = 200
 """Characters of a wrong value that an error repeats."""
 
 _USERINFO = re.compile(r"(?<=://)[^/@\s]+(?=@)")
@@ -27,34 +27,34 @@ class InvalidSpec(Exception):
         self.items = items
 
 
-def nearest(word: str, words: Iterable[str]) -> str | None:
-    """The entry of `words` that `word` was probably meant to be, or None."""
-    found = difflib.get_close_matches(word[:64], sorted(words), n=1, cutoff=0.6)
-    return found[0] if found else None
+def find_closest_word(word: str, words: Iterable[str]) -> str | None:
+    """Return the entry of `words` that `word` was probably meant to be, or None."""
+    matches = difflib.get_close_matches(word[:64], sorted(words), n=1, cutoff=0.6)
+    return matches[0] if matches else None
 
 
-def shown(value: Any) -> Any:
-    """`value` as an error may repeat it: shortened, and without the user and password of a URL."""
+def redact_value(value: Any) -> Any:
+    """Prepare a value for an error message: shorten it, and mask the user and password of a URL."""
     if isinstance(value, str):
         masked = _USERINFO.sub(MASK, value)
-        return masked if len(masked) <= SHOWN else masked[:SHOWN] + "…"
+        return masked if len(masked) <= MAX_SHOWN_LENGTH else masked[:MAX_SHOWN_LENGTH] + "…"
     if isinstance(value, bool | int | float):
         return value
     return None
 
 
-def escape(token: str) -> str:
+def escape_pointer(token: str) -> str:
     """Escape one part of a JSON pointer (RFC 6901)."""
     return token.replace("~", "~0").replace("/", "~1")
 
 
-def kind(value: Any) -> str:
-    """The name of a value's type, for users."""
+def describe_type(value: Any) -> str:
+    """Return the name of a value's type, for users."""
     names = {dict: "a table", list: "a list", str: "a string", bool: "a boolean", type(None): "null"}
     return names.get(type(value), "a number")
 
 
-class Problems:
+class SpecProblems:
     """The first MOST errors of one task, in the order in which they were found."""
 
     def __init__(self) -> None:
@@ -64,60 +64,60 @@ class Problems:
 
     @property
     def full(self) -> bool:
-        return len(self.items) >= MOST
+        return len(self.items) >= MAX_ERRORS
 
     def add(
         self, pointer: str, message: str, *, value: Any = None, allowed: Any = None, remedy: str | None = None
     ) -> None:
         if not self.full:
             self.items.append(
-                ProblemItem(pointer=pointer, message=message, value=shown(value), allowed=allowed, remedy=remedy)
+                ProblemItem(pointer=pointer, message=message, value=redact_value(value), allowed=allowed, remedy=remedy)
             )
 
-    def unknown(self, pointer: str, what: str, word: str, words: Iterable[str]) -> None:
+    def add_unknown_word(self, pointer: str, what: str, word: str, words: Iterable[str]) -> None:
         """Report a word that is not in `words`, and suggest the nearest one."""
         if self.full:
             return
         known = sorted(words)
-        guess = nearest(word, known)
+        guess = find_closest_word(word, known)
         self.add(
             pointer,
-            f"unknown {what} {shown(word)!r}",
+            f"unknown {what} {redact_value(word)!r}",
             value=word,
             allowed=known,
             remedy=f"did you mean {guess!r}?" if guess else None,
         )
 
-    def unknown_key(self, pointer: str, key: str, keys: Iterable[str]) -> None:
+    def add_unknown_key(self, pointer: str, key: str, keys: Iterable[str]) -> None:
         """Report an unknown key. Its value is not repeated: it may be a secret under a misspelt name."""
         if self.full:
             return
         known = sorted(keys)
-        guess = nearest(key, known)
+        guess = find_closest_word(key, known)
         remedy = f"did you mean {guess!r}?" if guess else "remove it"
-        self.add(f"{pointer}/{escape(key)}", f"unknown key {shown(key)!r}", allowed=known, remedy=remedy)
+        self.add(f"{pointer}/{escape_pointer(key)}", f"unknown key {redact_value(key)!r}", allowed=known, remedy=remedy)
 
     def has_error_at(self, pointer: str) -> bool:
-        """Whether an error at or below `pointer` was already reported."""
+        """Check whether an error at or below `pointer` was already reported."""
         if not self.items:
             return False
         return any(item.pointer == pointer or item.pointer.startswith(pointer + "/") for item in self.items)
 
-    def raise_any(self) -> None:
+    def raise_if_any(self) -> None:
         if self.items:
             raise InvalidSpec(self.items)
 
 
-def differences(before: Any, after: Any, pointer: str = "") -> dict[str, tuple[Any, Any]]:
+def diff_specs(before: Any, after: Any, pointer: str = "") -> dict[str, tuple[Any, Any]]:
     """Compare two specs. Returns JSON pointer -> (value before, value after). A missing field counts as None."""
     if isinstance(before or after, dict) and isinstance(after or {}, dict):
         before, after = before or {}, after or {}
-        pairs = [(escape(name), before.get(name), after.get(name)) for name in sorted({*before, *after})]
+        pairs = [(escape_pointer(name), before.get(name), after.get(name)) for name in sorted({*before, *after})]
     elif isinstance(before, list) and isinstance(after, list):
-        pairs = [(str(at), *pair) for at, pair in enumerate(itertools.zip_longest(before, after))]
+        pairs = [(str(index), *pair) for index, pair in enumerate(itertools.zip_longest(before, after))]
     else:
         return {} if before == after else {pointer: (before, after)}
     changes: dict[str, tuple[Any, Any]] = {}
     for name, old, new in pairs:
-        changes |= differences(old, new, f"{pointer}/{name}")
+        changes |= diff_specs(old, new, f"{pointer}/{name}")
     return changes

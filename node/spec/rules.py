@@ -11,17 +11,17 @@ import msgspec
 from collect_node.plugin import ordering
 from collect_node.schema.spec import TaskSpec
 from node.spec.model import SpecContext
-from node.spec.problems import Problems
-from node.spec.schedule import EVERY, MAX_INTERVAL, check_schedule, zone
+from node.spec.problems import SpecProblems
+from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
 
-PAUSE_NEEDS = 3
+MIN_PAUSE_REPLICAS = 3
 """Replicas that `on_partition = "pause"` needs. With two, no side of a partition has a majority."""
 
 
-def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Problems) -> None:
+def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
     """Check everything except plugins."""
     if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
@@ -38,13 +38,17 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Pr
     drop_defaults(spec)
 
 
-def _check_ignored(spec: TaskSpec, problems: Problems) -> None:
+def _check_ignored(spec: TaskSpec, problems: SpecProblems) -> None:
     """Refuse keys that another key, or the lack of one, leaves without effect."""
     if spec.schedule is None and not problems.has_error_at("/schedule"):
         for name in ("timezone", "overlap", "catch_up"):
             if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
                 problems.add(f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}")
-    elif (spec.schedule or "").startswith(EVERY) and spec.timezone != "UTC" and not problems.has_error_at("/timezone"):
+    elif (
+        (spec.schedule or "").startswith(INTERVAL_PREFIX)
+        and spec.timezone != "UTC"
+        and not problems.has_error_at("/timezone")
+    ):
         problems.add("/timezone", "has no effect on an interval", remedy='remove it, or use cron, such as "0 6 * * *"')
     if not spec.errors.dead_letters and spec.errors.max not in (0, _DEFAULTS["errors"].max):
         problems.add(
@@ -61,22 +65,23 @@ def _check_ignored(spec: TaskSpec, problems: Problems) -> None:
         )
 
 
-def _check_voters(spec: TaskSpec, context: SpecContext, problems: Problems) -> None:
+def _check_voters(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
     """Require enough voting replicas in the task's home region: the region it is pinned to, otherwise this one."""
     pin = spec.placement.region
     voters = context.voters if pin is None else context.voters_in.get(pin, context.voters)
-    if voters >= PAUSE_NEEDS:
+    if voters >= MIN_PAUSE_REPLICAS:
         return
     several = len(context.voters_in) > 1
     here = "this region" if several else "this mesh"
     where = here if pin is None else f"region {pin}"
-    elsewhere = f", pin it to a region that has {PAUSE_NEEDS}" if several else ""
+    elsewhere = f", pin it to a region that has {MIN_PAUSE_REPLICAS}" if several else ""
     problems.add(
         "/on_partition",
-        f"needs {PAUSE_NEEDS} replicas, so that one side of a partition has a majority; {where} has {voters}",
+        f"needs {MIN_PAUSE_REPLICAS} replicas, so that one side of a partition has a majority; {where} has {voters}",
         value="pause",
         allowed=["continue"],
-        remedy=f"add nodes until there are {PAUSE_NEEDS}, with state.replicas at {PAUSE_NEEDS} or more{elsewhere}, "
+        remedy=f"add nodes until there are {MIN_PAUSE_REPLICAS}, "
+        f"with state.replicas at {MIN_PAUSE_REPLICAS} or more{elsewhere}, "
         'or use "continue"',
     )
 
@@ -88,17 +93,17 @@ def drop_defaults(spec: TaskSpec) -> None:
             setattr(spec, name, default)
 
 
-def _check_schedule(spec: TaskSpec, problems: Problems) -> None:
+def _check_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.schedule is not None:
-        _parse(check_schedule, spec.schedule, "/schedule", problems)
-    _parse(zone, spec.timezone, "/timezone", problems)
+        _parse_or_report(check_schedule, spec.schedule, "/schedule", problems)
+    _parse_or_report(load_timezone, spec.timezone, "/timezone", problems)
     if spec.spread and spec.schedule is None:
         problems.add("/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread")
     elif spec.spread and spec.spread > MAX_INTERVAL:
         problems.add("/spread", "is too long", value=spec.spread, allowed="at most 366d")
 
 
-def _check_mode(spec: TaskSpec, problems: Problems) -> None:
+def _check_mode(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.mode == "range" and spec.range is None:
         require_section("range", problems)
     for mode in ("incremental", "range"):
@@ -107,25 +112,25 @@ def _check_mode(spec: TaskSpec, problems: Problems) -> None:
             problems.add("/" + mode, f'[{mode}] has no meaning in mode "{spec.mode}"', remedy=f'set mode = "{mode}"')
 
 
-def require_section(mode: str, problems: Problems) -> None:
+def require_section(mode: str, problems: SpecProblems) -> None:
     if not problems.has_error_at("/" + mode):
         problems.add("/" + mode, f'mode "{mode}" needs the table [{mode}]', remedy=f"add [{mode}] with its field")
 
 
-def _check_range(spec: TaskSpec, problems: Problems) -> None:
+def _check_range(spec: TaskSpec, problems: SpecProblems) -> None:
     section = spec.range
     assert section is not None
     for pointer, value in (("/range/from", section.from_), ("/range/to", section.to)):
         _check_bound(pointer, value, problems)
     if problems.has_error_at("/range"):
         return
-    ends = _parse(lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems)
+    ends = _parse_or_report(lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems)
     if ends is None:
         return
     if ends[0] == ends[1]:
         problems.add("/range/to", "equals from; the range [from, to) is empty", value=section.to)
     if section.step is not None:
-        _parse(
+        _parse_or_report(
             lambda step: ordering.split_range(section.from_, section.to, step),
             section.step,
             "/range/step",
@@ -134,7 +139,7 @@ def _check_range(spec: TaskSpec, problems: Problems) -> None:
     section.from_, section.to = ordering.to_canonical(section.from_), ordering.to_canonical(section.to)
 
 
-def _check_incremental(spec: TaskSpec, problems: Problems) -> None:
+def _check_incremental(spec: TaskSpec, problems: SpecProblems) -> None:
     section = spec.incremental
     assert section is not None
     if section.start is not None:
@@ -151,22 +156,22 @@ def _check_incremental(spec: TaskSpec, problems: Problems) -> None:
         )
 
 
-def _check_bound(pointer: str, value: Any, problems: Problems) -> None:
+def _check_bound(pointer: str, value: Any, problems: SpecProblems) -> None:
     if ordering.to_sort_key(value) is None:
         problems.add(pointer, "must be an instant (RFC 3339), a number or text", value=value)
 
 
-def _check_placement(spec: TaskSpec, context: SpecContext, problems: Problems) -> None:
+def _check_placement(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
     placement = spec.placement
     for index, node in enumerate(placement.nodes):
         if node not in context.nodes:
-            problems.unknown(f"/placement/nodes/{index}", "node", node, context.nodes)
+            problems.add_unknown_word(f"/placement/nodes/{index}", "node", node, context.nodes)
     if placement.region is not None and context.regions and placement.region not in context.regions:
-        problems.unknown("/placement/region", "region", placement.region, context.regions)
+        problems.add_unknown_word("/placement/region", "region", placement.region, context.regions)
 
 
-def _parse(parse: Callable[[Any], T], value: Any, pointer: str, problems: Problems) -> T | None:
-    """The parsed value. If `parse` refuses it, report why and return None."""
+def _parse_or_report(parse: Callable[[Any], T], value: Any, pointer: str, problems: SpecProblems) -> T | None:
+    """Return the parsed value. If `parse` refuses it, report why and return None."""
     try:
         return parse(value)
     except ValueError as error:

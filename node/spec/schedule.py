@@ -17,31 +17,31 @@ from cronsim import CronSim, CronSimError
 
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import ForecastRange
-from node.spec.units import duration
+from node.spec.units import parse_duration
 
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'
-EVERY = "every "
+INTERVAL_PREFIX = "every "
 MIN_INTERVAL = 1.0
 """Seconds. A shorter interval would be less than a run takes."""
 MAX_INTERVAL = 366 * 86400.0
 """Seconds. Use cron beyond a year; the limit also keeps the arithmetic within datetime's range."""
 
-RESERVE = 1.5
+SAFETY_FACTOR = 1.5
 """Factor on a prediction's high end, because one run in ten takes longer than that. See `make bench
 ONLY=scheduling`.
 """
 
-REMEMBERED = 4096
+MAX_CACHED_SCHEDULES = 4096
 """Schedules whose next instant is cached. Many tasks share a schedule, and each asks every minute."""
-_found: dict[tuple[str, str], tuple[datetime, datetime]] = {}
+_next_instants: dict[tuple[str, str], tuple[datetime, datetime]] = {}
 """(schedule, time zone) -> (an instant, the next instant of the schedule after it)."""
 
 
 @functools.lru_cache(maxsize=1024)
 def check_schedule(schedule: str) -> None:
     """Raise ValueError with the reason if `schedule` is invalid or never occurs."""
-    if schedule.startswith(EVERY):
-        interval(schedule)
+    if schedule.startswith(INTERVAL_PREFIX):
+        parse_interval(schedule)
         return
     if len(schedule.split()) != 5:
         raise ValueError(f"{schedule!r} is not {SCHEDULE_FORM}")
@@ -54,73 +54,73 @@ def check_schedule(schedule: str) -> None:
 
 
 @functools.lru_cache(maxsize=1024)
-def interval(schedule: str) -> float:
-    """Seconds between the runs of an "every ..." schedule."""
-    seconds = duration(schedule.removeprefix(EVERY))
+def parse_interval(schedule: str) -> float:
+    """Return seconds between the runs of an "every ..." schedule."""
+    seconds = parse_duration(schedule.removeprefix(INTERVAL_PREFIX))
     if not MIN_INTERVAL <= seconds <= MAX_INTERVAL:
         raise ValueError(f"{schedule!r}: an interval is at least 1s and at most 366d")
     return seconds
 
 
 @functools.lru_cache(maxsize=1024)
-def zone(name: str) -> ZoneInfo:
-    """The time zone with this IANA name. Raises ValueError if there is none."""
+def load_timezone(name: str) -> ZoneInfo:
+    """Return the time zone with this IANA name. Raises ValueError if there is none."""
     try:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
         raise ValueError(f"unknown time zone {name!r}") from None
 
 
-def next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
+def find_next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
     """The first instant of `schedule` after `after`, in UTC.
 
     `after` must have a time zone. Raises ValueError like `check_schedule`.
     """
-    if schedule.startswith(EVERY):
-        return _next_interval(interval(schedule), after)
-    found = _found.get((schedule, timezone))
-    if found is not None and found[0] <= after < found[1]:
-        return found[1]
-    following = _next_in_cron(schedule, timezone, after)
-    if len(_found) >= REMEMBERED:
-        _found.clear()
-    same = found is not None and found[1] == following
-    _found[schedule, timezone] = (min(after, found[0]) if same and found else after, following)
+    if schedule.startswith(INTERVAL_PREFIX):
+        return _find_next_interval(parse_interval(schedule), after)
+    cached = _next_instants.get((schedule, timezone))
+    if cached is not None and cached[0] <= after < cached[1]:
+        return cached[1]
+    following = _find_next_in_cron(schedule, timezone, after)
+    if len(_next_instants) >= MAX_CACHED_SCHEDULES:
+        _next_instants.clear()
+    same = cached is not None and cached[1] == following
+    _next_instants[schedule, timezone] = (min(after, cached[0]) if same and cached else after, following)
     return following
 
 
-def start_delay(spec: TaskSpec, task: object, seconds: ForecastRange | None = None) -> int:
+def compute_start_delay(spec: TaskSpec, task: object, seconds: ForecastRange | None = None) -> int:
     """The task's delay within `spread`, in seconds. It is derived from the task's name, or else its id.
 
     A deadline narrows the spread, so that a run of the predicted `seconds` ends in time.
     """
     spread = spec.spread or 0.0
     if (deadline := spec.expect.deadline) is not None:
-        spread = min(spread, max(0.0, deadline - RESERVE * seconds.high) if seconds else deadline / 2)
+        spread = min(spread, max(0.0, deadline - SAFETY_FACTOR * seconds.high) if seconds else deadline / 2)
     digest = hashlib.blake2b(f"{spec.tenant}/{spec.name or task}".encode(), digest_size=4).digest()
     return int(spread * int.from_bytes(digest) / 2**32)
 
 
-def first_start(spec: TaskSpec, now: datetime) -> datetime:
-    """When a task first runs if it is submitted now."""
+def find_first_start(spec: TaskSpec, now: datetime) -> datetime:
+    """Return when a task first runs if it is submitted now."""
     assert spec.schedule is not None
-    delay = timedelta(seconds=start_delay(spec, None))
-    return next_instant(spec.schedule, spec.timezone, now - delay) + delay
+    delay = timedelta(seconds=compute_start_delay(spec, None))
+    return find_next_instant(spec.schedule, spec.timezone, now - delay) + delay
 
 
-def _next_in_cron(schedule: str, timezone: str, after: datetime) -> datetime:
+def _find_next_in_cron(schedule: str, timezone: str, after: datetime) -> datetime:
     check_schedule(schedule)
     # In a repeated hour the library returns the first of the two instants, which may be in the past.
-    instants = (at.astimezone(UTC) for at in CronSim(schedule, after.astimezone(zone(timezone))))
+    instants = (at.astimezone(UTC) for at in CronSim(schedule, after.astimezone(load_timezone(timezone))))
     return next(at for at in instants if at > after)
 
 
-def _next_interval(seconds: float, after: datetime) -> datetime:
+def _find_next_interval(seconds: float, after: datetime) -> datetime:
     step = timedelta(seconds=seconds)
     epoch = datetime(1970, 1, 1, tzinfo=UTC)
     return epoch + ((after.astimezone(UTC) - epoch) // step + 1) * step
 
 
-def instant_name(ms: int) -> str:
-    """An instant in UTC as text. It begins the id of a run; for a scheduled run it is the whole id."""
+def format_run_instant(ms: int) -> str:
+    """Format an instant in UTC as the start of a run id. For a scheduled run it is the whole id."""
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")

@@ -10,19 +10,19 @@ from typing import Any
 
 from collect_node.schema.spec import MAX_SINKS, PluginTable, TaskSpec
 from node.spec.model import split_path
-from node.spec.problems import Problems, escape, shown
+from node.spec.problems import SpecProblems, escape_pointer, redact_value
 
-PLACES = (
+DESTINATION_OPTIONS = (
     "program", "url", "path", "schema", "table", "collection", "exchange", "routing_key", "hash", "list", "stream",
 )  # fmt: skip
-"""Options of sinks that name a place."""
+"""Options of sinks that say where they write."""
 
 
 def split_sinks(table: Any) -> dict[str, Any]:
     """The tasks that a task file stands for, each under the JSON pointer of its sink. Raises InvalidSpec."""
     if not isinstance(table, dict) or "sinks" not in table:
         return {"/sink": table}
-    problems = Problems()
+    problems = SpecProblems()
     name, sinks = table.get("name"), table["sinks"]
     if not isinstance(name, str):
         problems.add("/name", "a task with 'sinks' needs a name", value=name, remedy='add name = "..."')
@@ -30,28 +30,28 @@ def split_sinks(table: Any) -> dict[str, Any]:
         problems.add("/sink", "a task has either 'sink' or 'sinks'", remedy="remove one of them")
     if not isinstance(sinks, dict) or not 1 <= len(sinks) <= MAX_SINKS:
         problems.add("/sinks", f"must hold 1 to {MAX_SINKS} tables", remedy="add [sinks.NAME] with its plugin")
-    problems.raise_any()
+    problems.raise_if_any()
     common = {key: value for key, value in table.items() if key != "sinks"}
     return {
-        f"/sinks/{escape(sink)}": {**common, "name": f"{name}.{sink}", "sink": options}
+        f"/sinks/{escape_pointer(sink)}": {**common, "name": f"{name}.{sink}", "sink": options}
         for sink, options in sinks.items()
     }
 
 
-def destinations(spec: TaskSpec, folders: Mapping[str, str]) -> list[str]:
+def describe_destinations(spec: TaskSpec, folders: Mapping[str, str]) -> list[str]:
     """For each sink, the plugin and the places that its options name. `folders`: root name -> absolute path.
 
     The paths of an isolated task stay relative: a tenant must not learn the folders of the host.
     """
-    return [_destination(sink, {} if spec.isolated else folders) for sink in spec.sink]
+    return [_describe_destination(sink, {} if spec.isolated else folders) for sink in spec.sink]
 
 
-def _destination(sink: PluginTable, folders: Mapping[str, str]) -> str:
-    named = [(name, sink[name]) for name in PLACES if isinstance(sink.get(name), str)]
-    places = [_absolute(value, folders) if name == "path" else value for name, value in named]
-    return " ".join([sink["plugin"], *(str(shown(place)) for place in places)])
+def _describe_destination(sink: PluginTable, folders: Mapping[str, str]) -> str:
+    named = [(name, sink[name]) for name in DESTINATION_OPTIONS if isinstance(sink.get(name), str)]
+    places = [_to_absolute_path(value, folders) if name == "path" else value for name, value in named]
+    return " ".join([sink["plugin"], *(str(redact_value(place)) for place in places)])
 
 
-def _absolute(path: str, folders: Mapping[str, str]) -> str:
+def _to_absolute_path(path: str, folders: Mapping[str, str]) -> str:
     root, relative = split_path(path)
     return str(Path(folders[root], relative)) if root in folders and "://" not in path else path

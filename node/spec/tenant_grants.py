@@ -16,17 +16,17 @@ DEFAULT = "default"
 """The name of a tenant, and of a root."""
 
 
-def own_folder(tenant: str) -> str:
-    """The tenant's folder, relative to the node's default root."""
+def get_tenant_folder(tenant: str) -> str:
+    """Return the tenant's folder, relative to the node's default root."""
     return f"tenants/{tenant}"
 
 
-def folders_for(tenant: str, policy: TenantPolicy, folders: Mapping[str, str | Path]) -> dict[str, Path]:
-    """Root -> folder. The tenant's own folder takes the place of the default root."""
-    found = {name: Path(folders[name]) for name in policy.roots if name in folders}
+def list_tenant_folders(tenant: str, policy: TenantPolicy, folders: Mapping[str, str | Path]) -> dict[str, Path]:
+    """Map each root of the tenant to its folder. The tenant's own folder replaces the default root."""
+    granted = {name: Path(folders[name]) for name in policy.roots if name in folders}
     if DEFAULT in folders:
-        found[DEFAULT] = Path(folders[DEFAULT], own_folder(tenant))
-    return found
+        granted[DEFAULT] = Path(folders[DEFAULT], get_tenant_folder(tenant))
+    return granted
 
 
 def owns_secret(tenant: str, name: str) -> bool:
@@ -37,18 +37,18 @@ def may_use_secret(tenant: str, policy: TenantPolicy, name: str) -> bool:
     return owns_secret(tenant, name) or name in policy.secrets
 
 
-def context_for(tenant: str, policy: TenantPolicy, context: SpecContext) -> SpecContext:
-    """The context without other tenants' roots and secrets, so that no error names them."""
+def restrict_context(tenant: str, policy: TenantPolicy, context: SpecContext) -> SpecContext:
+    """Return the context without other tenants' roots and secrets, so that no error names them."""
     secrets = frozenset(name for name in context.secrets if may_use_secret(tenant, policy, name))
     return msgspec.structs.replace(
         context,
         tenant=tenant,
         roots={name: shared for name, shared in context.roots.items() if name in (DEFAULT, *policy.roots)},
-        folders={name: str(folder) for name, folder in folders_for(tenant, policy, context.folders).items()},
+        folders={name: str(folder) for name, folder in list_tenant_folders(tenant, policy, context.folders).items()},
         secrets=secrets,
         bindings=[binding for binding in context.bindings if binding[0] in secrets],
     )
 
 
-def grant_remedy(tenant: str, key: str, value: str) -> str:
+def explain_grant(tenant: str, key: str, value: str) -> str:
     return f"an admin of the mesh allows it with `collect tenant set {tenant} {key}+={value}`"

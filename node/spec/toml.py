@@ -7,7 +7,7 @@ from typing import Any
 
 from node.spec.check import MAX_BYTES
 
-MOST = 65_536
+MAX_VALUES = 65_536
 """Values in one task. A node refuses larger tasks."""
 
 
@@ -16,7 +16,7 @@ def parse_toml(text: bytes) -> Any:
     if len(text) > MAX_BYTES:
         raise ValueError(f"too long: a task has at most {MAX_BYTES:,} bytes")
     try:
-        return plain(tomllib.loads(text.decode()))
+        return to_json_types(tomllib.loads(text.decode()))
     except UnicodeDecodeError as error:
         reason = f"byte {error.start} is not UTF-8"
     except RecursionError:
@@ -26,22 +26,22 @@ def parse_toml(text: bytes) -> Any:
     raise ValueError(f"not TOML: {reason}") from None
 
 
-def plain(value: Any) -> Any:
+def to_json_types(value: Any) -> Any:
     """`value` with JSON types only. Instants become RFC 3339 in UTC; dates and local times keep their text.
 
     Raises ValueError if there are too many values: nested YAML aliases can expand a few lines to billions.
     """
-    return _plain(value, iter(range(MOST)))
+    return _convert_value(value, iter(range(MAX_VALUES)))
 
 
-def _plain(value: Any, places: Iterator[int]) -> Any:
-    """`places`: one for each value."""
-    if next(places, None) is None:
-        raise ValueError(f"a task has more than {MOST:,} values; an alias counts each time it is used")
+def _convert_value(value: Any, budget: Iterator[int]) -> Any:
+    """`budget` yields once for each value that may still be converted."""
+    if next(budget, None) is None:
+        raise ValueError(f"a task has more than {MAX_VALUES:,} values; an alias counts each time it is used")
     if isinstance(value, dict):
-        return {str(key): _plain(inner, places) for key, inner in value.items()}
+        return {str(key): _convert_value(inner, budget) for key, inner in value.items()}
     if isinstance(value, list):
-        return [_plain(inner, places) for inner in value]
+        return [_convert_value(inner, budget) for inner in value]
     if isinstance(value, dt.datetime) and value.tzinfo is not None:
         return value.astimezone(dt.UTC).isoformat().replace("+00:00", "Z")
     return value.isoformat() if isinstance(value, dt.date | dt.time) else value

@@ -7,7 +7,7 @@ import math
 import re
 from typing import Any
 
-from node.spec.problems import Problems
+from node.spec.problems import SpecProblems
 
 SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0}
 BYTES = {
@@ -22,7 +22,7 @@ BYTES = {
     "gib": 1 << 30,
     "tib": 1 << 40,
 }
-PER = {"ms": 0.001, "s": 1.0, "sec": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+RATE_PERIODS = {"ms": 0.001, "s": 1.0, "sec": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 
 DURATION_FORM = 'a duration such as "250ms", "5s", "10m", "2h", "1d" (or a number of seconds)'
 SIZE_FORM = 'a size such as "64MiB", "500kB" (or a number of bytes)'
@@ -37,47 +37,47 @@ _SIZE = re.compile(r"(\d+(?:\.\d+)?)\s*([a-z]*)", re.ASCII)
 _RATE = re.compile(r"(\d+(?:\.\d+)?)\s*/\s*([a-z]+)", re.ASCII)
 
 
-def duration(value: str | float) -> float:
+def parse_duration(value: str | float) -> float:
     """Convert a duration to seconds. Parts add up ("1h30m"); numbers are seconds. Never negative."""
     if not isinstance(value, str):
-        return _number(value, DURATION_FORM)
+        return _check_number(value, DURATION_FORM)
     text = value.strip()
     if not _DURATION.fullmatch(text):
         raise ValueError(f"{value!r} is not {DURATION_FORM}")
-    return _number(sum(float(number) * SECONDS[unit] for number, unit in _PART.findall(text)), DURATION_FORM)
+    return _check_number(sum(float(number) * SECONDS[unit] for number, unit in _PART.findall(text)), DURATION_FORM)
 
 
-def duration_text(seconds: float) -> str:
-    """For people: "0.25 s", "90 s", "12.5 min"."""
+def format_duration(seconds: float) -> str:
+    """Format a duration for people: "0.25 s", "90 s", "12.5 min"."""
     for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:
             return f"{round(seconds / length, 1):g} {unit}"
     return f"{round(seconds, 2):.3g} s"
 
 
-def size(value: str | float) -> int:
+def parse_size(value: str | float) -> int:
     """Convert a size to bytes. kB is 1000, KiB is 1024; numbers are bytes."""
     if not isinstance(value, str):
-        return int(_number(value, SIZE_FORM))
+        return int(_check_number(value, SIZE_FORM))
     match = _SIZE.fullmatch(value.strip().lower())
     if match is None or match[2] not in BYTES:
         raise ValueError(f"{value!r} is not {SIZE_FORM}")
-    return int(_number(float(match[1]) * BYTES[match[2]], SIZE_FORM))
+    return int(_check_number(float(match[1]) * BYTES[match[2]], SIZE_FORM))
 
 
-def rate(value: str | float) -> float:
+def parse_rate(value: str | float) -> float:
     """Convert a rate to units per second. Numbers are per second. Always above zero."""
     if isinstance(value, str):
         match = _RATE.fullmatch(value.strip().lower())
-        if match is None or match[2] not in PER:
+        if match is None or match[2] not in RATE_PERIODS:
             raise ValueError(f"{value!r} is not {RATE_FORM}")
-        value = float(match[1]) / PER[match[2]]
-    if _number(value, RATE_FORM) == 0:
+        value = float(match[1]) / RATE_PERIODS[match[2]]
+    if _check_number(value, RATE_FORM) == 0:
         raise ValueError("a rate must be above zero; to stop a task, pause it")
     return float(value)
 
 
-def _number(value: float, form: str) -> float:
+def _check_number(value: float, form: str) -> float:
     try:
         number = math.nan if isinstance(value, bool) else float(value)
     except OverflowError:  # an integer too large for a float
@@ -87,30 +87,30 @@ def _number(value: float, form: str) -> float:
     return number
 
 
-AMOUNTS = {
-    "rate": rate,
-    "batch_bytes": size,
-    **dict.fromkeys(("timeout", "delay", "max_delay", "lag", "expires", "ttl", "deadline", "spread"), duration),
+AMOUNT_PARSERS = {
+    "rate": parse_rate,
+    "batch_bytes": parse_size,
+    **dict.fromkeys(("timeout", "delay", "max_delay", "lag", "expires", "ttl", "deadline", "spread"), parse_duration),
 }
 
 
-def with_numbers(table: Any, problems: Problems, pointer: str = "") -> Any:
-    """The table with a number in place of each amount, also in its sections. A wrong amount is reported and left out.
+def parse_amounts(table: Any, problems: SpecProblems, pointer: str = "") -> Any:
+    """Replace each duration, size and rate in the table and its sections by a number. Report and omit invalid ones.
 
     `table`: any decoded JSON value; only tables are changed.
     """
     if not isinstance(table, dict):
         return table
-    found = dict(table)
+    parsed = dict(table)
     for key, value in table.items():
         if key in SECTIONS:
-            found[key] = with_numbers(value, problems, f"{pointer}/{key}")
-        elif key in AMOUNTS and isinstance(value, str | int | float) and not isinstance(value, bool):
+            parsed[key] = parse_amounts(value, problems, f"{pointer}/{key}")
+        elif key in AMOUNT_PARSERS and isinstance(value, str | int | float) and not isinstance(value, bool):
             try:
-                found[key] = AMOUNTS[key](value)
-                if key in ("timeout", "deadline", "batch_bytes") and not found[key]:
+                parsed[key] = AMOUNT_PARSERS[key](value)
+                if key in ("timeout", "deadline", "batch_bytes") and not parsed[key]:
                     raise ValueError("must be above zero; leave it out for no limit")
             except ValueError as error:
                 problems.add(f"{pointer}/{key}", str(error), value=value)
-                del found[key]
-    return found
+                del parsed[key]
+    return parsed

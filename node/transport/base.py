@@ -1,11 +1,11 @@
-"""`Transport`: the contract of every plane. `Inlet`: reads a receiving ROUTER socket on an asyncio loop.
+"""`Transport`: the contract of every plane. `SocketReader`: reads a receiving ROUTER socket on an asyncio loop.
 
 Messages are whole, bounded in size and delivered at most once. Between two nodes they keep their order while a
 connection lasts. The receiver sees an authenticated sender. `send` returns whether the message was queued,
 never whether it arrived.
 
-ZMQ_FD is edge-triggered: after a wake-up, `Inlet` must read until EAGAIN, or the rest stays unread until the next
-message. If it stops earlier, at its budget or after an exception, it schedules the next read itself.
+ZMQ_FD is edge-triggered: after a wake-up, `SocketReader` must read until EAGAIN, or the rest stays unread until the
+next message. If it stops earlier, at its budget or after an exception, it schedules the next read itself.
 """
 
 import asyncio
@@ -24,14 +24,14 @@ SyncContext: TypeAlias = "zmq.Context[zmq.Socket[bytes]]"
 OnMessage = Callable[[NodeId, bytes], None]
 """(sender, payload), called on the plane's loop; it must not block."""
 
-CONTROL_MESSAGE = 64 * 1024
+MAX_CONTROL_BYTES = 64 * 1024
 CONTROL_HWM = 100
-BULK_MESSAGE = 8 * 1024 * 1024
+MAX_BULK_BYTES = 8 * 1024 * 1024
 BULK_HWM = 256
 
-BUDGET = 500
+MAX_READS_PER_TURN = 500
 """Messages read in one turn of the loop."""
-SLICE = 0.004
+MAX_READ_SECONDS = 0.004
 """Seconds of reading in one turn of the loop. A message takes 5 us, or milliseconds if it has envelopes."""
 Deliver = Callable[[bytes, zmq.Frame], None]
 """(routing id, payload frame)"""
@@ -42,7 +42,7 @@ class CannotBind(Exception):
     """A socket cannot listen on an address. The message names the address, the reason and the remedy."""
 
 
-class TooLarge(ValueError):
+class MessageTooLarge(ValueError):
     """A payload is larger than the plane allows. This is the caller's fault; nothing was sent."""
 
 
@@ -77,7 +77,7 @@ class Transport(Protocol):
     def close(self) -> None: ...
 
 
-class Inlet:
+class SocketReader:
     """Reads messages of one payload frame. Drops all others."""
 
     def __init__(self, socket: SyncSocket, deliver: Deliver) -> None:
@@ -88,8 +88,8 @@ class Inlet:
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(self._socket.fileno(), self._wake)
-        self._again()  # no event comes for messages that arrived before
+        self._loop.add_reader(self._socket.fileno(), self._on_readable)
+        self._schedule_read()  # no event comes for messages that arrived before
 
     def stop(self) -> None:
         if self._loop is None:
@@ -102,28 +102,28 @@ class Inlet:
 
     def drain(self) -> None:
         """Deliver everything that has arrived."""
-        while self._read(BUDGET):
+        while self._read_messages(MAX_READS_PER_TURN):
             pass
 
-    def _wake(self) -> None:
+    def _on_readable(self) -> None:
         more = True
         try:
-            more = self._read(BUDGET)
+            more = self._read_messages(MAX_READS_PER_TURN)
         finally:
             if more:
-                self._again()
+                self._schedule_read()
 
-    def _again(self) -> None:
+    def _schedule_read(self) -> None:
         if self._loop is not None and self._pending is None:
-            self._pending = self._loop.call_soon(self._resume)
+            self._pending = self._loop.call_soon(self._resume_reading)
 
-    def _resume(self) -> None:
+    def _resume_reading(self) -> None:
         self._pending = None
-        self._wake()
+        self._on_readable()
 
-    def _read(self, budget: int) -> bool:
-        """Deliver up to `budget` messages, or for `SLICE` seconds. Returns whether there may be more."""
-        receive, end = self._socket.recv, time.monotonic() + SLICE
+    def _read_messages(self, budget: int) -> bool:
+        """Deliver up to `budget` messages, or for `MAX_READ_SECONDS` seconds. Returns whether there may be more."""
+        receive, end = self._socket.recv, time.monotonic() + MAX_READ_SECONDS
         for _ in range(budget):
             if self._socket.closed:
                 return False
@@ -133,14 +133,14 @@ class Inlet:
                 return False
             frame = receive(zmq.NOBLOCK, copy=False)
             if frame.more:
-                self._skip()
+                self._skip_frames()
             else:
                 self._deliver(route, frame)
             if time.monotonic() > end:
                 break
         return True
 
-    def _skip(self) -> None:
+    def _skip_frames(self) -> None:
         while self._socket.getsockopt(zmq.RCVMORE):
             self._socket.recv(zmq.NOBLOCK)
 
@@ -158,11 +158,11 @@ class Backoff(Generic[Key]):
         self._cap = cap
         self._waits: dict[Key, tuple[float, float]] = {}  # delay, until
 
-    def ready(self, key: Key, now: float) -> bool:
-        """Whether to try now. True for a key that has not failed."""
+    def is_ready(self, key: Key, now: float) -> bool:
+        """Check whether to try now. True for a key that has not failed."""
         return now >= self._waits.get(key, (0.0, now))[1]
 
-    def failed(self, key: Key, now: float) -> float:
+    def record_failure(self, key: Key, now: float) -> float:
         """Record a failure. Returns the seconds until the next attempt."""
         delay = min(self._limit, self._waits.pop(key, (self._first / 2, 0.0))[0] * 2)
         pause = delay * self._rng.uniform(0.5, 1.0)
@@ -171,5 +171,5 @@ class Backoff(Generic[Key]):
         self._waits[key] = (delay, now + pause)
         return pause
 
-    def succeeded(self, key: Key) -> None:
+    def record_success(self, key: Key) -> None:
         self._waits.pop(key, None)

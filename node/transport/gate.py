@@ -15,26 +15,28 @@ from zmq.utils import z85
 from node.security.roster import Roster
 from node.transport.base import SyncContext, SyncSocket
 
-MESH = b"mesh"
-JOIN = b"join"
+MESH_ZAP_DOMAIN = b"mesh"
+JOIN_ZAP_DOMAIN = b"join"
 ENDPOINT = "inproc://zeromq.zap.01"
 VERSION = b"1.0"
-LEAST_LIBZMQ = (4, 3, 5)
+MIN_LIBZMQ_VERSION = (4, 3, 5)
 """All measurements here were made with this version. Earlier ones have known holes in the handshake."""
 
 
-class Unguarded(Exception):
+class InsecureLibzmq(Exception):
     """libzmq cannot protect the ports. The node must not start."""
 
 
-def require_library(version: tuple[int, int, int] | None = None, *, curve: bool | None = None) -> None:
+def require_secure_libzmq(version: tuple[int, int, int] | None = None, *, curve: bool | None = None) -> None:
     """Raise Unguarded if libzmq is too old or cannot encrypt. A system's own libzmq may be either."""
     major, minor, patch = version or zmq.zmq_version_info()
-    if (major, minor, patch) < LEAST_LIBZMQ:
-        least = ".".join(map(str, LEAST_LIBZMQ))
-        raise Unguarded(f"libzmq is {major}.{minor}.{patch}, at least {least} is needed: install pyzmq from its wheel")
+    if (major, minor, patch) < MIN_LIBZMQ_VERSION:
+        minimum = ".".join(map(str, MIN_LIBZMQ_VERSION))
+        raise InsecureLibzmq(
+            f"libzmq is {major}.{minor}.{patch}, at least {minimum} is needed: install pyzmq from its wheel"
+        )
     if not (zmq.has("curve") if curve is None else curve):
-        raise Unguarded("libzmq was built without CURVE, so nothing could be encrypted: install pyzmq's wheel")
+        raise InsecureLibzmq("libzmq was built without CURVE, so nothing could be encrypted: install pyzmq's wheel")
 
 
 class ZapHandler:
@@ -56,8 +58,8 @@ class ZapHandler:
         return self._thread.is_alive()
 
     def start(self) -> None:
-        """Raises ZMQError if the context already has a handler, Unguarded if libzmq does not suffice."""
-        require_library()
+        """Raise ZMQError if the context already has a handler, Unguarded if libzmq does not suffice."""
+        require_secure_libzmq()
         self._socket = self._context.socket(zmq.REP, socket_class=zmq.Socket)
         self._socket.linger = 0
         self._socket.bind(ENDPOINT)
@@ -85,22 +87,22 @@ class ZapHandler:
             poller.register(stop, zmq.POLLIN)
             with gate:
                 while stop not in dict(poller.poll()):
-                    gate.send_multipart(self._answer(gate.recv_multipart()))
+                    gate.send_multipart(self._build_reply(gate.recv_multipart()))
 
-    def _answer(self, request: list[bytes]) -> list[bytes]:
+    def _build_reply(self, request: list[bytes]) -> list[bytes]:
         """Return the reply to [version, request id, domain, address, identity, mechanism, credentials...]."""
         number = request[1] if len(request) > 1 else b""
-        user = self._user(request)
+        user = self._authenticate_request(request)
         if user is None:
             self.refused += 1
             return [VERSION, number, b"400", b"unknown key", b"", b""]
         return [VERSION, number, b"200", b"OK", user, b""]
 
-    def _user(self, request: list[bytes]) -> bytes | None:
+    def _authenticate_request(self, request: list[bytes]) -> bytes | None:
         if len(request) != 7 or request[0] != VERSION or request[5] != b"CURVE" or len(request[6]) != 32:
             return None
         domain, key = request[2], z85.encode(request[6])
-        if domain == MESH:
-            node = self._roster.admitted(key)
+        if domain == MESH_ZAP_DOMAIN:
+            node = self._roster.find_admitted(key)
             return None if node is None else node.encode()
-        return key if domain == JOIN else None
+        return key if domain == JOIN_ZAP_DOMAIN else None

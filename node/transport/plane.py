@@ -25,24 +25,24 @@ from dataclasses import dataclass
 import zmq
 
 from gossip.identity import NodeId
-from node.address import BadAddress, split
-from node.security.keys import NodeKeys, Pair
+from node.address import BadAddress, split_address
+from node.security.keys import KeyPair, NodeKeys
 from node.security.roster import Roster
 from node.transport.base import (
     CONTROL_HWM,
-    CONTROL_MESSAGE,
+    MAX_CONTROL_BYTES,
     Backoff,
     CannotBind,
-    Inlet,
+    MessageTooLarge,
     OnMessage,
+    SocketReader,
     SyncContext,
     SyncSocket,
-    TooLarge,
 )
 
 MESH_DOMAIN = "mesh"
 CURVE_OVERHEAD = 64  # bytes; 33 in libzmq 4.3.5, which applies the limit to the encrypted message
-ZERO_COPY = 65_536  # bytes; below this, copying costs less than keeping Python's buffer alive
+MIN_ZERO_COPY_BYTES = 65_536  # bytes; below this, copying costs less than keeping Python's buffer alive
 
 REMEDIES = {
     errno.EADDRINUSE: "choose another port, or stop the program that uses it",
@@ -52,18 +52,20 @@ REMEDY = "choose an address that this host has"
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class SocketLimits:
     """Limits of a socket. `max_message`: bytes of a message. `hwm`: messages queued for each peer."""
 
     max_message: int
     hwm: int
 
 
-def server_socket(context: SyncContext, *, bind: str, pair: Pair, domain: str, limits: Limits) -> SyncSocket:
+def bind_server_socket(
+    context: SyncContext, *, bind: str, pair: KeyPair, domain: str, limits: SocketLimits
+) -> SyncSocket:
     """Return a bound ROUTER socket: a CURVE server in an enforced ZAP domain. Raises CannotBind, BadAddress."""
-    host, port = split(bind)
+    host, port = split_address(bind)
     socket = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
-    _configure(socket, limits)
+    _configure_socket(socket, limits)
     socket.curve_server = True
     socket.curve_publickey, socket.curve_secretkey = pair.public, pair.secret
     socket.zap_domain = domain.encode()
@@ -79,13 +81,13 @@ def server_socket(context: SyncContext, *, bind: str, pair: Pair, domain: str, l
     return socket
 
 
-def endpoint_address(socket: SyncSocket) -> str:
+def get_bound_address(socket: SyncSocket) -> str:
     endpoint = socket.last_endpoint
     assert isinstance(endpoint, bytes)
     return endpoint.rstrip(b"\0").decode().removeprefix("tcp://")
 
 
-def _configure(socket: SyncSocket, limits: Limits) -> None:
+def _configure_socket(socket: SyncSocket, limits: SocketLimits) -> None:
     """Set every option whose default does not suit."""
     socket.linger = 0
     socket.maxmsgsize = limits.max_message + CURVE_OVERHEAD
@@ -106,7 +108,7 @@ class _Link:
     route: bytes
 
 
-class Plane:
+class ZmqPlane:
     """Implements `node.transport.base.Transport`.
 
     Created and used on one thread. Measured between two processes on two cores, with CURVE: 120,000 messages/s of 1
@@ -120,27 +122,27 @@ class Plane:
         bind: str,
         keys: NodeKeys,
         roster: Roster,
-        max_message: int = CONTROL_MESSAGE,
+        max_message: int = MAX_CONTROL_BYTES,
         hwm: int = CONTROL_HWM,
         on_refused: Callable[[NodeId], None] = lambda _: None,
     ) -> None:
-        limits = Limits(max_message, hwm)
+        limits = SocketLimits(max_message, hwm)
         self._roster = roster
         self._max_message = max_message
-        self._receiver = server_socket(context, bind=bind, pair=keys.pair, domain=MESH_DOMAIN, limits=limits)
-        self._bound = endpoint_address(self._receiver)
+        self._receiver = bind_server_socket(context, bind=bind, pair=keys.pair, domain=MESH_DOMAIN, limits=limits)
+        self._bound = get_bound_address(self._receiver)
         self._sender = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
-        _configure(self._sender, limits)
+        _configure_socket(self._sender, limits)
         self._sender.router_mandatory = True
         self._sender.curve_publickey, self._sender.curve_secretkey = keys.pair.public, keys.pair.secret
         self._links: dict[NodeId, _Link] = {}
         self._dialled = 0
         self._refusals: Backoff[NodeId] = Backoff(first=0.1, limit=5.0, rng=random.Random())
-        self._inlet = Inlet(self._receiver, self._deliver)
+        self._reader = SocketReader(self._receiver, self._deliver_frame)
         self._on_message: OnMessage | None = None
         self._on_refused = on_refused
         """called when a peer has refused this node's key, which is not on the peer's roster (yet)"""
-        self.unlisted = 0
+        self.unlisted_drops = 0
         """messages dropped because their sender is no longer on the roster"""
         self._sources: dict[NodeId, tuple[bytes, int]] = {}  # routing id and descriptor of the connection
         self._unsubscribe: Callable[[], None] = lambda: None
@@ -151,31 +153,31 @@ class Plane:
 
     def start(self, on_message: OnMessage) -> None:
         self._on_message = on_message
-        self._inlet.start()
+        self._reader.start()
         loop = asyncio.get_running_loop()
 
-        def changed(ids: frozenset[NodeId]) -> None:
+        def on_roster_changed(ids: frozenset[NodeId]) -> None:
             """Called on the thread that changed the roster."""
             with contextlib.suppress(RuntimeError):  # this loop has ended
-                loop.call_soon_threadsafe(self._expel, ids)
+                loop.call_soon_threadsafe(self._disconnect_revoked, ids)
 
-        self._unsubscribe = self._roster.subscribe(changed)
+        self._unsubscribe = self._roster.subscribe(on_roster_changed)
 
     def send(self, to: NodeId, address: str, payload: bytes) -> bool:
         if len(payload) > self._max_message:
-            raise TooLarge(f"a message of {len(payload)} bytes; this plane carries up to {self._max_message}")
+            raise MessageTooLarge(f"a message of {len(payload)} bytes; this plane carries up to {self._max_message}")
         if to not in self._roster.keys:
             self.disconnect(to)
             return False
         link = self._links.get(to)
         if link is None or link.address != address:
-            link = self._dial(to, address)
+            link = self._dial_peer(to, address)
             if link is None:
                 return False
-        return self._queue(to, link, payload)
+        return self._queue_message(to, link, payload)
 
     def drain(self) -> None:
-        self._inlet.drain()
+        self._reader.drain()
 
     def disconnect(self, node: NodeId) -> None:
         link = self._links.pop(node, None)
@@ -189,12 +191,12 @@ class Plane:
 
     def close(self) -> None:
         self._unsubscribe()
-        self._inlet.stop()
+        self._reader.stop()
         self._links.clear()
         self._sender.close()
         self._receiver.close()
 
-    def _queue(self, to: NodeId, link: _Link, payload: bytes) -> bool:
+    def _queue_message(self, to: NodeId, link: _Link, payload: bytes) -> bool:
         try:
             self._sender.send(link.route, zmq.SNDMORE | zmq.NOBLOCK)
         except zmq.Again:
@@ -202,30 +204,30 @@ class Plane:
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
-            self._refused(to)
+            self._handle_refusal(to)
             return False
-        self._sender.send(payload, zmq.NOBLOCK, copy=len(payload) < ZERO_COPY)
+        self._sender.send(payload, zmq.NOBLOCK, copy=len(payload) < MIN_ZERO_COPY_BYTES)
         return True
 
-    def _refused(self, node: NodeId) -> None:
+    def _handle_refusal(self, node: NodeId) -> None:
         self.disconnect(node)
-        self._refusals.failed(node, time.monotonic())
+        self._refusals.record_failure(node, time.monotonic())
         self._on_refused(node)
 
-    def _dial(self, to: NodeId, address: str) -> _Link | None:
+    def _dial_peer(self, to: NodeId, address: str) -> _Link | None:
         """Connect to a node. Returns None if it refused too recently, or if `address`, which comes
         from others, is invalid.
 
         A peer with a new address is dialled at once, even if it refused at the old one.
         """
         moved = to in self._links
-        if not moved and not self._refusals.ready(to, time.monotonic()):
+        if not moved and not self._refusals.is_ready(to, time.monotonic()):
             return None
         try:
-            host, _ = split(address)
+            host, _ = split_address(address)
         except BadAddress:
             return None
-        self._yield_address(address)
+        self._drop_links_to(address)
         self.disconnect(to)
         self._dialled += 1
         link = _Link(address, f"{to}#{self._dialled}".encode())
@@ -239,37 +241,37 @@ class Plane:
         self._links[to] = link
         return link
 
-    def _yield_address(self, address: str) -> None:
+    def _drop_links_to(self, address: str) -> None:
         """Drop other nodes' links to this address. Only one node can be there, and `disconnect` goes by address."""
         for node in [node for node, link in self._links.items() if link.address == address]:
             self.disconnect(node)
 
-    def _deliver(self, route: bytes, frame: zmq.Frame) -> None:
+    def _deliver_frame(self, route: bytes, frame: zmq.Frame) -> None:
         sender = NodeId(str(frame.get("User-Id")))
         if sender not in self._roster.keys:
-            self.unlisted += 1
-            self._hang_up(_descriptor(frame))
+            self.unlisted_drops += 1
+            self._close_inbound(_get_descriptor(frame))
             return
         source = self._sources.get(sender)
         if source is None or source[0] != route:
-            self._sources[sender] = (route, _descriptor(frame))
+            self._sources[sender] = (route, _get_descriptor(frame))
         assert self._on_message is not None
         self._on_message(sender, frame.bytes)
 
-    def _expel(self, ids: frozenset[NodeId]) -> None:
+    def _disconnect_revoked(self, ids: frozenset[NodeId]) -> None:
         """End the connections, in both directions, with those of `ids` that are no longer on the roster."""
         for node in ids:
             if node not in self._roster.keys:
                 self.disconnect(node)
                 source = self._sources.pop(node, None)
                 if source is not None:
-                    self._hang_up(source[1])
+                    self._close_inbound(source[1])
 
-    def _hang_up(self, descriptor: int) -> None:
-        hang_up(descriptor, split(self._bound)[1])
+    def _close_inbound(self, descriptor: int) -> None:
+        close_connection(descriptor, split_address(self._bound)[1])
 
 
-def hang_up(descriptor: int, port: int) -> bool:
+def close_connection(descriptor: int, port: int) -> bool:
     """End a connection that this process accepted on `port`, given its descriptor. Returns whether it did.
 
     libzmq has no call for this. It owns the descriptor, may have closed it, and the number may belong to
@@ -290,6 +292,6 @@ def hang_up(descriptor: int, port: int) -> bool:
     return False
 
 
-def _descriptor(frame: zmq.Frame) -> int:
-    """The descriptor of the connection on which the message came."""
+def _get_descriptor(frame: zmq.Frame) -> int:
+    """Return the descriptor of the connection on which the message came."""
     return int(frame.get(zmq.SRCFD))

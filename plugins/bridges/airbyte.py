@@ -8,8 +8,16 @@ from typing import Annotated, Any
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable, Stream
 from collect_node.plugin.options import InvalidOption, about
-from plugins.bridges.process import Call, Process
-from plugins.bridges.source import CatalogOptions, CatalogSource, Row, State, kinds, read, stray
+from plugins.bridges.process import Invocation, ProgramProcess
+from plugins.bridges.source import (
+    CatalogOptions,
+    CatalogSource,
+    RecordMessage,
+    StateMessage,
+    handle_stray_line,
+    parse_field_kinds,
+    parse_message,
+)
 
 
 class AirbyteOptions(CatalogOptions, kw_only=True):
@@ -32,41 +40,41 @@ class AirbyteSource(CatalogSource):
     def list_paths(options: AirbyteOptions) -> tuple[str, ...]:
         return (options.manifest,) if options.manifest else ()
 
-    def discovery(self) -> Call:
-        return self._call("discover", {})
+    def build_discovery(self) -> Invocation:
+        return self._build_command("discover", {})
 
-    async def read_catalog(self, process: Process) -> list[Record]:
+    async def read_catalog(self, process: ProgramProcess) -> list[Record]:
         entries: list[Record] = []
-        async for lines in process.lines():
-            for message in map(read, lines):
+        async for lines in process.read_lines():
+            for message in map(parse_message, lines):
                 match message:
                     case {"type": "CATALOG", "catalog": {"streams": list(entries)}}:
                         pass
                     case dict():
-                        _report(message, process)
+                        _handle_log_or_trace(message, process)
         return entries
 
-    def describe(self, entry: Record) -> Stream:
+    def describe_stream(self, entry: Record) -> Stream:
         key = tuple(".".join(path) for path in entry.get("source_defined_primary_key") or ())
-        return Stream(name=entry["name"], fields=kinds(entry.get("json_schema", {})), key=key)
+        return Stream(name=entry["name"], fields=parse_field_kinds(entry.get("json_schema", {})), key=key)
 
-    async def call(self, state: Any) -> Call:
-        entries = self.matching(await self.catalog(), "streams", self.options.streams or ["*"])
-        self.fields = {stream.name: stream.fields for stream in map(self.describe, entries)}
-        self._whole = {entry["name"] for entry in entries if _sync_mode(entry) == "full_refresh"}
+    async def build_invocation(self, state: Any) -> Invocation:
+        entries = self.match_streams(await self.load_catalog(), "streams", self.options.streams or ["*"])
+        self.fields = {stream.name: stream.fields for stream in map(self.describe_stream, entries)}
+        self._full_refresh = {entry["name"] for entry in entries if _choose_sync_mode(entry) == "full_refresh"}
         self._incomplete: list[str] = []
         self._states: dict[str, Record] = state or {}
-        files: Record = {"catalog": {"streams": list(map(_configured, entries))}}
-        return self._call("read", files | ({"state": list(state.values())} if state else {}))
+        files: Record = {"catalog": {"streams": list(map(_configure_stream, entries))}}
+        return self._build_command("read", files | ({"state": list(state.values())} if state else {}))
 
-    def _call(self, command: str, inputs: Record) -> Call:
+    def _build_command(self, command: str, inputs: Record) -> Invocation:
         """`inputs`: flag -> the content of its file."""
         files = {f"{flag}.json": value for flag, value in {"config": self.options.config, **inputs}.items()}
         if self.options.manifest:
-            files["manifest-path.yaml"] = self._manifest()
-        return Call([command, *(word for name in files for word in (f"--{name.partition('.')[0]}", name))], files)
+            files["manifest-path.yaml"] = self._read_manifest()
+        return Invocation([command, *(word for name in files for word in (f"--{name.partition('.')[0]}", name))], files)
 
-    def _manifest(self) -> bytes:
+    def _read_manifest(self) -> bytes:
         tree, path = self.context.roots.open_tree(self.options.manifest)
         try:
             with tree.open(path) as file:
@@ -74,25 +82,27 @@ class AirbyteSource(CatalogSource):
         except OSError as error:
             raise Permanent(f"manifest {path!r}: {error.strerror}; check the path", code="path") from None
 
-    def understand(self, message: Record | Rejected, process: Process) -> Row | State | None:
+    def interpret_message(
+        self, message: Record | Rejected, process: ProgramProcess
+    ) -> RecordMessage | StateMessage | None:
         if isinstance(message, Rejected):
-            return stray(message, process)
+            return handle_stray_line(message, process)
         match message:
             case {"type": "RECORD", "record": {"stream": str(stream), "data": dict(record)}}:
-                return Row(stream, record)
+                return RecordMessage(stream, record)
             case {"type": "RECORD"}:
-                return Row("", Rejected(str(message), "a RECORD message without a stream or data"))
+                return RecordMessage("", Rejected(str(message), "a RECORD message without a stream or data"))
             case {"type": "STATE", "state": dict(state)}:
                 name = (state.get("stream") or {}).get("stream_descriptor", {}).get("name", "")
-                if name not in self._whole:
+                if name not in self._full_refresh:
                     self._states[name] = {key: value for key, value in state.items() if key != "sourceStats"}
-                    return State(self._states)
+                    return StateMessage(self._states)
             case {"type": "TRACE", "trace": {"stream_status": {"status": "INCOMPLETE"} as status}}:
                 self._incomplete.append(str((status.get("stream_descriptor") or {}).get("name")))
-        _report(message, process)
+        _handle_log_or_trace(message, process)
         return None
 
-    def ended(self) -> None:
+    def check_complete(self) -> None:
         if self._incomplete:
             raise Retryable(
                 f"{self.options.program} could not read all of the stream {self._incomplete[0]!r}; see the node's log, "
@@ -101,25 +111,25 @@ class AirbyteSource(CatalogSource):
             )
 
 
-def _report(message: Record, process: Process) -> None:
+def _handle_log_or_trace(message: Record, process: ProgramProcess) -> None:
     """Handle a log line or an error from the connector. Keeps the first error, because the last is only a summary."""
     match message:
         case {"type": "LOG", "log": {"level": level, "message": text}}:
-            process.note(f"{level} {text}")
+            process.handle_log_line(f"{level} {text}")
         case {"type": "TRACE", "trace": {"type": "ERROR", "error": dict(error)}} if process.failure is None:
             kind = Permanent if error.get("failure_type") == "config_error" else Retryable
             texts = dict.fromkeys(filter(None, (error.get("message"), error.get("internal_message"))))
             process.failure = kind(f"{process.name}: {' '.join(texts)}", code="program")
 
 
-def _sync_mode(entry: Record) -> str:
+def _choose_sync_mode(entry: Record) -> str:
     return "incremental" if "incremental" in entry.get("supported_sync_modes", ()) else "full_refresh"
 
 
-def _configured(entry: Record) -> Record:
+def _configure_stream(entry: Record) -> Record:
     return {
         "stream": entry,
-        "sync_mode": _sync_mode(entry),
+        "sync_mode": _choose_sync_mode(entry),
         "destination_sync_mode": "append",
         "cursor_field": entry.get("default_cursor_field") or [],
     }

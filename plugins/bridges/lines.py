@@ -5,12 +5,12 @@ from typing import Annotated, Any
 from collect_node.plugin import Batch, Permanent, Record, Rejected
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
-from plugins.bridges.process import Call, Process, ProgramOptions
+from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
-from plugins.bridges.source import ProgramSource, Row, State
+from plugins.bridges.source import ProgramSource, RecordMessage, StateMessage
 
-CONFIG = {"COLLECT_CONFIG_FILE": "config.json"}
-LARGEST_CURSOR = 127 << 10
+CONFIG_VARIABLES = {"COLLECT_CONFIG_FILE": "config.json"}
+MAX_CURSOR_BYTES = 127 << 10
 """Bytes. Linux refuses to start a program with an environment variable of 128 KiB."""
 
 
@@ -23,19 +23,19 @@ class ExecSource(ProgramSource):
 
     Options = ExecOptions
 
-    async def call(self, state: Any) -> Call:
+    async def build_invocation(self, state: Any) -> Invocation:
         cursor = {} if state is None else {"COLLECT_CURSOR": to_json(state).decode()}
-        return Call(files={"config.json": self.options.config}, variables=CONFIG | cursor)
+        return Invocation(files={"config.json": self.options.config}, variables=CONFIG_VARIABLES | cursor)
 
-    def understand(self, message: Record | Rejected, process: Process) -> Row | State:
+    def interpret_message(self, message: Record | Rejected, process: ProgramProcess) -> RecordMessage | StateMessage:
         if isinstance(message, dict) and len(message) == 1 and "cursor" in message:
-            if len(to_json(message["cursor"])) > LARGEST_CURSOR:
+            if len(to_json(message["cursor"])) > MAX_CURSOR_BYTES:
                 raise Permanent(
-                    f"{process.name} prints a cursor of more than {LARGEST_CURSOR >> 10} KiB; make it shorter",
+                    f"{process.name} prints a cursor of more than {MAX_CURSOR_BYTES >> 10} KiB; make it shorter",
                     code="program",
                 )
-            return State(message["cursor"])
-        return Row(self.options.stream, message)
+            return StateMessage(message["cursor"])
+        return RecordMessage(self.options.stream, message)
 
 
 class ExecSink(ProgramSink):
@@ -44,7 +44,7 @@ class ExecSink(ProgramSink):
     Options = ProgramSinkOptions
 
     async def write(self, batch: Batch) -> None:
-        self.add(batch.records)
+        self.spool_messages(batch.records)
 
-    def call(self, config: bytes) -> Call:
-        return Call(files={"config.json": config}, variables=CONFIG)
+    def build_invocation(self, config: bytes) -> Invocation:
+        return Invocation(files={"config.json": config}, variables=CONFIG_VARIABLES)

@@ -22,17 +22,17 @@ from collect_node.plugin.context import Program
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import AnySecret, about
 
-CHUNK = 1 << 20
+READ_BYTES = 1 << 20
 """Bytes per read. The program blocks once twice this amount is unread."""
-LONGEST_LINE = 64 << 20
-LINGER = 5.0
+MAX_LINE_BYTES = 64 << 20
+LINGER_SECONDS = 5.0
 """Seconds to wait for more output after a program has ended. A child, such as `tee`, may still pass some on."""
-LOGGED = 20
+MAX_LOGGED_LINES = 20
 """The most warnings and errors of one process that go to the node's log. All are counted."""
-INHERITED = re.compile(r"HOME|LANG|LC_\w+|TZ|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(https?|no)_proxy)")
+INHERITED_VARIABLES = re.compile(r"HOME|LANG|LC_\w+|TZ|SSL_CERT_\w+|REQUESTS_CA_BUNDLE|(?i:(https?|no)_proxy)")
 """The node's environment variables that a program inherits. Others may hold secrets."""
 
-_GUARD = 'trap "" INT TERM; read group; read _; [ "$group" ] && kill -s KILL -- "-$group"; rm -rf -- "$0"'
+_GUARD_SCRIPT = 'trap "" INT TERM; read group; read _; [ "$group" ] && kill -s KILL -- "-$group"; rm -rf -- "$0"'
 _LEVEL = re.compile(r"\b(?:(WARN(?:ING)?)|ERROR|CRITICAL|FATAL)\b")
 _COUNTER = re.compile(r'METRIC: .*"metric": ?"(record_count|http_request_count)", ?"value": ?(\d{1,12})')
 """Singer's standard counters."""
@@ -49,7 +49,7 @@ class ProgramOptions(PluginOptions, kw_only=True):
     timeout: Annotated[float, about("End the program if it prints nothing for this many seconds.", 600, gt=0)] = 3600.0
 
 
-class Call(msgspec.Struct, frozen=True):
+class Invocation(msgspec.Struct, frozen=True):
     """How to start a program. An argument or a variable that is a key of `files` becomes the path of that file.
 
     A file holds bytes as they are, and other values as JSON.
@@ -60,36 +60,36 @@ class Call(msgspec.Struct, frozen=True):
     variables: Mapping[str, str] = {}
 
 
-def search_path(program: Program) -> str:
-    """PATH for this program."""
+def build_search_path(program: Program) -> str:
+    """Build PATH for this program."""
     return os.pathsep.join(filter(None, (program.folder, os.environ.get("PATH", os.defpath))))
 
 
-class Process:
+class ProgramProcess:
     """One run of a program: `async with Process(...) as process`.
 
     `failure`: the error that the program has reported in its protocol. It is raised when the program has ended.
     """
 
-    def __init__(self, context: PluginContext, call: Call, stdin: IO[bytes] | None = None) -> None:
+    def __init__(self, context: PluginContext, call: Invocation, stdin: IO[bytes] | None = None) -> None:
         self._context, self._call, self._stdin = context, call, stdin
         self.name: str = context.options.program
         self.failure: CollectError | None = None
-        self._last: collections.deque[str] = collections.deque(maxlen=3)
+        self._last_lines: collections.deque[str] = collections.deque(maxlen=3)
         self._logged = 0
 
     async def __aenter__(self) -> Self:
         async with contextlib.AsyncExitStack() as stack:
             folder = Path(tempfile.mkdtemp(prefix="collect-"))
-            guard = _guard(folder)
+            guard = _spawn_guard(folder)
             started = [guard]
-            stack.push_async_callback(_end, started)
-            self._process = self._spawn(folder)
+            stack.push_async_callback(_stop_processes, started)
+            self._process = self._spawn_program(folder)
             started.append(self._process)
             assert guard.stdin is not None
             guard.stdin.write(b"%d\n" % self._process.pid)
-            self._output = _reader(self._process.stdout, stack)
-            self._errors = asyncio.create_task(self._listen(_reader(self._process.stderr, stack)))
+            self._output = _open_pipe_reader(self._process.stdout, stack)
+            self._errors = asyncio.create_task(self._read_stderr(_open_pipe_reader(self._process.stderr, stack)))
             stack.callback(self._errors.cancel)
             self._stack = stack.pop_all()
         self.count("starts")
@@ -98,46 +98,45 @@ class Process:
     async def __aexit__(self, *_: object) -> None:
         await self._stack.aclose()
 
-    async def lines(self) -> AsyncIterator[list[bytes]]:
-        """What the program prints, some lines at a time. Raises a CollectError at the end if the program has failed."""
+    async def read_lines(self) -> AsyncIterator[list[bytes]]:
+        """Yield the program's output, some lines at a time. Raises a CollectError at the end if the program failed."""
         rest = bytearray()
-        while chunk := await self._read():
-            *lines, begun = chunk.split(b"\n")
+        while chunk := await self._read_output():
+            *lines, partial = chunk.split(b"\n")
             if lines:
                 lines[0] = b"".join((rest, lines[0]))
                 rest.clear()
-            rest += begun
-            if len(rest) > LONGEST_LINE:
-                raise Permanent(f"{self.name} prints a line of more than {LONGEST_LINE >> 20} MiB", code="program")
+            rest += partial
+            if len(rest) > MAX_LINE_BYTES:
+                raise Permanent(f"{self.name} prints a line of more than {MAX_LINE_BYTES >> 20} MiB", code="program")
             yield lines
-            if len(chunk) < CHUNK // 32:
+            if len(chunk) < READ_BYTES // 32:
                 await asyncio.sleep(0.02)  # a slow program should not cause a batch for each line
         if self._process.returncode == 0:  # otherwise the last line may be cut off
             yield [bytes(rest)]
-        await asyncio.wait([self._errors], timeout=LINGER)
-        self._check()
+        await asyncio.wait([self._errors], timeout=LINGER_SECONDS)
+        self._check_exit_status()
 
-    def note(self, line: str) -> None:
-        """Handle a line of the program's log."""
+    def handle_log_line(self, line: str) -> None:
         if counter := _COUNTER.search(line[:1000]):
             self.count(counter[1], int(counter[2]))
         elif line.strip() and "METRIC: " not in line:
-            self._last.append(line.strip())
+            self._last_lines.append(line.strip())
             if level := _LEVEL.search(line[:100]):
                 self.count("warnings" if level[1] else "errors")
                 self._logged += 1
-                if self._logged <= LOGGED:
+                if self._logged <= MAX_LOGGED_LINES:
                     self._context.log("a program reports a problem", program=self.name, line=line[:1000])
 
     def count(self, event: str, amount: int = 1) -> None:
         self._context.metrics.count(f"{self.name}:{event}", amount)
 
-    def _spawn(self, folder: Path) -> "subprocess.Popen[bytes]":
-        program, call = _allowed(self._context), self._call
+    def _spawn_program(self, folder: Path) -> "subprocess.Popen[bytes]":
+        program, call = _get_allowed_program(self._context), self._call
         for name, content in call.files.items():
             (folder / name).write_bytes(content if isinstance(content, bytes) else to_json(content))
         paths = {name: str(folder / name) for name in call.files}
-        variables = {name: value for name, value in os.environ.items() if INHERITED.fullmatch(name)}
+        variables = {name: value for name, value in os.environ.items() if INHERITED_VARIABLES.fullmatch(name)}
         variables |= {name: paths.get(value, value) for name, value in call.variables.items()}
         try:
             return subprocess.Popen(  # noqa: S603 -- the command is the operator's, the arguments are ours
@@ -145,8 +144,8 @@ class Process:
                 stdin=self._stdin or subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
-                cwd=self._working_folder(),
-                env={**variables, "PATH": search_path(program), "TMPDIR": str(folder), "PYTHONUTF8": "1"},
+                cwd=self._find_working_folder(),
+                env={**variables, "PATH": build_search_path(program), "TMPDIR": str(folder), "PYTHONUTF8": "1"},
                 start_new_session=True,
             )
         except OSError as error:
@@ -156,18 +155,18 @@ class Process:
                 code="program",
             ) from None
 
-    def _working_folder(self) -> Path | None:
+    def _find_working_folder(self) -> Path | None:
         try:
             return self._context.roots.resolve(".")
         except Permanent:  # this node has no default root
             return None
 
-    async def _read(self) -> bytes:
-        """The next part of the output. Empty: the program has ended."""
+    async def _read_output(self) -> bytes:
+        """Read the next part of the output. Returns no bytes once the program has ended."""
         seconds = self._context.options.timeout
         try:
             async with asyncio.timeout(seconds):
-                chunk = await self._chunk()
+                chunk = await self._read_chunk()
                 while not chunk and self._process.poll() is None:
                     await asyncio.sleep(0.005)
         except TimeoutError:
@@ -177,8 +176,8 @@ class Process:
             ) from None
         return chunk
 
-    async def _chunk(self) -> bytes:
-        """Returns no bytes if the output is closed, or if the program has ended and a silent child keeps it open.
+    async def _read_chunk(self) -> bytes:
+        """Return no bytes if the output is closed, or if the program has ended and a silent child keeps it open.
 
         The wait has several steps, because one step can expire on a busy event loop although output is available.
         """
@@ -187,27 +186,27 @@ class Process:
             if self._process.poll() is not None:
                 left -= 1
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LINGER / steps):
-                    return await self._output.read(CHUNK)
+                async with asyncio.timeout(LINGER_SECONDS / steps):
+                    return await self._output.read(READ_BYTES)
         self._context.log("a program has ended, but its child keeps the output open", program=self.name)
         return b""
 
-    async def _listen(self, errors: asyncio.StreamReader) -> None:
+    async def _read_stderr(self, errors: asyncio.StreamReader) -> None:
         while not errors.at_eof():
             with contextlib.suppress(ValueError):  # the line is too long, and is dropped
-                self.note((await errors.readline()).decode(errors="replace").rstrip())
+                self.handle_log_line((await errors.readline()).decode(errors="replace").rstrip())
 
-    def _check(self) -> None:
+    def _check_exit_status(self) -> None:
         status = self._process.returncode
         if status or self.failure:
             self.count("failures")
             how = f"was killed by signal {-status}" if status < 0 else f"ended with exit status {status}"
             # The last line usually names the cause. It comes first, because long messages are cut off.
-            words = "; before that: ".join(reversed(self._last)) or "it gave no reason"
+            words = "; before that: ".join(reversed(self._last_lines)) or "it gave no reason"
             raise self.failure or Retryable(f"{self.name} {how}: {words}", code="program")
 
 
-def _allowed(context: PluginContext) -> Program:
+def _get_allowed_program(context: PluginContext) -> Program:
     name = context.options.program
     if context.isolated:
         raise Permanent("this tenant is isolated, so its tasks cannot run programs", code="program")
@@ -219,9 +218,9 @@ def _allowed(context: PluginContext) -> Program:
     return context.programs[name]
 
 
-def _guard(folder: Path) -> "subprocess.Popen[bytes]":
+def _spawn_guard(folder: Path) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(  # noqa: S603 -- our own script
-        ["/bin/sh", "-c", _GUARD, folder],
+        ["/bin/sh", "-c", _GUARD_SCRIPT, folder],
         stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -231,7 +230,7 @@ def _guard(folder: Path) -> "subprocess.Popen[bytes]":
     )
 
 
-async def _end(started: Sequence["subprocess.Popen[bytes]"]) -> None:
+async def _stop_processes(started: Sequence["subprocess.Popen[bytes]"]) -> None:
     """Let the guard, the first process in `started`, clean up."""
     assert started[0].stdin is not None
     started[0].stdin.close()
@@ -239,9 +238,9 @@ async def _end(started: Sequence["subprocess.Popen[bytes]"]) -> None:
         await asyncio.sleep(0.005)
 
 
-def _reader(pipe: IO[bytes] | None, stack: contextlib.AsyncExitStack) -> asyncio.StreamReader:
+def _open_pipe_reader(pipe: IO[bytes] | None, stack: contextlib.AsyncExitStack) -> asyncio.StreamReader:
     assert pipe is not None
-    reader = asyncio.StreamReader(limit=CHUNK)
+    reader = asyncio.StreamReader(limit=READ_BYTES)
     stack.callback(_Pipe(pipe, reader).close)
     return reader
 
@@ -262,7 +261,7 @@ class _Pipe(asyncio.ReadTransport):
 
     def resume_reading(self) -> None:
         if not self._pipe.closed:
-            self._loop.add_reader(self._pipe.fileno(), self._read)
+            self._loop.add_reader(self._pipe.fileno(), self._on_readable)
 
     def pause_reading(self) -> None:
         if not self._pipe.closed:
@@ -273,7 +272,7 @@ class _Pipe(asyncio.ReadTransport):
         self._pipe.close()
         self._reader.feed_eof()
 
-    def _read(self) -> None:
+    def _on_readable(self) -> None:
         with contextlib.suppress(BlockingIOError):
             if data := os.read(self._pipe.fileno(), 1 << 16):  # what a pipe holds
                 self._reader.feed_data(data)

@@ -9,12 +9,20 @@ import msgspec
 
 from collect_node.plugin import Batch, Permanent, PluginContext, Record, RecordError, Rejected, Stream
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from plugins.bridges.process import Call, Process
+from plugins.bridges.process import Invocation, ProgramProcess
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
-from plugins.bridges.source import CatalogOptions, CatalogSource, Row, State, kinds, read, stray
+from plugins.bridges.source import (
+    CatalogOptions,
+    CatalogSource,
+    RecordMessage,
+    StateMessage,
+    handle_stray_line,
+    parse_field_kinds,
+    parse_message,
+)
 
 _CONFIG = ("--config", "config.json")
-_OF_VALUE = {
+_SCHEMA_TYPE_BY_CLASS = {
     bool: "boolean",
     int: "integer",
     float: "number",
@@ -22,7 +30,7 @@ _OF_VALUE = {
     list: "array",
     dict: "object",
 }
-_OF_KIND = {"boolean": "boolean", "integer": "integer", "number": "number"}
+_SCHEMA_TYPE_BY_KIND = {"boolean": "boolean", "integer": "integer", "number": "number"}
 
 
 class TapOptions(CatalogOptions, kw_only=True):
@@ -55,60 +63,62 @@ class TapSource(CatalogSource):
 
     Options = TapOptions
 
-    def discovery(self) -> Call:
-        return Call([*_CONFIG, "--discover"], {"config.json": self.options.config})
+    def build_discovery(self) -> Invocation:
+        return Invocation([*_CONFIG, "--discover"], {"config.json": self.options.config})
 
-    async def read_catalog(self, process: Process) -> list[Record]:
-        text = b"\n".join([line async for lines in process.lines() for line in lines])
-        catalog = read(text[text.find(b"{") :])
+    async def read_catalog(self, process: ProgramProcess) -> list[Record]:
+        text = b"\n".join([line async for lines in process.read_lines() for line in lines])
+        catalog = parse_message(text[text.find(b"{") :])
         return [] if isinstance(catalog, Rejected) else list(catalog["streams"])
 
-    def describe(self, entry: Record) -> Stream:
-        key = _metadata(entry).get("table-key-properties") or entry.get("key_properties") or ()
+    def describe_stream(self, entry: Record) -> Stream:
+        key = _get_stream_metadata(entry).get("table-key-properties") or entry.get("key_properties") or ()
         name = entry.get("tap_stream_id") or entry["stream"]
-        return Stream(name=name, fields=kinds(entry.get("schema", {})), key=tuple(key))
+        return Stream(name=name, fields=parse_field_kinds(entry.get("schema", {})), key=tuple(key))
 
     async def warm_up(self) -> None:
         if self.options.catalog != "none":
             await super().warm_up()
 
-    async def call(self, state: Any) -> Call:
-        self._spoke = False
+    async def build_invocation(self, state: Any) -> Invocation:
+        self._got_message = False
         arguments, files = [*_CONFIG], {"config.json": self.options.config}
         if self.options.catalog != "none":
             arguments += [self.options.catalog, "catalog.json"]
-            files["catalog.json"] = {"streams": self._select(await self.catalog())}
+            files["catalog.json"] = {"streams": self._select_streams(await self.load_catalog())}
         if state is not None:
             arguments += ["--state", "state.json"]
             files["state.json"] = state
-        return Call(arguments, files)
+        return Invocation(arguments, files)
 
-    def _select(self, entries: list[Record]) -> list[Record]:
+    def _select_streams(self, entries: list[Record]) -> list[Record]:
         for entry in entries:
-            _metadata(entry)["selected"] = False
-        for entry in self.matching(entries, "streams", self.options.streams or ["*"]):
-            _select(entry)
+            _get_stream_metadata(entry)["selected"] = False
+        for entry in self.match_streams(entries, "streams", self.options.streams or ["*"]):
+            _select_stream(entry)
         for pattern, metadata in self.options.metadata.items():
-            for entry in self.matching(entries, "metadata", [pattern]):
-                _metadata(entry).update(metadata)
+            for entry in self.match_streams(entries, "metadata", [pattern]):
+                _get_stream_metadata(entry).update(metadata)
                 for name in metadata.keys() & {"replication-method", "replication-key"}:
                     entry[name.replace("-", "_")] = metadata[name]  # Meltano's SDK looks here
         return entries
 
-    def understand(self, message: Record | Rejected, process: Process) -> Row | State | None:
+    def interpret_message(
+        self, message: Record | Rejected, process: ProgramProcess
+    ) -> RecordMessage | StateMessage | None:
         if isinstance(message, Rejected):
-            return stray(message, process)
-        self._spoke |= "type" in message
+            return handle_stray_line(message, process)
+        self._got_message |= "type" in message
         message["type"] = str(message.get("type")).upper()
         match message:
             case {"type": "RECORD", "stream": str(stream), "record": dict(record)}:
-                return Row(stream, record)
+                return RecordMessage(stream, record)
             case {"type": "RECORD"}:
-                return Row("", Rejected(str(message), "a RECORD message without a stream or a record"))
+                return RecordMessage("", Rejected(str(message), "a RECORD message without a stream or a record"))
             case {"type": "STATE", "value": value}:
-                return State(value)
+                return StateMessage(value)
             case {"type": "SCHEMA", "stream": str(stream), "schema": dict(schema)}:
-                self.fields[stream] = kinds(schema)
+                self.fields[stream] = parse_field_kinds(schema)
             case {"type": "BATCH"}:
                 raise Permanent(
                     f"{process.name} sends files, not records; remove batch_config from config",
@@ -116,29 +126,29 @@ class TapSource(CatalogSource):
                 )
         return None
 
-    def ended(self) -> None:
-        if not self._spoke and self.options.catalog == "--catalog":
+    def check_complete(self) -> None:
+        if not self._got_message and self.options.catalog == "--catalog":
             raise Permanent(
                 f'{self.options.program} has printed no Singer message; an old tap needs catalog = "--properties"',
                 code="program",
             )
 
 
-def _metadata(entry: Record) -> Record:
-    """The metadata of the stream itself. It is added to the entry if it is missing."""
+def _get_stream_metadata(entry: Record) -> Record:
+    """Return the metadata of the stream itself. It is added to the entry if it is missing."""
     entry["metadata"] = entry.get("metadata") or []
     for item in entry["metadata"]:
         if not item["breadcrumb"]:
             break
     else:
         entry["metadata"].append(item := {"breadcrumb": [], "metadata": {}})
-    found: Record = item["metadata"]
-    return found
+    metadata: Record = item["metadata"]
+    return metadata
 
 
-def _select(entry: Record) -> None:
+def _select_stream(entry: Record) -> None:
     """Select a stream with all its fields."""
-    own = _metadata(entry)
+    own = _get_stream_metadata(entry)
     method = own.get("forced-replication-method") or entry.get("replication_method") or "FULL_TABLE"
     own.setdefault("replication-method", method)
     entry.setdefault("schema", {})["selected"] = True  # old taps look here
@@ -181,21 +191,23 @@ class TargetSink(ProgramSink):
             for name, value in record.items():
                 types[name].add(type(value))
         self._kinds[stream].update(batch.fields)
-        self.add([{"type": "RECORD", "stream": stream, "record": record} for record in batch.records])
+        self.spool_messages([{"type": "RECORD", "stream": stream, "record": record} for record in batch.records])
 
-    def head(self) -> Iterator[Record]:
+    def list_preamble(self) -> Iterator[Record]:
         for stream, fields in self._types.items():
-            inferred = {name: _schema(types, self._kinds[stream].get(name, "")) for name, types in fields.items()}
+            inferred = {name: _infer_schema(types, self._kinds[stream].get(name, "")) for name, types in fields.items()}
             schema = {"type": "object", "properties": inferred | self.context.options.properties}
             yield {"type": "SCHEMA", "stream": stream, "schema": schema, "key_properties": self.shard.key}
 
-    def call(self, config: bytes) -> Call:
-        return Call(_CONFIG, {"config.json": config})
+    def build_invocation(self, config: bytes) -> Invocation:
+        return Invocation(_CONFIG, {"config.json": config})
 
 
-def _schema(types: set[type], kind: str) -> Record:
-    """The JSON Schema of a field with values of these types. `kind`: its type according to the source."""
-    names = {_OF_VALUE.get(one, "string") for one in types - {type(None)}} or {_OF_KIND.get(kind, "string")}
+def _infer_schema(types: set[type], kind: str) -> Record:
+    """Infer the JSON Schema of a field with values of these types. `kind`: its type according to the source."""
+    names = {_SCHEMA_TYPE_BY_CLASS.get(value_type, "string") for value_type in types - {type(None)}} or {
+        _SCHEMA_TYPE_BY_KIND.get(kind, "string")
+    }
     if "integer" in names and ("number" in names or kind == "number"):
         names = names - {"integer"} | {"number"}
     schema: Record = {"type": [*sorted(names), "null"]}

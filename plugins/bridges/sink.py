@@ -17,9 +17,9 @@ from typing import IO, Annotated, Any
 from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, about
-from plugins.bridges.process import Call, Process, ProgramOptions
+from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
 
-PART = b"{part}"
+PART_PLACEHOLDER = b"{part}"
 
 
 class ProgramSinkOptions(ProgramOptions, kw_only=True):
@@ -29,7 +29,7 @@ class ProgramSinkOptions(ProgramOptions, kw_only=True):
     ] = False
 
     def __post_init__(self) -> None:
-        if not self.appends and PART not in to_json(self.config):
+        if not self.appends and PART_PLACEHOLDER not in to_json(self.config):
             raise InvalidOption(
                 "appends",
                 "the program starts once for each commit, so it must not overwrite its earlier records",
@@ -39,44 +39,44 @@ class ProgramSinkOptions(ProgramOptions, kw_only=True):
 
 
 class ProgramSink(AppendSink):
-    """The base class of all sink bridges. A protocol adds `write` and `call`."""
+    """The base class of all sink bridges. A protocol adds `write` and `build_invocation`."""
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._file: IO[bytes] | None = None
 
-    def call(self, config: bytes) -> Call:
+    def build_invocation(self, config: bytes) -> Invocation:
         raise NotImplementedError
 
-    def head(self) -> Iterable[Any]:
-        """The messages that the program gets before the records."""
+    def list_preamble(self) -> Iterable[Any]:
+        """Return the messages that the program gets before the records."""
         return ()
 
-    def add(self, messages: list[Any]) -> None:
+    def spool_messages(self, messages: list[Any]) -> None:
         if messages:
             self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 -- open until the commit
-            self._file.write(_lines(messages))
+            self._file.write(_encode_lines(messages))
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:  # noqa: ARG002 -- the contract's
         records, self._file = self._file, None
         if records is None:
             return
         with records, tempfile.TemporaryFile() as whole:
-            whole.write(_lines(self.head()))
+            whole.write(_encode_lines(self.list_preamble()))
             records.seek(0)
             await asyncio.to_thread(shutil.copyfileobj, records, whole)
-            async with self._turn():
-                await self._run(whole)
+            async with self._lock_target():
+                await self._run_program(whole)
 
-    async def _run(self, file: IO[bytes]) -> None:
+    async def _run_program(self, file: IO[bytes]) -> None:
         file.seek(0)
         part = f"{int(self.context.clock())}-{uuid.uuid4().hex[:12]}".encode()
-        call = self.call(to_json(self.context.options.config).replace(PART, part))
-        async with Process(self.context, call, file) as process:
-            async for _ in process.lines():
+        call = self.build_invocation(to_json(self.context.options.config).replace(PART_PLACEHOLDER, part))
+        async with ProgramProcess(self.context, call, file) as process:
+            async for _ in process.read_lines():
                 pass
 
-    def _turn(self) -> contextlib.AbstractAsyncContextManager[object]:
+    def _lock_target(self) -> contextlib.AbstractAsyncContextManager[object]:
         """If a run has several shards, they take turns: two programs that append to one file would damage it."""
         locks, options = self.context.locks, self.context.options
         if locks is None or self.shard.shard == "0" or not options.appends:
@@ -88,5 +88,5 @@ class ProgramSink(AppendSink):
             self._file.close()
 
 
-def _lines(messages: Iterable[Any]) -> bytes:
+def _encode_lines(messages: Iterable[Any]) -> bytes:
     return b"".join(to_json(message) + b"\n" for message in messages)

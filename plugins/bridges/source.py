@@ -30,12 +30,12 @@ from collect_node.plugin import (
 from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.options import about
 from plugins import messages
-from plugins.bridges.process import Call, Process, ProgramOptions
-from plugins.http.body import decode
+from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
+from plugins.http.body import decode_json
 
-LARGEST_STATE = 256 << 10
+MAX_STATE_BYTES = 256 << 10
 """Bytes. A state is part of a fact, and no fact may be larger than 1 MiB."""
-NEAR = 10.0
+WARM_LEAD_SECONDS = 10.0
 """The run starts within this many seconds after `warm_up`."""
 _SORTED = msgspec.json.Encoder(order="deterministic")
 """Some taps print the fields in a different order at each start."""
@@ -43,16 +43,16 @@ _KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "objec
 _FORMATS = {"date-time": "timestamp", "date": "date"}
 
 
-class Row(NamedTuple):
+class RecordMessage(NamedTuple):
     stream: str
     record: Record | Rejected
 
 
-class State(NamedTuple):
+class StateMessage(NamedTuple):
     value: Any
 
 
-class Checkpoint(msgspec.Struct, array_like=True):
+class ProgramCheckpoint(msgspec.Struct, array_like=True):
     """A position. `batch`: counts the batches. `state`: as JSON. `rows`, `digest`: cover the rows after the state."""
 
     batch: int = 0
@@ -65,67 +65,68 @@ class Checkpoint(msgspec.Struct, array_like=True):
 class _Batcher:
     """Cuts the output of one process into batches. `skip`: how many of the coming rows are already stored."""
 
-    def __init__(self, context: CollectContext, at: Checkpoint) -> None:
+    def __init__(self, context: CollectContext, checkpoint: ProgramCheckpoint) -> None:
         self._position, self._size = context.resume, context.batch_records
-        self._at = msgspec.structs.replace(at)
+        self._checkpoint = msgspec.structs.replace(checkpoint)
         self._hash = hashlib.blake2b(digest_size=12)
         self._batch: Batch | None = None
-        self.skip = at.rows
+        self.skip = checkpoint.rows
         self.differs = False
 
-    def cut(self, items: Iterable[Row | State | None]) -> Iterator[Batch]:
+    def split_batches(self, items: Iterable[RecordMessage | StateMessage | None]) -> Iterator[Batch]:
         for item in items:
-            if isinstance(item, Row):
-                yield from self._add(item)
+            if isinstance(item, RecordMessage):
+                yield from self._add_record(item)
             elif item is not None and not self.skip:
-                self._keep(item)
+                self._save_state(item)
             if self.differs:
                 return
         if self._batch is not None:
-            yield self.close()
+            yield self.close_batch()
 
-    def close(self, *, done: bool = False) -> Batch:
-        batch, self._batch, at = self._open(""), None, self._at
-        at.batch, at.digest, at.done = at.batch + 1, self._hash.hexdigest(), done
-        self._position = batch.end = list(msgspec.structs.astuple(at))
+    def close_batch(self, *, done: bool = False) -> Batch:
+        batch, self._batch, checkpoint = self._ensure_batch(""), None, self._checkpoint
+        checkpoint.batch, checkpoint.digest, checkpoint.done = checkpoint.batch + 1, self._hash.hexdigest(), done
+        self._position = batch.end = list(msgspec.structs.astuple(checkpoint))
         return batch
 
-    def _open(self, stream: str) -> Batch:
+    def _ensure_batch(self, stream: str) -> Batch:
         self._batch = self._batch or Batch(stream, [], self._position, None)
         return self._batch
 
-    def _add(self, row: Row) -> Iterator[Batch]:
+    def _add_record(self, row: RecordMessage) -> Iterator[Batch]:
         batch = self._batch
         if batch and (batch.stream != row.stream or len(batch.records) + len(batch.rejected) >= self._size):
-            yield self.close()
+            yield self.close_batch()
         self._hash.update(data := _SORTED.encode(row))
         if self.skip:
             self.skip -= 1
-            self.differs = not self.skip and self._hash.hexdigest() != self._at.digest
+            self.differs = not self.skip and self._hash.hexdigest() != self._checkpoint.digest
             return
-        batch = self._open(row.stream)
-        self._at.rows += 1
+        batch = self._ensure_batch(row.stream)
+        self._checkpoint.rows += 1
         batch.bytes += len(data)
         if isinstance(row.record, Rejected):
             batch.rejected = [*batch.rejected, row.record]
         else:
             batch.records.append(row.record)
 
-    def _keep(self, state: State) -> None:
+    def _save_state(self, state: StateMessage) -> None:
         data = to_json(state.value)
-        if len(data) > LARGEST_STATE:
+        if len(data) > MAX_STATE_BYTES:
             raise Permanent(
-                f"the state of the program is larger than {LARGEST_STATE >> 10} KiB; collect fewer streams in one task",
+                f"the state of the program is larger than {MAX_STATE_BYTES >> 10} KiB; "
+                "collect fewer streams in one task",
                 code="program",
             )
-        if data.decode() != self._at.state:  # the same state would bring the same rows again
-            self._at.state, self._at.rows = data.decode(), 0
+        if data.decode() != self._checkpoint.state:  # the same state would bring the same rows again
+            self._checkpoint.state, self._checkpoint.rows = data.decode(), 0
             self._hash = hashlib.blake2b(digest_size=12)
-            self._open("")
+            self._ensure_batch("")
 
 
 class ProgramSource(Source):
-    """The base class of all source bridges. A protocol adds `call` and `understand`.
+    """The base class of all source bridges. A protocol adds `build_invocation` and `interpret_message`.
 
     `fields`: stream -> field -> type, as far as the program has reported them.
     """
@@ -140,42 +141,46 @@ class ProgramSource(Source):
         await super().initialize(context)
         self.fields: dict[str, dict[str, str]] = {}
 
-    async def call(self, state: Any) -> Call:
-        """How to start the program from this state. None: from the beginning."""
+    async def build_invocation(self, state: Any) -> Invocation:
+        """Return how to start the program from this state. None: from the beginning."""
         raise NotImplementedError
 
-    def understand(self, message: Record | Rejected, process: Process) -> Row | State | None:
-        """What a line of its output means."""
+    def interpret_message(
+        self, message: Record | Rejected, process: ProgramProcess
+    ) -> RecordMessage | StateMessage | None:
+        """Return the record or state that a line of its output holds, if any."""
         raise NotImplementedError
 
-    def ended(self) -> None:
-        """The program has ended without an error. Raise a CollectError if its output was not complete."""
+    def check_complete(self) -> None:
+        """Raise a CollectError if the program has ended without an error, but its output was not complete."""
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        at = _start(context)
-        while not at.done:
-            batcher = _Batcher(context, at)
-            async with contextlib.aclosing(self._run(at.state, batcher)) as batches:
+        checkpoint = _load_checkpoint(context)
+        while not checkpoint.done:
+            batcher = _Batcher(context, checkpoint)
+            async with contextlib.aclosing(self._run_program(checkpoint.state, batcher)) as batches:
                 async for batch in batches:
                     batch.stream = batch.stream or next(iter(self.fields), "records")
                     batch.fields = self.fields.get(batch.stream, {})
                     yield batch
             if not (batcher.skip or batcher.differs):
                 return
-            self.context.log("the program gives other records now, so some may come twice", records=at.rows)
-            at.rows = 0
+            self.context.log("the program gives other records now, so some may come twice", records=checkpoint.rows)
+            checkpoint.rows = 0
 
-    async def _run(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
-        call = await self.call(from_json(state))
-        async with Process(self.context, call) as process:
-            async for lines in process.lines():
-                for batch in batcher.cut(self.understand(read(line), process) for line in lines if line.strip()):
+    async def _run_program(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
+        call = await self.build_invocation(from_json(state))
+        async with ProgramProcess(self.context, call) as process:
+            async for lines in process.read_lines():
+                for batch in batcher.split_batches(
+                    self.interpret_message(parse_message(line), process) for line in lines if line.strip()
+                ):
                     yield batch
                 if batcher.differs:
                     return
-        self.ended()
+        self.check_complete()
         if not batcher.skip:
-            yield batcher.close(done=True)
+            yield batcher.close_batch(done=True)
 
 
 class CatalogOptions(ProgramOptions, kw_only=True):
@@ -193,40 +198,42 @@ class CatalogOptions(ProgramOptions, kw_only=True):
 
 
 class CatalogSource(ProgramSource):
-    """A program with a catalog of streams. A protocol also adds `discovery`, `read_catalog` and `describe`."""
+    """A program with a catalog of streams. A protocol also adds `build_discovery`, `read_catalog` and
+    `describe_stream`.
+    """
 
-    def discovery(self) -> Call:
+    def build_discovery(self) -> Invocation:
         raise NotImplementedError
 
-    async def read_catalog(self, process: Process) -> list[Record]:
-        """The entries of the catalog. May raise LookupError, TypeError or ValueError."""
+    async def read_catalog(self, process: ProgramProcess) -> list[Record]:
+        """Read the entries of the catalog. May raise LookupError, TypeError or ValueError."""
         raise NotImplementedError
 
-    def describe(self, entry: Record) -> Stream:
+    def describe_stream(self, entry: Record) -> Stream:
         raise NotImplementedError
 
     async def discover(self) -> list[Stream]:
-        return [self.describe(entry) for entry in await self.catalog()]
+        return [self.describe_stream(entry) for entry in await self.load_catalog()]
 
     async def warm_up(self) -> None:
         """A run starts the program twice. Only discovery can happen early, because the second start reads records."""
         if self.options.catalog_ttl:
-            await self.catalog()
+            await self.load_catalog()
         else:
-            async with asyncio.timeout(NEAR):
-                await self._fresh_catalog(self.discovery(), NEAR)
+            async with asyncio.timeout(WARM_LEAD_SECONDS):
+                await self._discover_catalog(self.build_discovery(), WARM_LEAD_SECONDS)
 
-    async def catalog(self) -> list[Record]:
-        key = self._key(call := self.discovery())
+    async def load_catalog(self) -> list[Record]:
+        key = self._build_cache_key(call := self.build_discovery())
         if cached := await self.context.cache.get("catalog", [key]):
             return list(from_json(cached[key]))
-        return await self._fresh_catalog(call, self.options.catalog_ttl)
+        return await self._discover_catalog(call, self.options.catalog_ttl)
 
-    def _key(self, call: Call) -> str:
+    def _build_cache_key(self, call: Invocation) -> str:
         return to_json([self.options.program, self.options.catalog_ttl, call]).decode()
 
-    async def _fresh_catalog(self, call: Call, ttl: float) -> list[Record]:
-        async with Process(self.context, call) as process:
+    async def _discover_catalog(self, call: Invocation, ttl: float) -> list[Record]:
+        async with ProgramProcess(self.context, call) as process:
             try:
                 entries = await self.read_catalog(process)
             except (LookupError, TypeError, ValueError):
@@ -234,12 +241,12 @@ class CatalogSource(ProgramSource):
         if not entries:
             raise Permanent(f"{process.name} lists no streams; check plugin, program and config", code="program")
         if ttl:
-            await self.context.cache.put("catalog", {self._key(call): to_json(entries)}, ttl=ttl)
+            await self.context.cache.put("catalog", {self._build_cache_key(call): to_json(entries)}, ttl=ttl)
         return entries
 
-    def matching(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> list[Record]:
-        """The entries whose names match. Raises Permanent if a pattern of this option matches none."""
-        named = {self.describe(entry).name: entry for entry in entries}
+    def match_streams(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> list[Record]:
+        """Return the entries whose names match. Raises Permanent if a pattern of this option matches none."""
+        named = {self.describe_stream(entry).name: entry for entry in entries}
         chosen: set[str] = set()
         for pattern in patterns:
             if not (names := fnmatch.filter(named, pattern)):
@@ -251,43 +258,43 @@ class CatalogSource(ProgramSource):
         return [entry for name, entry in named.items() if name in chosen]
 
 
-def _start(context: CollectContext) -> Checkpoint:
+def _load_checkpoint(context: CollectContext) -> ProgramCheckpoint:
     if context.resume is not None:
-        return msgspec.convert(context.resume, Checkpoint)
+        return msgspec.convert(context.resume, ProgramCheckpoint)
     since = context.request.since
     match None if since is None else since.value:
         case [int(), str(state), int(), str(), bool()]:
-            return Checkpoint(state=state)
-        case own:  # none yet, or a user has set the state as the program prints it
-            return Checkpoint(state=to_json(own).decode())
+            return ProgramCheckpoint(state=state)
+        case user_state:  # none yet, or a user has set the state as the program prints it
+            return ProgramCheckpoint(state=to_json(user_state).decode())
 
 
-def read(line: bytes) -> Record | Rejected:
-    """The JSON object in a line. Python programs print NaN and Infinity, which become null."""
-    message = messages.read(line, "json")
+def parse_message(line: bytes) -> Record | Rejected:
+    """Parse the JSON object in a line. Python programs print NaN and Infinity, which become null."""
+    message = messages.decode_message(line, "json")
     if isinstance(message, Rejected):
         with contextlib.suppress(ValueError, RecursionError):
-            if isinstance(lenient := decode(line.removeprefix(codecs.BOM_UTF8)), dict):
+            if isinstance(lenient := decode_json(line.removeprefix(codecs.BOM_UTF8)), dict):
                 return lenient
     return message
 
 
-def stray(line: Rejected, process: Process) -> Row | None:
+def handle_stray_line(line: Rejected, process: ProgramProcess) -> RecordMessage | None:
     """Handle a line outside the protocol. A damaged message becomes a dead letter; other text is a log line."""
     if line.raw.lstrip().startswith("{") or '"RECORD"' in line.raw:
-        return Row("", line)
-    process.note(line.raw)
+        return RecordMessage("", line)
+    process.handle_log_line(line.raw)
     return None
 
 
-def kinds(schema: Mapping[str, Any]) -> dict[str, str]:
-    """Field -> type, for the fields of a JSON Schema that have one type besides null."""
-    found = {}
+def parse_field_kinds(schema: Mapping[str, Any]) -> dict[str, str]:
+    """Map field to type, for the fields of a JSON Schema that have one type besides null."""
+    field_kinds = {}
     for name, field in (schema.get("properties") or {}).items():
         named = field.get("type", []) if isinstance(field, dict) else []
-        match [one for one in (named if isinstance(named, list) else [named]) if one != "null"]:
+        match [type_name for type_name in (named if isinstance(named, list) else [named]) if type_name != "null"]:
             case ["string"]:
-                found[name] = _FORMATS.get(field.get("format"), "text")
-            case [str(one)] if one in _KINDS:
-                found[name] = _KINDS[one]
-    return found
+                field_kinds[name] = _FORMATS.get(field.get("format"), "text")
+            case [str(type_name)] if type_name in _KINDS:
+                field_kinds[name] = _KINDS[type_name]
+    return field_kinds

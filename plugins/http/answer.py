@@ -19,19 +19,19 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.options import InvalidOption, about, formerly
-from plugins.http.fetch import Answer
-from plugins.http.selector import Selector, is_true
+from plugins.http.fetch import HttpResponse
+from plugins.http.selector import Selector, is_truthy
 
-LONGEST_WAIT = 86_400.0
-"""Seconds. A longer wait is shortened to one day, and after a day without progress a limit fails the run."""
+MAX_WAIT_SECONDS = 86_400.0
+"""A longer wait is shortened to one day, and after a day without progress a rate limit fails the run."""
 
 Action = Literal["accept", "ignore", "wait", "retry", "fail"]
 
-_AGAIN = frozenset({408, 425})
+_RETRY_STATUSES = frozenset({408, 425})
 _HINTS = {401: "; check the credentials of the task", 404: "; check the URL"}
-LIMITED = re.compile(r"rate.?limit|limit.?exceeded|quota|throttl|too many requests", re.IGNORECASE)
-_REMAINING = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
-_RESET = (
+RATE_LIMIT_PATTERN = re.compile(r"rate.?limit|limit.?exceeded|quota|throttl|too many requests", re.IGNORECASE)
+_REMAINING_HEADERS = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
+_RESET_HEADERS = (
     "Retry-After",
     "X-RateLimit-Reset",
     "X-Rate-Limit-Reset",
@@ -40,7 +40,7 @@ _RESET = (
 )
 
 
-class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class ResponseRule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """How to treat a response that matches `status` and `when`."""
 
     status: Annotated[int | None, about("The status code. By default any.", 404)] = None
@@ -67,13 +67,15 @@ class Rule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         if self.status is None and self.when is None:
             raise InvalidOption("status", "is missing", remedy="say which answers are meant, with status, when or both")
         for name, path in (("when", self.when), ("retry_after", self.retry_after)):
-            check_path(name, path)
+            check_selector(name, path)
 
-    def fits(self, answer: Answer) -> bool:
-        return self.status in (None, answer.status) and (self.when is None or is_true(Selector(self.when).find(answer)))
+    def matches_response(self, response: HttpResponse) -> bool:
+        return self.status in (None, response.status) and (
+            self.when is None or is_truthy(Selector(self.when).extract_value(response))
+        )
 
 
-def check_path(field: str, path: Any) -> None:
+def check_selector(field: str, path: Any) -> None:
     """Refuse an option that is not a valid path. Values other than text are not checked."""
     try:
         Selector(path if isinstance(path, str) else "")
@@ -85,49 +87,56 @@ def check_path(field: str, path: Any) -> None:
         ) from None
 
 
-def judge(answer: Answer, rules: Sequence[Rule], now: float) -> Literal["accept", "ignore"]:
-    """Whether the answer has records to read or none. Raises the error that any other answer means."""
-    rule = next((rule for rule in rules if rule.fits(answer)), None)
-    action = _default(answer) if rule is None else rule.action
+def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now: float) -> Literal["accept", "ignore"]:
+    """Return whether the response has records or none. Raises the error that any other response means."""
+    rule = next((rule for rule in rules if rule.matches_response(response)), None)
+    action = _classify_by_default(response) if rule is None else rule.action
     if action in ("accept", "ignore"):
         return action
     after = None if rule is None else rule.retry_after
-    raise refusal(answer, action, _delay(answer, after, now) if action == "wait" or after is not None else None)
+    raise build_response_error(
+        response, action, _find_retry_delay(response, after, now) if action == "wait" or after is not None else None
+    )
 
 
-def refusal(answer: Answer, action: Action, after: float | None = None) -> CollectError:
-    code = f"http-{answer.status}"
+def build_response_error(response: HttpResponse, action: Action, after: float | None = None) -> CollectError:
+    code = f"http-{response.status}"
     if action == "wait":
-        return Retryable(answer.words, after=after, give_up_after=LONGEST_WAIT, code=code)
+        return Retryable(response.summary, after=after, give_up_after=MAX_WAIT_SECONDS, code=code)
     if action == "retry":
-        return Retryable(answer.words, after=after, code=code)
-    return Permanent(answer.words + _HINTS.get(answer.status, ""), code=code)
+        return Retryable(response.summary, after=after, code=code)
+    return Permanent(response.summary + _HINTS.get(response.status, ""), code=code)
 
 
-def _default(answer: Answer) -> Action:
-    status, headers = answer.status, answer.headers
-    if status == 202 and answer.request.method == "GET":  # it is being prepared
+def _classify_by_default(response: HttpResponse) -> Action:
+    status, headers = response.status, response.headers
+    if status == 202 and response.request.method == "GET":  # it is being prepared
         return "wait"
     if status < 300:
         return "accept"
     if status == 429 or "Retry-After" in headers:
         return "wait"
-    if status >= 500 or status in _AGAIN:
+    if status >= 500 or status in _RETRY_STATUSES:
         return "retry"
-    limited = _first(headers, _REMAINING) == "0" or LIMITED.search(answer.excerpt)
+    limited = _get_first_header(headers, _REMAINING_HEADERS) == "0" or RATE_LIMIT_PATTERN.search(response.excerpt)
     return "wait" if status == 403 and limited else "fail"
 
 
-def _delay(answer: Answer, after: float | str | None, now: float) -> float | None:
-    """Seconds to wait; None if neither the rule nor the answer says."""
+def _find_retry_delay(response: HttpResponse, after: float | str | None, now: float) -> float | None:
+    """Return the seconds to wait, or None if neither the rule nor the response says."""
     if isinstance(after, float):
         return after
-    return seconds_until(_first(answer.headers, _RESET) if after is None else Selector(after).find(answer), now)
+    return parse_retry_after(
+        _get_first_header(response.headers, _RESET_HEADERS)
+        if after is None
+        else Selector(after).extract_value(response),
+        now,
+    )
 
 
-def seconds_until(value: Any, now: float) -> float | None:
-    """Seconds until a reset: a number of seconds, seconds or milliseconds since 1970, or a date. None: none of
-    these.
+def parse_retry_after(value: Any, now: float) -> float | None:
+    """Return the seconds until a reset, given as a delay, as Unix time in seconds or milliseconds, or as a date.
+    Returns None for any other value.
     """
     key = ordering.to_sort_key(value)
     if key is not None and key[0] == ordering.NUMBER:
@@ -141,8 +150,8 @@ def seconds_until(value: Any, now: float) -> float | None:
         except ValueError:
             return None
         wait = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() - now
-    return min(max(0.0, wait), LONGEST_WAIT)
+    return min(max(0.0, wait), MAX_WAIT_SECONDS)
 
 
-def _first(headers: Mapping[str, str], names: Iterable[str]) -> str | None:
+def _get_first_header(headers: Mapping[str, str], names: Iterable[str]) -> str | None:
     return next((headers[name] for name in names if name in headers), None)

@@ -1,4 +1,4 @@
-"""Keeps answers in the cache, and asks the server only whether they have changed."""
+"""Caches responses, and revalidates them with conditional requests."""
 
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
@@ -9,14 +9,14 @@ from yarl import URL
 
 from collect_node.plugin import PluginContext
 from collect_node.plugin.exact_json import to_json
-from plugins.http.fetch import Answer, Request, links
+from plugins.http.fetch import HttpRequest, HttpResponse, parse_link_headers
 
-VALIDATORS_KEPT = 45 * 86_400.0
-"""Seconds for which an answer with a validator is kept. A monthly task still finds it."""
-_CONDITIONS = {"ETag": "If-None-Match", "Last-Modified": "If-Modified-Since"}
+VALIDATOR_TTL = 45 * 86_400.0
+"""Seconds for which a response with an ETag or Last-Modified is cached. A monthly task still finds it."""
+_CONDITIONAL_HEADERS = {"ETag": "If-None-Match", "Last-Modified": "If-Modified-Since"}
 
 
-class _Stored(msgspec.Struct, array_like=True):
+class _CachedResponse(msgspec.Struct, array_like=True):
     at: float
     url: str
     headers: list[tuple[str, str]]
@@ -24,52 +24,58 @@ class _Stored(msgspec.Struct, array_like=True):
     charset: str | None
 
 
-def validators(headers: Mapping[str, str]) -> dict[str, str]:
-    """The headers of a request that asks whether the answer with these headers has changed."""
-    found = {ask: value for name, ask in _CONDITIONS.items() if (value := headers.get(name)) and value.isprintable()}
-    if found and headers.get("Last-Modified") == headers.get("Date"):
-        found.pop("If-Modified-Since", None)  # it may change again within the same second
-    return found
+def build_conditional_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    """Build the request headers that ask whether the response with these headers has changed."""
+    conditions = {
+        condition: value
+        for name, condition in _CONDITIONAL_HEADERS.items()
+        if (value := headers.get(name)) and value.isprintable()
+    }
+    if conditions and headers.get("Last-Modified") == headers.get("Date"):
+        conditions.pop("If-Modified-Since", None)  # it may change again within the same second
+    return conditions
 
 
-async def ask(context: PluginContext, request: Request, send: Callable[[Request], Awaitable[Answer]]) -> Answer:
-    """The answer from the cache if it is young enough, or if the server confirms it. Otherwise the server's answer."""
-    key = _key(request)
-    if not (found := await context.cache.get("answer", [key])):
+async def fetch_cached(
+    context: PluginContext, request: HttpRequest, send: Callable[[HttpRequest], Awaitable[HttpResponse]]
+) -> HttpResponse:
+    """Return the cached response if it is fresh or the server confirms it. Otherwise return the server's."""
+    key = _build_cache_key(request)
+    if not (hits := await context.cache.get("answer", [key])):
         return await send(request)
-    stored = msgspec.msgpack.decode(found[key], type=_Stored)
+    stored = msgspec.msgpack.decode(hits[key], type=_CachedResponse)
     url, headers = URL(stored.url, encoded=True), CIMultiDict(stored.headers)
-    young = 0 <= context.clock() - stored.at < (request.cache or 0)
-    if not young:
-        conditions = validators(headers) if request.method == "GET" else {}
-        answer = await send(msgspec.structs.replace(request, headers={**request.headers, **conditions}))
-        if answer.status != 304:
-            return dataclasses.replace(answer, request=request)
+    is_fresh = 0 <= context.clock() - stored.at < (request.cache or 0)
+    if not is_fresh:
+        conditions = build_conditional_headers(headers) if request.method == "GET" else {}
+        response = await send(msgspec.structs.replace(request, headers={**request.headers, **conditions}))
+        if response.status != 304:
+            return dataclasses.replace(response, request=request)
         context.metrics.count("unchanged")
-    return Answer(
+    return HttpResponse(
         request=request,
         url=url,
         status=200,
         reason="OK",
         headers=headers,
-        links=links(headers.getall("Link", ()), url),
+        links=parse_link_headers(headers.getall("Link", ()), url),
         cookies={},
         body=stored.body,
         charset=stored.charset,
-        cached=young or not request.cache,
+        cached=is_fresh or not request.cache,
     )
 
 
-async def keep(context: PluginContext, answer: Answer) -> None:
-    seconds = answer.request.cache
-    if seconds is None or answer.cached or answer.status != 200:
+async def store_response(context: PluginContext, response: HttpResponse) -> None:
+    seconds = response.request.cache
+    if seconds is None or response.cached or response.status != 200:
         return
-    if ttl := max(seconds, VALIDATORS_KEPT if validators(answer.headers) else 0):
-        headers = [(str(name), value) for name, value in answer.headers.items() if (name + value).isprintable()]
-        stored = _Stored(context.clock(), str(answer.url), headers, answer.body, answer.charset)
-        await context.cache.put("answer", {_key(answer.request): msgspec.msgpack.encode(stored)}, ttl=ttl)
+    if ttl := max(seconds, VALIDATOR_TTL if build_conditional_headers(response.headers) else 0):
+        headers = [(str(name), value) for name, value in response.headers.items() if (name + value).isprintable()]
+        stored = _CachedResponse(context.clock(), str(response.url), headers, response.body, response.charset)
+        await context.cache.put("answer", {_build_cache_key(response.request): msgspec.msgpack.encode(stored)}, ttl=ttl)
 
 
-def _key(request: Request) -> str:
-    """The key includes the credentials, so a task never gets an answer that was meant for other credentials."""
+def _build_cache_key(request: HttpRequest) -> str:
+    """Include the credentials, so that a task never gets a response that was meant for other credentials."""
     return to_json([request.method, str(request.url), dict(request.headers), request.body]).decode()

@@ -21,7 +21,7 @@ MAX_HEADER_BYTES = 64 << 10
 """Bytes of one response header. The Content-Security-Policy of a large site exceeds aiohttp's default of 8 KB."""
 
 
-class RuledResolver(AbstractResolver):
+class FilteringResolver(AbstractResolver):
     """The system's resolver without refused addresses. If all addresses are refused, it raises the refusal."""
 
     def __init__(self, rules: NetworkRules) -> None:
@@ -31,10 +31,10 @@ class RuledResolver(AbstractResolver):
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
     ) -> list[ResolveResult]:
-        found = await self._system.resolve(host, port, family)
-        allowed = [result for result in found if self._rules.refusal(result["host"]) is None]
-        if found and not allowed:
-            self._rules.check(host, found[0]["host"])
+        results = await self._system.resolve(host, port, family)
+        allowed = [result for result in results if self._rules.find_block_reason(result["host"]) is None]
+        if results and not allowed:
+            self._rules.check(host, results[0]["host"])
         return allowed
 
     async def close(self) -> None:
@@ -42,37 +42,35 @@ class RuledResolver(AbstractResolver):
 
 
 def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.ClientSession:
-    """A session that connects to allowed addresses only.
+    """Open a session that connects to allowed addresses only.
 
     The resolver checks host names. URLs with a literal IP address bypass it, so each socket is checked as well.
     """
 
-    def ruled_socket(info: tuple[Any, ...]) -> socket.socket:
+    def create_socket(info: tuple[Any, ...]) -> socket.socket:
         family, kind, protocol, _, address = info
         rules.check(str(address[0]), str(address[0]))
-        made = socket.socket(family=family, type=kind, proto=protocol)
-        made.setblocking(False)
-        enable_keepalive(made)
-        return made
+        sock = socket.socket(family=family, type=kind, proto=protocol)
+        sock.setblocking(False)
+        enable_keepalive(sock)
+        return sock
 
-    async def through_proxy(
-        request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
-    ) -> aiohttp.ClientResponse:
+    async def apply_proxy(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         require_valid_host(request.url.raw_host or "")
         if (proxy := rules.proxy_for(request.url.host or "")) is not None:
             request.update_proxy(URL(proxy), None, None)
         return await handler(request)
 
     connector = aiohttp.TCPConnector(
-        ssl=True if rules.ca_file is None else _trusting(rules.ca_file),
-        resolver=RuledResolver(rules),
-        socket_factory=ruled_socket,
+        ssl=True if rules.ca_file is None else _create_tls_context(rules.ca_file),
+        resolver=FilteringResolver(rules),
+        socket_factory=create_socket,
         limit=256,
         limit_per_host=connections_per_host,
     )
     return aiohttp.ClientSession(
         connector=connector,
-        middlewares=(through_proxy,),
+        middlewares=(apply_proxy,),
         trust_env=False,
         max_line_size=MAX_HEADER_BYTES,
         max_field_size=MAX_HEADER_BYTES,
@@ -82,7 +80,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
     )
 
 
-async def preconnect(session: aiohttp.ClientSession, url: URL) -> None:
+async def prewarm_connection(session: aiohttp.ClientSession, url: URL) -> None:
     """Open a connection for the next request to this server. That request reports any failure."""
     assert session.connector is not None
     request = aiohttp.ClientRequest("GET", url, loop=asyncio.get_running_loop())
@@ -90,8 +88,8 @@ async def preconnect(session: aiohttp.ClientSession, url: URL) -> None:
         (await session.connector.connect(request, [], session.timeout)).release()
 
 
-def _trusting(ca_file: str) -> ssl.SSLContext:
-    """Trusts the authorities in this file, and the system's authorities."""
+def _create_tls_context(ca_file: str) -> ssl.SSLContext:
+    """Create a TLS context that trusts the certificate authorities in this file, and those of the system."""
     context = ssl.create_default_context()
     context.load_verify_locations(ca_file)
     return context

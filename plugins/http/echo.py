@@ -15,7 +15,7 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from collect_node.plugin import PluginContext
-from plugins.http.fetch import Answer
+from plugins.http.fetch import HttpResponse
 from plugins.masking import MIN_LENGTH, mask_text, may_contain
 from plugins.option_decoding import MASK
 
@@ -29,37 +29,37 @@ class EchoFilter:
     def __init__(self, context: PluginContext) -> None:
         self._context = context
         self._alerted = False
-        self.bound = frozenset(
+        self.bound_secrets = frozenset(
             value for value, hosts in context.secrets.items() if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA
         )
 
-    async def mask_answer(
-        self, answer: Answer, *, tokens: Iterable[str] = (), user_names: Iterable[str] = ()
-    ) -> Answer:
-        """Return the answer without credentials.
+    async def mask_response(
+        self, response: HttpResponse, *, tokens: Iterable[str] = (), user_names: Iterable[str] = ()
+    ) -> HttpResponse:
+        """Return the response without credentials.
 
         Args:
-            answer: A response with any status.
+            response: A response with any status.
             tokens: What signing in has added to the request.
             user_names: Secrets that only say who signs in. Records may contain them, for example as an author.
 
         """
-        if answer.status < 300:
-            values = self.bound.difference(user_names).union(tokens if self.bound else ())
+        if response.status < 300:
+            values = self.bound_secrets.difference(user_names).union(tokens if self.bound_secrets else ())
             values = frozenset(value for value in values if len(value) >= MIN_LENGTH_IN_DATA)
-            body = await self.mask_data(answer.body, values)
+            body = await self.mask_data(response.body, values)
         else:
             values = frozenset(value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH)
-            body = _mask_body(answer.body, values)
+            body = _mask_body(response.body, values)
         if not values:
-            return answer
+            return response
         return dataclasses.replace(
-            answer,
+            response,
             body=body,
-            reason=mask_text(answer.reason, values),
-            url=_mask_url(answer.url, values),
-            headers=CIMultiDict((name, mask_text(text, values)) for name, text in answer.headers.items()),
-            links={relation: _mask_url(url, values) for relation, url in answer.links.items()},
+            reason=mask_text(response.reason, values),
+            url=_mask_url(response.url, values),
+            headers=CIMultiDict((name, mask_text(text, values)) for name, text in response.headers.items()),
+            links={relation: _mask_url(url, values) for relation, url in response.links.items()},
         )
 
     async def mask_data(self, body: bytes, values: frozenset[str]) -> bytes:

@@ -18,32 +18,32 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, Retryabl
 from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
-from plugins.http.body import Format, Unreadable, detect, read, unpack
+from plugins.http.body import BodyFormat, UnreadableBody, decompress_body, detect_format, parse_body
 from plugins.http.session import MAX_REDIRECTS
 from plugins.masking import mask_text
-from plugins.net import no_connection
+from plugins.net import explain_connection_error
 
 if TYPE_CHECKING:
     import aiohttp
 
 DEFAULT_MAX_BYTES = 16 << 20
-EXCERPT = 200
+EXCERPT_CHARS = 200
 """Characters of a response body that an error message shows."""
 
 _LINK = re.compile(r'<([^>]*)>((?:[^,<"]|"(?:[^"\\]|\\.)*")*)')
 _PARAMETER = re.compile(r';\s*([^\s=;,"]+)\s*(?:=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s;,"]*)))?')
 """A parameter of a Link header (RFC 8288)."""
 
-REDIRECTS = frozenset({301, 302, 303, 307, 308})
+REDIRECT_STATUSES = frozenset({301, 302, 303, 307, 308})
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True):
+class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to send.
 
     `body`: text is sent as it is, other values as JSON, or as a form if the header Content-Type says so. `timeout`:
-    seconds for the whole exchange. `max_bytes`: limit of the unpacked response. `format`: the format of the response.
-    `follow`: follow redirects. Otherwise the redirect is the answer. `cache`: seconds for which a `Client` may take
-    the answer from the cache; None: it does not use the cache.
+    seconds for the whole exchange. `max_bytes`: limit of the decompressed response. `format`: that of the response.
+    `follow`: follow redirects. Otherwise the redirect is the response. `cache`: seconds for which an `HttpClient` may
+    take the response from the cache; None: it does not use the cache.
     """
 
     method: str
@@ -52,7 +52,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     body: Any = None
     timeout: float = 30.0
     max_bytes: int = DEFAULT_MAX_BYTES
-    format: Format = "auto"
+    format: BodyFormat = "auto"
     follow: bool = True
     cache: float | None = None
 
@@ -63,10 +63,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Answer:
+class HttpResponse:
     """A response with any status. `url`: its address after redirects."""
 
-    request: Request
+    request: HttpRequest
     url: URL
     status: int
     reason: str
@@ -82,51 +82,51 @@ class Answer:
     @property
     def document(self) -> Any:
         """The content as one JSON value; None if it is unreadable."""
-        return self._read[0]
+        return self._parse_result[0]
 
     @property
-    def unreadable(self) -> str | None:
+    def parse_error(self) -> str | None:
         """Why the body cannot be read; None if it can."""
-        return self._read[1]
+        return self._parse_result[1]
 
     @functools.cached_property
-    def format(self) -> Format:
+    def format(self) -> BodyFormat:
         if self.request.format != "auto":
             return self.request.format
-        return detect(self.body, self.headers.get("Content-Type", "").partition(";")[0].lower(), self.url.path)
+        return detect_format(self.body, self.headers.get("Content-Type", "").partition(";")[0].lower(), self.url.path)
 
     @functools.cached_property
-    def _read(self) -> tuple[Any, str | None]:
+    def _parse_result(self) -> tuple[Any, str | None]:
         try:
-            return read(self.body, self.format, self.charset), None
-        except Unreadable as error:
+            return parse_body(self.body, self.format, self.charset), None
+        except UnreadableBody as error:
             return None, str(error)
 
     @property
     def excerpt(self) -> str:
         """The beginning of the body on one line."""
-        return " ".join(self.body[: 4 * EXCERPT].decode("utf-8", "replace").split())[:EXCERPT]
+        return " ".join(self.body[: 4 * EXCERPT_CHARS].decode("utf-8", "replace").split())[:EXCERPT_CHARS]
 
     @property
-    def words(self) -> str:
-        """The answer in an error message, with the API's own words."""
+    def summary(self) -> str:
+        """The request, the status and the start of the body, for an error message."""
         return ": ".join(filter(None, [f"{self.request}", f"{self.status} {self.reason}".rstrip(), self.excerpt]))
 
 
-def limit_size(request: Request, context: PluginContext) -> Request:
+def limit_response_size(request: HttpRequest, context: PluginContext) -> HttpRequest:
     """Keep a task from raising `max_bytes` above the limit of the node or of its tenant. The default always holds."""
     limit = max(context.max_download, DEFAULT_MAX_BYTES)
     return request if request.max_bytes <= limit else msgspec.structs.replace(request, max_bytes=limit)
 
 
-async def fetch(session: "aiohttp.ClientSession", request: Request, secrets: SecretHosts) -> Answer:
+async def fetch_response(session: "aiohttp.ClientSession", request: HttpRequest, secrets: SecretHosts) -> HttpResponse:
     """Send the request and return the whole response. Raises only Permanent and Retryable."""
-    with explained(request):
-        return await _follow(session, request, secrets)
+    with translate_http_errors(request):
+        return await _follow_redirects(session, request, secrets)
 
 
 @contextlib.contextmanager
-def explained(request: Request) -> Iterator[None]:
+def translate_http_errors(request: HttpRequest) -> Iterator[None]:
     """Raise the errors of this request as Permanent or Retryable."""
     import aiohttp
 
@@ -134,29 +134,31 @@ def explained(request: Request) -> Iterator[None]:
         yield
     except CollectError:
         raise
-    except Unreadable as error:
+    except UnreadableBody as error:
         raise Retryable(f"{request}: the response is {error}", code="unreadable") from None
     except TimeoutError:
         raise Retryable(f"{request}: no answer within {request.timeout:g} s", code="timeout") from None
     except aiohttp.InvalidURL as error:
         raise Permanent(f"{request}: {error} is not a URL; correct the option url", code="url") from None
     except (aiohttp.ClientError, OSError) as error:
-        raise no_connection(str(request), error) from None
+        raise explain_connection_error(str(request), error) from None
 
 
-async def _follow(session: "aiohttp.ClientSession", request: Request, secrets: SecretHosts) -> Answer:
+async def _follow_redirects(
+    session: "aiohttp.ClientSession", request: HttpRequest, secrets: SecretHosts
+) -> HttpResponse:
     for _ in range(MAX_REDIRECTS + 1):
-        answer = await _once(session, request)
-        if isinstance(answer, Answer):
-            return answer
-        following = _redirected(request, *answer)
-        _check_bindings(request, following.url, secrets)
-        request = following
+        result = await _send_once(session, request)
+        if isinstance(result, HttpResponse):
+            return result
+        redirected = _build_redirect(request, *result)
+        _check_bindings(request, redirected.url, secrets)
+        request = redirected
     raise Permanent(f"{request}: more than {MAX_REDIRECTS} redirects; set url to the final address", code="redirects")
 
 
-async def _once(session: "aiohttp.ClientSession", request: Request) -> Answer | tuple[int, URL]:
-    """The response, or (status, target) of a redirect."""
+async def _send_once(session: "aiohttp.ClientSession", request: HttpRequest) -> HttpResponse | tuple[int, URL]:
+    """Return the response, or (status, target) of a redirect."""
     import aiohttp
 
     async with session.request(
@@ -165,43 +167,43 @@ async def _once(session: "aiohttp.ClientSession", request: Request) -> Answer | 
         headers=request.headers,
         allow_redirects=False,
         timeout=aiohttp.ClientTimeout(total=request.timeout),
-        **_content(request),
+        **_encode_body(request),
     ) as response:
         location = response.headers.get("Location")
-        if request.follow and response.status in REDIRECTS and location is not None:
+        if request.follow and response.status in REDIRECT_STATUSES and location is not None:
             return response.status, resolve_redirect(request.url, location)
-        return Answer(
+        return HttpResponse(
             request=request,
             url=response.url,
             status=response.status,
             reason=response.reason or "",
             headers=response.headers,
-            links=links(response.headers.getall("Link", ()), response.url),
+            links=parse_link_headers(response.headers.getall("Link", ()), response.url),
             cookies={name: morsel.value for name, morsel in response.cookies.items()},
             body=await read_body(response, request),
             charset=response.charset,
         )
 
 
-def _content(request: Request) -> dict[str, Any]:
-    """The body as aiohttp takes it."""
+def _encode_body(request: HttpRequest) -> dict[str, Any]:
+    """Return the body as keyword arguments for aiohttp."""
     if request.body is None or isinstance(request.body, str):
         return {"data": request.body}
-    kind = next((text for name, text in request.headers.items() if name.lower() == "content-type"), "")
-    if "form" in kind:
+    content_type = next((text for name, text in request.headers.items() if name.lower() == "content-type"), "")
+    if "form" in content_type:
         return {"data": urlencode({name: to_text(value) for name, value in request.body.items()})}
     return {"json": request.body}
 
 
-async def read_body(response: "aiohttp.ClientResponse", request: Request) -> bytes:
-    """Read and unpack the body in chunks, so that a response that is too large fails before it fills the memory."""
+async def read_body(response: "aiohttp.ClientResponse", request: HttpRequest) -> bytes:
+    """Read and decompress the body in chunks, so that an oversized response fails before it fills the memory."""
     parts = bytearray()
     try:
         async for part in response.content.iter_chunked(1 << 16):
             parts += part
             if len(parts) > request.max_bytes:
                 raise OverflowError
-        return unpack(bytes(parts), request.max_bytes)
+        return decompress_body(bytes(parts), request.max_bytes)
     except OverflowError:
         raise Permanent(
             f"{request}: the response is larger than {request.max_bytes} bytes; "
@@ -210,19 +212,19 @@ async def read_body(response: "aiohttp.ClientResponse", request: Request) -> byt
         ) from None
 
 
-def links(headers: Sequence[str], base: URL) -> dict[str, URL]:
-    """The links of Link headers: relation -> absolute URL.
+def parse_link_headers(headers: Sequence[str], base: URL) -> dict[str, URL]:
+    """Parse Link headers into relation -> absolute URL.
 
     A link with several relations ("next last") appears under each. If a relation occurs twice, the first link counts.
     Invalid URLs are ignored.
     """
-    found: dict[str, URL] = {}
+    by_relation: dict[str, URL] = {}
     for target, parameters in _LINK.findall(",".join(headers)):
         named = {name.lower(): quoted or plain for name, quoted, plain in reversed(_PARAMETER.findall(parameters))}
         for rel in named.get("rel", "").lower().split():
             with contextlib.suppress(ValueError):
-                found.setdefault(rel, base.join(URL(target)))
-    return found
+                by_relation.setdefault(rel, base.join(URL(target)))
+    return by_relation
 
 
 def resolve_redirect(url: URL, location: str) -> URL:
@@ -239,7 +241,7 @@ def resolve_redirect(url: URL, location: str) -> URL:
     return target
 
 
-def _check_bindings(request: Request, target: URL, secrets: SecretHosts) -> None:
+def _check_bindings(request: HttpRequest, target: URL, secrets: SecretHosts) -> None:
     """Refuse a redirect that carries a bound secret to another host. Many servers keep the query in a redirect."""
     host, text = normalize_host(target.raw_host or ""), str(target)
     foreign = frozenset(
@@ -253,31 +255,33 @@ def _check_bindings(request: Request, target: URL, secrets: SecretHosts) -> None
         )
 
 
-def _redirected(request: Request, status: int, target: URL) -> Request:
-    shown = f"{request}: redirect to {target.scheme}://{target.authority.rpartition('@')[2]}{target.path}"
+def _build_redirect(request: HttpRequest, status: int, target: URL) -> HttpRequest:
+    description = f"{request}: redirect to {target.scheme}://{target.authority.rpartition('@')[2]}{target.path}"
     if target.scheme not in ("http", "https") or (request.url.scheme, target.scheme) == ("https", "http"):
         raise Permanent(
-            f"{shown} is refused, because it drops TLS or leaves HTTP; set url to the final address",
+            f"{description} is refused, because it drops TLS or leaves HTTP; set url to the final address",
             code="redirects",
         )
     if request.method != "GET" and status not in (307, 308):
-        raise Permanent(f"{shown} would turn {request.method} into GET; set url to the final address", code="redirects")
-    if same_origin(request.url, target):
+        raise Permanent(
+            f"{description} would turn {request.method} into GET; set url to the final address", code="redirects"
+        )
+    if is_same_origin(request.url, target):
         return msgspec.structs.replace(request, url=target)
     if request.body is not None:
         raise Permanent(
-            f"{shown} is refused, because the body may hold credentials; set url to the final address",
+            f"{description} is refused, because the body may hold credentials; set url to the final address",
             code="redirects",
         )
     return msgspec.structs.replace(request, url=target, headers={})
 
 
-def same_origin(one: URL, other: URL) -> bool:
-    """Whether credentials for the first URL may be sent to the second.
+def is_same_origin(url: URL, other: URL) -> bool:
+    """Check whether credentials for the first URL may be sent to the second.
 
     They may if host and port are the same, or if the same host switches from HTTP to HTTPS on the default ports.
     """
-    if one.host != other.host:
+    if url.host != other.host:
         return False
-    upgraded = (one.scheme, other.scheme) == ("http", "https") and one.is_default_port()
-    return one.origin() == other.origin() or (upgraded and other.is_default_port())
+    upgraded = (url.scheme, other.scheme) == ("http", "https") and url.is_default_port()
+    return url.origin() == other.origin() or (upgraded and other.is_default_port())

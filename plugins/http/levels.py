@@ -13,89 +13,91 @@ from contextlib import aclosing
 from typing import Any, NamedTuple
 
 from collect_node.plugin import CollectError, Dropped, Permanent
-from plugins.http.endpoint import Page, Pages
-from plugins.http.paging import State
+from plugins.http.endpoint import ApiPage, EndpointReader
+from plugins.http.paging import PageState
 from plugins.http.selector import Selector
-from plugins.http.template import Values
+from plugins.http.template import TemplateValues
 
-GONE = frozenset({"http-404", "http-410"})
-_AROUND = ("parent", "then", "skip", "last")
+NOT_FOUND_CODES = frozenset({"http-404", "http-410"})
+_PARENT_KEYS = ("parent", "then", "skip", "last")
 
 
-AHEAD = 4
+PREFETCH_PARENTS = 4
 """The number of parents whose first page is prefetched. More would strain small APIs."""
 
-Parent = tuple[dict[str, Any] | None, State | None, State]
+Parent = tuple[dict[str, Any] | None, PageState | None, PageState]
 
 
-class Turn(NamedTuple):
+class PageStep(NamedTuple):
     """A page, the values of its parents, its position, and the position after it (None: the end)."""
 
-    page: Page
-    values: Values
-    at: State
-    after: State | None
+    page: ApiPage
+    values: TemplateValues
+    at: PageState
+    after: PageState | None
 
 
-class Levels:
+class NestedEndpoints:
     """The levels of one source. `dropped`: parents without a page of their own; the caller clears it."""
 
-    def __init__(self, levels: Sequence[Pages], wanted: Sequence[str]) -> None:
-        """`wanted`: the placeholders of parents that the caller needs besides those in the requests."""
+    def __init__(self, levels: Sequence[EndpointReader], extra_names: Sequence[str]) -> None:
+        """`extra_names`: the placeholders of parents that the caller needs besides those in the requests."""
         self._levels = levels
         self._needs: list[set[str]] = [set() for _ in levels]
         """The placeholders that each level takes from its parent."""
-        inner = {name for name in wanted if name.startswith("parent")}
+        inner = {name for name in extra_names if name.startswith("parent")}
         for depth in range(len(levels) - 1, 0, -1):
-            own = {name for name in levels[depth].places if name.startswith("parent")}
+            own = {name for name in levels[depth].placeholders if name.startswith("parent")}
             self._needs[depth] = own | inner
             inner = {name[7:] for name in self._needs[depth] if name.startswith("parent.parent")}
         self.dropped: list[Dropped] = []
 
     @property
-    def orders_nothing(self) -> bool:
+    def is_read_only(self) -> bool:
         """Whether the first request only reads. A POST with no level below it counts as a read-only search."""
         return self._levels[0].repeatable or len(self._levels) == 1
 
-    def pages(self, position: State, values: Values) -> AsyncGenerator[Turn, None]:
-        """The pages of the last level from `position` on. An empty page only moves the position."""
-        return self._pages(len(self._levels) - 1, position, values)
+    def iter_pages(self, position: PageState, values: TemplateValues) -> AsyncGenerator[PageStep, None]:
+        """Yield the pages of the last level from `position` on. An empty page only moves the position."""
+        return self._iter_level(len(self._levels) - 1, position, values)
 
-    async def _pages(self, depth: int, position: State, values: Values) -> AsyncGenerator[Turn, None]:
+    async def _iter_level(
+        self, depth: int, position: PageState, values: TemplateValues
+    ) -> AsyncGenerator[PageStep, None]:
         if depth == 0:
-            async for page, state in self._chain(0, position, values):
-                yield Turn(page, values, state, page.next)
+            async for page, state in self._follow_pages(0, position, values):
+                yield PageStep(page, values, state, page.next)
             return
-        async with aclosing(self._requested(depth, position, values)) as parents:
-            async for (chosen, then, start), first in parents:
+        async with aclosing(self._prefetch_parents(depth, position, values)) as parents:
+            async for (parent_values, then, start), first in parents:
                 following = None if then is None else {"then": then}
-                if chosen is None:
-                    yield Turn(Page(), values, {}, following)
+                if parent_values is None:
+                    yield PageStep(ApiPage(), values, {}, following)
                     continue
-                around, inner = {"parent": chosen, "then": then}, {**values, **chosen}
+                parent_state, inner = {"parent": parent_values, "then": then}, {**values, **parent_values}
                 if not self._levels[depth - 1].repeatable:
-                    yield Turn(Page(), inner, around, {**start, **around})
-                async for page, state in self._chain(depth, start, inner, first):
-                    after = following if page.next is None else {**page.next, **around}
-                    yield Turn(page, inner, {**state, **around}, after)
+                    yield PageStep(ApiPage(), inner, parent_state, {**start, **parent_state})
+                async for page, state in self._follow_pages(depth, start, inner, first):
+                    after = following if page.next is None else {**page.next, **parent_state}
+                    yield PageStep(page, inner, {**state, **parent_state}, after)
 
-    async def _requested(
-        self, depth: int, position: State, values: Values
-    ) -> AsyncGenerator[tuple[Parent, asyncio.Task[Page] | None], None]:
-        """The parents of a level, each with its first page, which is requested while earlier ones are read.
+    async def _prefetch_parents(
+        self, depth: int, position: PageState, values: TemplateValues
+    ) -> AsyncGenerator[tuple[Parent, asyncio.Task[ApiPage] | None], None]:
+        """Yield the parents of a level, each with its first page, which is requested while earlier ones are read.
 
-        If a parent may not be requested again, its position must be stored first, so nothing is requested ahead.
+        If a parent's request is not idempotent, its position must be stored first, so nothing is prefetched.
         """
-        ahead = AHEAD if self._levels[depth - 1].repeatable else 0
-        waiting: deque[tuple[Parent, asyncio.Task[Page] | None]] = deque()
+        ahead = PREFETCH_PARENTS if self._levels[depth - 1].repeatable else 0
+        waiting: deque[tuple[Parent, asyncio.Task[ApiPage] | None]] = deque()
         fault: CollectError | None = None
         try:
-            async with aclosing(self._parents(depth, position, values)) as parents:
+            async with aclosing(self._iter_parents(depth, position, values)) as parents:
                 try:
                     async for parent in parents:
                         request = None
                         if ahead and parent[0] is not None:
-                            page = self._read(depth, parent[2], {**values, **parent[0]})
+                            page = self._read_page(depth, parent[2], {**values, **parent[0]})
                             request = asyncio.get_running_loop().create_task(page)
                         waiting.append((parent, request))
                         if len(waiting) > ahead:
@@ -112,66 +114,70 @@ class Levels:
                 request.cancel()
             await asyncio.gather(*rest, return_exceptions=True)
 
-    async def _chain(
-        self, depth: int, start: State, values: Values, first: asyncio.Task[Page] | None = None
-    ) -> AsyncGenerator[tuple[Page, State], None]:
-        """The pages of one endpoint with the same values. `first`: the page at `start`, if it is requested already."""
-        state: State | None = start
-        circle = _Circle()
+    async def _follow_pages(
+        self, depth: int, start: PageState, values: TemplateValues, first: asyncio.Task[ApiPage] | None = None
+    ) -> AsyncGenerator[tuple[ApiPage, PageState], None]:
+        """Yield the pages of one endpoint for these values. `first`: the page at `start`, if it was prefetched."""
+        state: PageState | None = start
+        cycles = _CycleDetector()
         while state is not None:
-            circle.check(state)
-            page = await (self._read(depth, state, values) if first is None else first)
+            cycles.check_state(state)
+            page = await (self._read_page(depth, state, values) if first is None else first)
             first = None
             yield page, state
             state = page.next
 
-    async def _read(self, depth: int, state: State, values: Values) -> Page:
+    async def _read_page(self, depth: int, state: PageState, values: TemplateValues) -> ApiPage:
         try:
-            return await self._levels[depth].read(state, values)
+            return await self._levels[depth].read_page(state, values)
         except Permanent as error:
-            if depth == 0 or state or error.code not in GONE:
+            if depth == 0 or state or error.code not in NOT_FOUND_CODES:
                 raise
             self.dropped.append(Dropped("a parent record has no page of its own", example=str(error)))
-            return Page()
+            return ApiPage()
 
-    async def _parents(self, depth: int, position: State, values: Values) -> AsyncGenerator[Parent, None]:
-        """Each parent of a level: its values, the position of the next one, and the page at which to start.
+    async def _iter_parents(
+        self, depth: int, position: PageState, values: TemplateValues
+    ) -> AsyncGenerator[Parent, None]:
+        """Yield each parent of a level: its values, the position of the next one, and the page at which to start.
 
         Without values there is no parent at this position, but others may follow.
         """
         above = position.get("then", {})
         if "parent" in position:
-            yield position["parent"], above, _page_of(position)
+            yield position["parent"], above, _get_page_state(position)
         if above is None:
             return
         last, skip = above.get("last"), above.get("skip", 0)
-        async with aclosing(self._pages(depth - 1, _resumed(above), values)) as pages:
+        async with aclosing(self._iter_level(depth - 1, _rewind_to_page(above), values)) as pages:
             async for page, outer, at, after in pages:
-                found = [self._chosen(depth, record, outer) for record in page.items]
-                first = found.index(last) + 1 if last in found else skip
+                parents = [self._extract_parent_values(depth, record, outer) for record in page.items]
+                first = parents.index(last) + 1 if last in parents else skip
                 last, skip = None, 0
-                for index, chosen in enumerate(found[first:], first + 1):
-                    more = index < len(found)
-                    yield chosen, {**at, "skip": index, "last": chosen} if more else after, {}
-                if first >= len(found):
+                for index, parent_values in enumerate(parents[first:], first + 1):
+                    more = index < len(parents)
+                    yield parent_values, {**at, "skip": index, "last": parent_values} if more else after, {}
+                if first >= len(parents):
                     yield None, after, {}
 
-    def _chosen(self, depth: int, record: Any, values: Values) -> dict[str, Any]:
-        """The values that a level takes from one parent record."""
+    def _extract_parent_values(self, depth: int, record: Any, values: TemplateValues) -> dict[str, Any]:
+        """Return the values that a level takes from one parent record."""
         return {
-            name: values.get(name[7:]) if name.startswith("parent.parent") else Selector(name[7:]).search(record)
+            name: values.get(name[7:])
+            if name.startswith("parent.parent")
+            else Selector(name[7:]).search_document(record)
             for name in self._needs[depth]
         }
 
 
-class _Circle:
+class _CycleDetector:
     """Notices pages that form a cycle (Brent's algorithm): keeps one state and replaces it at doubling intervals."""
 
     def __init__(self) -> None:
-        self._kept: State | None = None
+        self._kept: PageState | None = None
         self._steps, self._limit = 0, 1
 
-    def check(self, state: State) -> None:
+    def check_state(self, state: PageState) -> None:
         if state == self._kept:
             raise Permanent(f"the pages form a circle: {state} was already read; check the option next", code="paging")
         self._steps += 1
@@ -179,11 +185,11 @@ class _Circle:
             self._kept, self._steps, self._limit = state, 0, 2 * self._limit
 
 
-def _page_of(position: Mapping[str, Any]) -> State:
-    """The state of the page within a position."""
-    return {key: value for key, value in position.items() if key not in _AROUND}
+def _get_page_state(position: Mapping[str, Any]) -> PageState:
+    """Return the state of the page within a position."""
+    return {key: value for key, value in position.items() if key not in _PARENT_KEYS}
 
 
-def _resumed(position: Mapping[str, Any]) -> State:
-    """The position of a partly processed page."""
+def _rewind_to_page(position: Mapping[str, Any]) -> PageState:
+    """Return the position at the start of a partly processed page."""
     return {key: value for key, value in position.items() if key not in ("skip", "last")}

@@ -21,12 +21,12 @@ from collect_node.plugin.options import (
     report_ignored,
 )
 from plugins.formats import check_layouts
-from plugins.http.answer import Rule, check_path
-from plugins.http.body import Format
+from plugins.http.answer import ResponseRule, check_selector
+from plugins.http.body import BodyFormat
 from plugins.http.sign_in import Auth
-from plugins.http.template import PAGING, find_unknown_formats, misspelt, places
+from plugins.http.template import PAGING_PLACEHOLDERS, find_misspelling, find_placeholders, find_unknown_formats
 
-LARGEST = 1 << 30
+MAX_RESPONSE_BYTES = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""
 
 
@@ -54,7 +54,7 @@ class Endpoint(PluginOptions, kw_only=True):
             "data.items",
         ),
     ] = ""
-    format: Annotated[Format, about("The format of the response. `auto` recognises it.", "csv")] = "auto"
+    format: Annotated[BodyFormat, about("The format of the response. `auto` recognises it.", "csv")] = "auto"
     columns: Annotated[
         list[str],
         about("Names for the columns of a table whose first row does not name them.", ["time", "price"]),
@@ -73,7 +73,7 @@ class Endpoint(PluginOptions, kw_only=True):
         formerly("more"),
     ] = None
     response_actions: Annotated[
-        list[Rule],
+        list[ResponseRule],
         about("Rules for responses that the defaults would misread.", [{"status": 404, "action": "ignore"}]),
         formerly("answers"),
     ] = []
@@ -87,7 +87,7 @@ class Endpoint(PluginOptions, kw_only=True):
     ] = None
 
     def __post_init__(self) -> None:
-        check_url(self.url)
+        check_url_template(self.url)
         check_headers(self.headers)
         for name, value in self.params.items():
             if any(isinstance(item, dict | list) for item in (value if isinstance(value, list) else [value])):
@@ -95,14 +95,14 @@ class Endpoint(PluginOptions, kw_only=True):
                     "params", f"{name} is not a plain value", allowed="text, numbers, booleans, lists of them"
                 )
         for field in ("url", "params", "headers", "body"):
-            if (fault := misspelt(getattr(self, field))) is not None:
+            if (fault := find_misspelling(getattr(self, field))) is not None:
                 raise InvalidOption(field, fault, remedy="see the placeholders in docs/plugins/http.md")
         for field in ("records", "next", "has_more"):
-            check_path(field, getattr(self, field))
+            check_selector(field, getattr(self, field))
         self._check_paging()
 
     def _check_paging(self) -> None:
-        used = self.places
+        used = self.placeholders
         if "cursor" in used and not self.next:
             raise InvalidOption(
                 "next",
@@ -122,9 +122,9 @@ class Endpoint(PluginOptions, kw_only=True):
                 )
 
     @property
-    def places(self) -> dict[str, str | None]:
+    def placeholders(self) -> dict[str, str | None]:
         """The placeholders that requests use, with their formats."""
-        return places([self.url, self.params, self.headers, self.body])
+        return find_placeholders([self.url, self.params, self.headers, self.body])
 
 
 class HttpOptions(Endpoint, kw_only=True):
@@ -166,15 +166,15 @@ class HttpOptions(Endpoint, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if any(name.startswith("parent") for name in self.places) and not self.parent:
+        if any(name.startswith("parent") for name in self.placeholders) and not self.parent:
             raise InvalidOption(
                 "parent", "is missing, so {parent} never has a value", remedy="[source.parent] with its url"
             )
         check_layouts(self.formats)
         if self.timeout <= 0:
             raise InvalidOption("timeout", "is not positive", allowed="seconds, more than 0")
-        if not 0 < self.max_bytes <= LARGEST:
-            raise InvalidOption("max_bytes", "is out of bounds", allowed=f"bytes, from 1 to {LARGEST}")
+        if not 0 < self.max_bytes <= MAX_RESPONSE_BYTES:
+            raise InvalidOption("max_bytes", "is out of bounds", allowed=f"bytes, from 1 to {MAX_RESPONSE_BYTES}")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.auth is not None:
@@ -184,7 +184,7 @@ class HttpOptions(Endpoint, kw_only=True):
             for problem in self._find_ignored_in(endpoint, depth, usage):
                 pointer = problem.pointer if endpoint is self else f"/{prefix}{problem.pointer[1:]}"
                 yield msgspec.structs.replace(problem, pointer=pointer)
-        if self.window is not None and self.used.isdisjoint({"since", "until"}):
+        if self.window is not None and self.all_placeholders.isdisjoint({"since", "until"}):
             yield report_ignored("window", "unless a request has {since} or {until}", "place them in params")
         for name in self.formats.keys() - {usage.field}:
             yield report_ignored(
@@ -203,8 +203,8 @@ class HttpOptions(Endpoint, kw_only=True):
         for field in ("url", "params", "headers", "body", "add_fields"):
             template = getattr(endpoint, field, None)
             yield from find_ignored_formats(field, template)
-            for name in places(template):
-                if field == "add_fields" and name in (*PAGING, "token"):
+            for name in find_placeholders(template):
+                if field == "add_fields" and name in (*PAGING_PLACEHOLDERS, "token"):
                     yield report_placeholder(field, name, "it has a value only in a request")
                 elif reason := self._explain_placeholder(name, endpoint, depth, usage):
                     yield report_placeholder(field, name, reason)
@@ -219,9 +219,9 @@ class HttpOptions(Endpoint, kw_only=True):
             return "it has a value only in the sink http"
         if len(list(itertools.takewhile("parent".__eq__, name.split(".")))) > depth:
             return "the request has no such parent"
-        if name in PAGING and endpoint.next == "":
+        if name in PAGING_PLACEHOLDERS and endpoint.next == "":
             return 'next = "" reads only one page'
-        if name == "offset" and "page" in endpoint.places:
+        if name == "offset" and "page" in endpoint.placeholders:
             return "the pages are counted with {page}"
         return ""
 
@@ -231,9 +231,9 @@ class HttpOptions(Endpoint, kw_only=True):
         return [*(self.parent if isinstance(self.parent, list) else [self.parent]), self]
 
     @property
-    def used(self) -> set[str]:
+    def all_placeholders(self) -> set[str]:
         """The placeholders in all requests."""
-        return {name for endpoint in self.endpoints for name in endpoint.places}
+        return {name for endpoint in self.endpoints for name in endpoint.placeholders}
 
 
 def report_placeholder(field: str, name: str, reason: str) -> OptionProblem:
@@ -251,16 +251,16 @@ def find_ignored_formats(field: str, template: Any) -> Iterator[OptionProblem]:
         )
 
 
-def origin(template: str) -> URL | None:
-    """Scheme, host and port of a URL with placeholders; None if a response names them."""
+def parse_origin(template: str) -> URL | None:
+    """Return scheme, host and port of a URL with placeholders; None if a response names them."""
     return None if template.startswith("{parent") else URL("/".join(template.partition("?")[0].split("/", 3)[:3]))
 
 
-def check_url(template: str) -> None:
+def check_url_template(template: str) -> None:
     if not template.startswith("{parent"):
         check_hosts("url", template)  # first, because `URL` takes minutes to encode a very long host
     try:
-        url = origin(template)
+        url = parse_origin(template)
     except ValueError:
         url = URL()
     if url is not None and (url.scheme not in ("http", "https") or not url.host or "{" in url.host):

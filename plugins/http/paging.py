@@ -27,42 +27,42 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import Permanent
-from plugins.http.fetch import Answer
+from plugins.http.fetch import HttpResponse
 from plugins.http.options import Endpoint
-from plugins.http.selector import Selector, is_true
-from plugins.http.template import PAGING
+from plugins.http.selector import Selector, is_truthy
+from plugins.http.template import PAGING_PLACEHOLDERS
 
-State = dict[str, Any]
+PageState = dict[str, Any]
 
-MAX_EMPTY = 1000
+MAX_EMPTY_PAGES = 1000
 """The most empty pages in a row that a cursor may lead to. Some servers send them for records that a filter hides, and
 others hand out new cursors for ever. Only the user can tell which it is, so exceeding the limit is an error.
 """
 MAX_EMPTY_PROMISED = 10_000
 """The same limit for pages which say that there is more."""
 
-ENDS = 20
+CHECKSUM_RECORDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
 
-_ABOUT_PAGES = frozenset(
+_PAGINATION_KEYS = frozenset(
     {"meta", "metadata", "pagination", "paging", "pageinfo", "page", "links", "info", "responsemetadata"}
 )
-_NEXT = frozenset(
+_NEXT_KEYS = frozenset(
     {"next", "nextlink", "nextpage", "nextpagelink", "nextpagetoken", "nexttoken", "nextcursor", "nexturl"}
     | {"nextpageurl", "nextpageuri", "@odata.nextlink"}
 )
-_MORE = frozenset({"hasmore", "hasnext", "hasnextpage", "hasmoreitems", "moreresults"})
-_TOTAL = frozenset({"total", "totalcount", "totalresults", "totalrecords", "totalitems", "@odata.count"})
+_HAS_MORE_KEYS = frozenset({"hasmore", "hasnext", "hasnextpage", "hasmoreitems", "moreresults"})
+_TOTAL_KEYS = frozenset({"total", "totalcount", "totalresults", "totalrecords", "totalitems", "@odata.count"})
 """Field names that APIs use for paging, in lower case and without `_` and `-`."""
 _TOTAL_HEADERS = frozenset({"X-Total-Count", "X-Total", "X-WP-Total"})
 
 
-class Paging:
+class Paginator:
     """How the pages of one endpoint follow each other. `kind`: page, offset, cursor, url, or once for a single page."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        used = endpoint.places
-        self.kind = next((kind for kind in PAGING if kind in used), "url")
+        used = endpoint.placeholders
+        self.kind = next((kind for kind in PAGING_PLACEHOLDERS if kind in used), "url")
         self._first = int(used.get(self.kind) or self.kind == "page") if self.kind in ("page", "offset") else 0
         if endpoint.next == "":
             self.kind = "once"
@@ -70,34 +70,34 @@ class Paging:
         self._more = Selector(endpoint.has_more) if endpoint.has_more else None
         self._records = endpoint.records or "@"
 
-    def values(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """The placeholders that request the page with this state."""
+    def build_values(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the placeholders that request the page with this state."""
         if self.kind in ("page", "offset"):
             return {self.kind: state.get(self.kind, self._first)}
         return {"cursor": state.get("cursor")}
 
-    def turn(self, state: State, answer: Answer, items: list[Any]) -> tuple[list[Any], State | None]:
-        """The items to take from the page that was read, and the state of the next page. None: this was the last
-        page.
-        """
+    def advance_page(
+        self, state: PageState, response: HttpResponse, items: list[Any]
+    ) -> tuple[list[Any], PageState | None]:
+        """Return the items to take from the page that was read, and the state of the next page, or None at the end."""
         if self.kind == "once":
             return items, None
-        if self._more is not None and not is_true(self._more.find(answer)):
+        if self._more is not None and not is_truthy(self._more.extract_value(response)):
             return items, None
         if self.kind in ("page", "offset"):
-            taken, following = self._numbered(state, items)
-            if following is None:
-                self._check_last_number(state, answer, len(items))
-            return taken, following
-        return items, self._linked(state, answer, len(items))
+            taken, next_state = self._advance_numbered(state, items)
+            if next_state is None:
+                self._check_last_number(state, response, len(items))
+            return taken, next_state
+        return items, self._advance_linked(state, response, len(items))
 
-    def _numbered(self, state: State, items: list[Any]) -> tuple[list[Any], State | None]:
-        """The module's docstring explains the steps."""
+    def _advance_numbered(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
+        """Advance by page number or offset. The module's docstring explains the steps."""
         count, at = len(items), state.get(self.kind, self._first)
         if not count:
             return [], None
-        mark = zlib.crc32(msgspec.json.encode([count, items[:ENDS], items[-ENDS:]]))
-        if mark == state.get("was"):
+        checksum = zlib.crc32(msgspec.json.encode([count, items[:CHECKSUM_RECORDS], items[-CHECKSUM_RECORDS:]]))
+        if checksum == state.get("was"):
             if count > 1 and at - self._first == (1 if self.kind == "page" else count):
                 raise Permanent(
                     f"{self.kind} {at} has the same records as the one before; check that the server knows the "
@@ -106,111 +106,123 @@ class Paging:
                 )
             return [], None
         if self.kind == "offset":
-            return items, {"offset": at + count, "was": mark}
+            return items, {"offset": at + count, "was": checksum}
         full = state.get("full", 0)
         if "short" in state:
             return [], {"page": at - 1, "seen": state["short"], "full": full}
         taken = items[state.get("seen", 0) :]
         if self._more is not None or state.get("steady") or count == state.get("seen"):
-            return taken, {"page": at + 1, "steady": True, "was": mark}
+            return taken, {"page": at + 1, "steady": True, "was": checksum}
         if count < full:
-            return taken, {"page": at + 1, "short": count, "full": full, "was": mark}
-        return taken, {"page": at + 1, "full": count, "was": mark}
+            return taken, {"page": at + 1, "short": count, "full": full, "was": checksum}
+        return taken, {"page": at + 1, "full": count, "was": checksum}
 
-    def _check_last_number(self, state: State, answer: Answer, count: int) -> None:
-        """Raises Permanent if a page is empty or repeats the one before, but says that there is more.
+    def _check_last_number(self, state: PageState, response: HttpResponse, count: int) -> None:
+        """Raise Permanent if a page is empty or repeats the one before, but says that there is more.
 
         Many servers stop at a fixed depth, such as 10,000 records, and still report the true total.
         """
         size = 1 if self.kind == "offset" or not state else state.get("full")
         passed = state.get(self.kind, self._first) - min(self._first, 1)
-        signs = _signs(answer, "", None if size is None else passed * size)
-        sign = next((f"{path} = {value}" for path, value in signs if value is True or _is_total(path, value)), None)
+        hints = _find_paging_hints(response, "", None if size is None else passed * size)
+        hint = next((f"{path} = {value}" for path, value in hints if value is True or _is_total(path, value)), None)
         if self._more is not None:
-            sign = self._read_own_flag(answer)
-        if sign is not None:
+            hint = self._read_more_flag(response)
+        if hint is not None:
             raise Permanent(
-                f"{answer.request}: the page {'repeats the one before' if count else 'is empty'}, but the response "
-                f"says that there is more ({sign}); ask for less at once, for example with window, or say with the "
+                f"{response.request}: the page {'repeats the one before' if count else 'is empty'}, but the response "
+                f"says that there is more ({hint}); ask for less at once, for example with window, or say with the "
                 "option has_more when the pages end",
                 code="paging",
             )
 
-    def _linked(self, state: State, answer: Answer, count: int) -> State | None:
-        found = Selector("link:next").find(answer) if self._next is None else self._next.find(answer)
-        near = self._next.path.rpartition(".")[0] if self._next is not None and self._next.plain else ""
-        signs = list(_signs(answer, near, count))
-        if found is None and self._next is None:
-            found = next((value for _, value in signs if _is_url(value)), None)
-        flags = {value for _, value in signs if isinstance(value, bool)}
+    def _advance_linked(self, state: PageState, response: HttpResponse, count: int) -> PageState | None:
+        next_value = (
+            Selector("link:next").extract_value(response) if self._next is None else self._next.extract_value(response)
+        )
+        parent_path = self._next.path.rpartition(".")[0] if self._next is not None and self._next.is_plain else ""
+        hints = list(_find_paging_hints(response, parent_path, count))
+        if next_value is None and self._next is None:
+            next_value = next((value for _, value in hints if _is_url(value)), None)
+        flags = {value for _, value in hints if isinstance(value, bool)}
         promised = self._more is not None or flags == {True}
-        following = {"cursor": found} if self.kind == "cursor" or not found else {"url": _moved(str(found), answer)}
-        if not found or following.items() <= state.items():
-            if not state or (promised and (count or not found)):
-                self._check_whole(answer, signs, first=not state)
+        next_state = (
+            {"cursor": next_value}
+            if self.kind == "cursor" or not next_value
+            else {"url": _rebase_next_url(str(next_value), response)}
+        )
+        if not next_value or next_state.items() <= state.items():
+            if not state or (promised and (count or not next_value)):
+                self._check_complete(response, hints, first=not state)
             return None
         if self._more is None and False in flags:
             return None
         empty = 0 if count else state.get("empty", 0) + 1
-        if empty > (limit := MAX_EMPTY_PROMISED if promised else MAX_EMPTY):
+        if empty > (limit := MAX_EMPTY_PROMISED if promised else MAX_EMPTY_PAGES):
             raise Permanent(
-                f"{answer.request}: {limit:,} empty pages in a row each lead to another page; say with "
+                f"{response.request}: {limit:,} empty pages in a row each lead to another page; say with "
                 "the option has_more when the pages end. If an empty page is the end, "
                 f'set has_more = "length({self._records}) > `0`"',
                 code="paging",
             )
-        return {**following, "empty": empty} if empty else following
+        return {**next_state, "empty": empty} if empty else next_state
 
-    def _read_own_flag(self, answer: Answer) -> str | None:
+    def _read_more_flag(self, response: HttpResponse) -> str | None:
         """The option `has_more` as a sign, if it names a flag of the API. An expression is only a guess."""
         more = self._more
-        return f"{more.path} = True" if more is not None and more.plain and more.find(answer) is True else None
+        return (
+            f"{more.path} = True"
+            if more is not None and more.is_plain and more.extract_value(response) is True
+            else None
+        )
 
-    def _check_whole(self, answer: Answer, signs: list[tuple[str, Any]], *, first: bool) -> None:
-        """Raises Permanent if a page names no further page, but says that there is more."""
-        said = (f"{path} = {str(value)[:80]}" for path, value in signs if value is True or (first and value))
-        sign = next(said, None) or self._read_own_flag(answer)
-        if sign is None:
+    def _check_complete(self, response: HttpResponse, hints: list[tuple[str, Any]], *, first: bool) -> None:
+        """Raise Permanent if a page names no further page, but says that there is more."""
+        claims = (f"{path} = {str(value)[:80]}" for path, value in hints if value is True or (first and value))
+        hint = next(claims, None) or self._read_more_flag(response)
+        if hint is None:
             return
         path = self._next.path if self._next is not None else ""
         lacking = repr(path) if first else f"new {path!r}"
         problem = f"it has no {lacking}; correct next" if path else "not where; set next, or place {page} or {offset}"
         alternative = '. If the first page is enough, set next = ""' if first else ""
         raise Permanent(
-            f"{answer.request}: the response says that there is more ({sign}), but {problem}{alternative}",
+            f"{response.request}: the response says that there is more ({hint}), but {problem}{alternative}",
             code="paging",
         )
 
 
-def _signs(answer: Answer, near: str, count: int | None) -> Iterator[tuple[str, Any]]:
-    """What an answer says about further pages, as (path, value). A total that `count` records reach is left out.
+def _find_paging_hints(response: HttpResponse, parent_path: str, count: int | None) -> Iterator[tuple[str, Any]]:
+    """Yield what a response says about further pages, as (path, value), except totals that `count` reaches.
 
-    `near`: the path of the object that has the next page. `count` None: all totals are left out.
+    `parent_path`: the path of the object that has the next page. `count` None: all totals are left out.
     """
     for name in _TOTAL_HEADERS:
-        if count is not None and (text := answer.headers.get(name, "")).isdigit() and int(text) > count:
+        if count is not None and (text := response.headers.get(name, "")).isdigit() and int(text) > count:
             yield f"header:{name}", int(text)
-    places = [("", answer.document)] + ([(f"{near}.", Selector(near).search(answer.document))] if near else [])
-    for prefix, place in places:
-        for key, value in place.items() if isinstance(place, dict) else ():
+    objects = [("", response.document)] + (
+        [(f"{parent_path}.", Selector(parent_path).search_document(response.document))] if parent_path else []
+    )
+    for prefix, node in objects:
+        for key, value in node.items() if isinstance(node, dict) else ():
             name, path = key.lower().replace("_", "").replace("-", ""), f"{prefix}{key}"
-            if name in _NEXT and isinstance(value, dict):
+            if name in _NEXT_KEYS and isinstance(value, dict):
                 yield f"{path}.href", value.get("href")
-            elif name in _NEXT or _says_more(name, value, count if path.count(".") < 2 else None):
+            elif name in _NEXT_KEYS or _indicates_more(name, value, count if path.count(".") < 2 else None):
                 yield path, value
-            elif isinstance(value, dict) and (name in _ABOUT_PAGES or path.count(".") < 2):
-                places.append((f"{path}.", value))
+            elif isinstance(value, dict) and (name in _PAGINATION_KEYS or path.count(".") < 2):
+                objects.append((f"{path}.", value))
 
 
-def _says_more(name: str, value: Any, count: int | None) -> bool:
-    """Whether a value is a flag for further pages, or a total above `count`. None: totals do not matter here."""
-    if name in _TOTAL:
+def _indicates_more(name: str, value: Any, count: int | None) -> bool:
+    """Check whether a value is a flag for further pages, or a total above `count`. None: ignore totals."""
+    if name in _TOTAL_KEYS:
         return count is not None and type(value) is int and value > count
-    return name in _MORE and isinstance(value, bool)
+    return name in _HAS_MORE_KEYS and isinstance(value, bool)
 
 
 def _is_total(path: str, value: Any) -> bool:
-    """Whether a sign is a total. The other signs that are numbers name the next page."""
+    """Check whether a hint is a total. The other hints that are numbers name the next page."""
     return type(value) is int and "next" not in path.lower()
 
 
@@ -218,15 +230,15 @@ def _is_url(value: Any) -> bool:
     return isinstance(value, str) and value.startswith(("http://", "https://", "/", "?"))
 
 
-def _moved(target: str, answer: Answer) -> str:
-    """Path and query of the next page. They are requested at the origin of this one, whatever origin the API names.
+def _rebase_next_url(target: str, response: HttpResponse) -> str:
+    """Return path and query of the next page. It is requested at this page's origin, whatever the API names.
 
     Servers behind a proxy name the scheme, host, port and path that they see themselves.
     """
     try:
-        url = answer.url.join(URL(target))
+        url = response.url.join(URL(target))
     except ValueError:
         raise Permanent(f"the address of the next page, {target[:200]!r}, is not a URL", code="paging") from None
-    asked = answer.request.url
-    path = asked.raw_path if asked.raw_path.endswith(url.raw_path) and url.raw_path != "/" else url.raw_path
+    request_url = response.request.url
+    path = request_url.raw_path if request_url.raw_path.endswith(url.raw_path) and url.raw_path != "/" else url.raw_path
     return str(URL.build(path=path, query_string=url.raw_query_string, encoded=True))

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from collect_node.plugin import Permanent, Record, Rejected
-from plugins.http.answer import LIMITED, refusal
-from plugins.http.fetch import Answer
+from plugins.http.answer import RATE_LIMIT_PATTERN, build_response_error
+from plugins.http.fetch import HttpResponse
 from plugins.http.selector import Selector
 
 _MESSAGE_KEYS = frozenset({"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"})
@@ -13,41 +13,41 @@ _STATUS_KEYS = frozenset({"code", "errorCode", "error_code", "ok", "status", "st
 """The keys of an object that is only a message, such as `{"code": 401, "message": "Session expired"}`."""
 
 
-def items_of(answer: Answer, path: Selector, *, first: bool) -> list[Any]:
-    """The items of a page. `first`: no earlier page had any.
+def extract_items(response: HttpResponse, path: Selector, *, first: bool) -> list[Any]:
+    """Extract the items of a page. `first`: no earlier page had any.
 
     Raises Permanent if there is no list where it is expected, or if the API reports an error and sends no records.
     """
-    document = answer.document
-    found = path.search(document)
-    if _is_error(document, found, first=first, whole=not path.path):
-        raise refusal(answer, "wait" if LIMITED.search(answer.excerpt) else "fail")
-    if isinstance(found, list):
-        return found
-    if found is None:
+    document = response.document
+    selected = path.search_document(document)
+    if _is_error_body(document, selected, first=first, whole=not path.path):
+        raise build_response_error(response, "wait" if RATE_LIMIT_PATTERN.search(response.excerpt) else "fail")
+    if isinstance(selected, list):
+        return selected
+    if selected is None:
         if first and document is not None:
-            _check_missing(answer, path)
+            _check_missing(response, path)
         return []
-    if not isinstance(found, dict):
+    if not isinstance(selected, dict):
         raise Permanent(
-            f"{answer.request}: records = {path.path!r} leads to {str(found)[:80]!r}, not to records",
+            f"{response.request}: records = {path.path!r} leads to {str(selected)[:80]!r}, not to records",
             code="records",
         )
-    if _is_columns(found):
-        return [dict(zip(found, row, strict=True)) for row in zip(*found.values(), strict=True)]
-    if not path.path and (lists := list(_lists(found))):
+    if _is_columnar(selected):
+        return [dict(zip(selected, row, strict=True)) for row in zip(*selected.values(), strict=True)]
+    if not path.path and (lists := list(_find_record_lists(selected))):
         raise Permanent(
-            f"{answer.request}: the response is an object with a list in {', '.join(lists)[:200]}; set "
+            f"{response.request}: the response is an object with a list in {', '.join(lists)[:200]}; set "
             f'records = "{lists[0]}", or records = "@" if the whole object is one record',
             code="records",
         )
-    return [found]
+    return [selected]
 
 
-def split(items: list[Any], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
-    """The records, and the items that are not records. `text`: the table is CSV, where a short row is a damaged one."""
+def split_items(items: list[Any], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
+    """Return the records, and the items that are not. `text`: the table is CSV, where a short row is damaged."""
     if items and all(isinstance(item, list) for item in items):
-        return _table(items, columns, text=text)
+        return _rows_to_records(items, columns, text=text)
     records = [item for item in items if isinstance(item, dict)]
     if len(records) == len(items):
         return records, []
@@ -55,14 +55,14 @@ def split(items: list[Any], columns: list[str], *, text: bool) -> tuple[list[Rec
     return records, [Rejected(item, "is not an object", "not-an-object") for item in others]
 
 
-def _table(rows: list[list[Any]], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
-    names = columns or _names(rows[0])
+def _rows_to_records(rows: list[list[Any]], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
+    names = columns or _parse_header(rows[0])
     if rows[0] == names or not columns:
         rows = rows[1:]
-    least = len(names) if text else 0  # in JSON, the last cells of a row are left out if they are empty
+    min_width = len(names) if text else 0  # in JSON, the last cells of a row are left out if they are empty
     records, rejected = [], []
     for row in rows:
-        if least <= len(row) <= len(names):
+        if min_width <= len(row) <= len(names):
             records.append(dict(zip(names, row + [None] * (len(names) - len(row)), strict=True)))
         else:
             reason = f"has {len(row)} values, but there are {len(names)} columns"
@@ -70,8 +70,8 @@ def _table(rows: list[list[Any]], columns: list[str], *, text: bool) -> tuple[li
     return records, rejected
 
 
-def _names(header: list[Any]) -> list[str]:
-    """The columns that a first row names. A repeated name gets a number."""
+def _parse_header(header: list[Any]) -> list[str]:
+    """Return the columns that a first row names. A repeated name gets a number."""
     if not all(isinstance(name, str) for name in header):
         raise Permanent(
             f"the rows are lists, and the first one, {str(header)[:100]}, does not name the columns; name them in the "
@@ -84,56 +84,57 @@ def _names(header: list[Any]) -> list[str]:
     return list(names)
 
 
-def _is_error(document: Any, records: Any, *, first: bool, whole: bool) -> bool:
-    """Whether a response with a success status is an error message in place of a page.
+def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> bool:
+    """Check whether a response with a success status is an error message in place of a page.
 
     `whole`: the task names no path, so the whole document would be taken for a record.
     """
     if not isinstance(document, dict):
         return False
-    if not whole and not records and _complains(document):
+    if not whole and not records and _reports_error(document):
         return True
-    only_words = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
-    return not first and only_words and (whole or records is None)
+    only_message = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
+    return not first and only_message and (whole or records is None)
 
 
-def _complains(document: Any) -> bool:
-    """Whether an answer with a success status reports an error."""
+def _reports_error(document: Any) -> bool:
+    """Check whether a response with a success status reports an error."""
     return isinstance(document, dict) and (
         any(document.get(key) is False for key in ("success", "ok")) or any(map(document.get, ("error", "errors")))
     )
 
 
-def _check_missing(answer: Answer, path: Selector) -> None:
-    """Raises Permanent if the document does not have the path. Null or an empty object on the way means: no records."""
-    stop = path.stop(answer.document)
-    if path.plain and not stop:
+def _check_missing(response: HttpResponse, path: Selector) -> None:
+    """Raise Permanent if the document does not have the path. Null or an empty object on the way means: no records."""
+    stop = path.find_dead_end(response.document)
+    if path.is_plain and not stop:
         return
     inside = (
         f"it has {', '.join(sorted(stop))[:200]}"
         if isinstance(stop, dict)
-        else f"it begins with {answer.excerpt[:100]}"
+        else f"it begins with {response.excerpt[:100]}"
     )
     raise Permanent(
-        f"{answer.request}: the response has no {path.path!r} ({inside}); correct records. If the API leaves an empty "
+        f"{response.request}: the response has no {path.path!r} ({inside}); correct records. "
+        "If the API leaves an empty "
         f'list out, set records = "{path.path} || `[]`"',
         code="records",
     )
 
 
-def _is_columns(found: dict[str, Any]) -> bool:
-    """Whether an object has a list for each column, all of them equally long."""
-    values = list(found.values())
+def _is_columnar(document: dict[str, Any]) -> bool:
+    """Check whether an object has a list for each column, all of them equally long."""
+    values = list(document.values())
     if len(values) < 2 or not all(isinstance(value, list) for value in values):
         return False
     plain = not any(isinstance(item, dict | list) for value in values for item in value[:1])
     return plain and len(set(map(len, values))) == 1
 
 
-def _lists(document: dict[str, Any], prefix: str = "") -> Iterator[str]:
-    """The paths of lists that may hold records. This includes empty lists."""
+def _find_record_lists(document: dict[str, Any], prefix: str = "") -> Iterator[str]:
+    """Yield the paths of lists that may hold records. This includes empty lists."""
     for key, value in document.items():
         if isinstance(value, list) and (not value or isinstance(value[0], dict)):
             yield prefix + key
         elif isinstance(value, dict) and prefix.count(".") < 2:
-            yield from _lists(value, f"{prefix}{key}.")
+            yield from _find_record_lists(value, f"{prefix}{key}.")

@@ -16,65 +16,68 @@ from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
 from collect_node.plugin.ordering import get_column
 from plugins import selection
 
-_ABSOLUTE = re.compile(r".*:\d\d(\.\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)|[\d.]{10,}", re.IGNORECASE)
+_ABSOLUTE_TIME = re.compile(r".*:\d\d(\.\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)|[\d.]{10,}", re.IGNORECASE)
 """A time with a zone, or a count since 1970."""
 
 
-class Selection:
-    """The records with a `field` between `since` and `until`. Without a field all records.
+class TimeFilter:
+    """Keeps the records with a `field` between `since` and `until`. Without a field it keeps all records.
 
-    `open`: up to the present time, so the highest value becomes the next cursor. `asked`: the requests name the
-    bounds. Then records without the field are taken, because the API has selected them. `layout`: how the field is
-    written; "": not known yet, or in the standard form.
+    `is_open_ended`: up to now, so the highest value becomes the next cursor. `server_filters`: the requests name the
+    bounds. Then records without the field are kept, because the API has selected them. `layout`: the format of the
+    field; "": not known yet, or the standard form.
     """
 
-    def __init__(self, context: CollectContext, known: Mapping[str, str], *, asked: bool, layout: str) -> None:
+    def __init__(
+        self, context: CollectContext, layouts: Mapping[str, str], *, server_filters: bool, layout: str
+    ) -> None:
         request = context.request
         self.field, self.since, self.until = "", None, None
-        self.open = request.since is not None
+        self.is_open_ended = request.since is not None
         if request.since is not None:
             self.field, self.since = request.since.field, request.since.value
         elif request.range is not None:
             self.field = request.range.field
             self.since, self.until = context.shard.covers or (request.range.from_, request.range.to)
-        self.layout = known.get(self.field, layout)
-        self._context, self._asked = context, asked
-        self._chosen: selection.Selection | None = None
+        self.layout = layouts.get(self.field, layout)
+        self._context, self._server_filters = context, server_filters
+        self._filter: selection.RecordFilter | None = None
 
-    def apply(self, batch: Batch) -> None:
+    def filter_batch(self, batch: Batch) -> None:
         """Leave out the records of a batch that the run did not ask for."""
         if not self.field or not batch.records:
             return
-        self._chosen = chosen = self._chosen or self._choose(batch.records)
-        batch.max_cursor = chosen.high(batch.records)
-        batch.records, batch.dropped = chosen.kept(batch.records)
+        self._filter = record_filter = self._filter or self._build_filter(batch.records)
+        batch.max_cursor = record_filter.find_max_cursor(batch.records)
+        batch.records, batch.dropped = record_filter.filter_records(batch.records)
 
-    def limit(self, batch: Batch, began: str) -> None:
-        """Keep the records that changed since the run `began` from moving the cursor. Call it after `apply`."""
-        if self._chosen is None or (since := self._context.request.since) is None:
+    def cap_cursor(self, batch: Batch, began: str) -> None:
+        """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`."""
+        if self._filter is None or (since := self._context.request.since) is None:
             return
-        is_recent = ordering.build_cursor_filter(began, inclusive=True, read=self._chosen.layout.read)
+        is_recent = ordering.build_cursor_filter(began, inclusive=True, read=self._filter.layout.read)
         values = get_column(batch.records, self.field)
         if since.keyed:
             older = [record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)]
             if len(older) < len(values):  # prefer the API's own spelling of a time; a first run must leave a cursor
                 high = (
-                    self._chosen.high(older) or ordering.MaxValue().include_values(get_column(older, self.field)).best
+                    self._filter.find_max_cursor(older)
+                    or ordering.MaxValue().include_values(get_column(older, self.field)).best
                 )
                 batch.max_cursor = high or (began if since.value is None else "")
             return
-        later = [is_recent(value) and _ABSOLUTE.fullmatch(str(value)) is not None for value in values]
+        later = [is_recent(value) and _ABSOLUTE_TIME.fullmatch(str(value)) is not None for value in values]
         if any(later):
             batch.records = [record for record, is_later in zip(batch.records, later, strict=True) if not is_later]
-            batch.max_cursor = self._chosen.high(batch.records)
+            batch.max_cursor = self._filter.find_max_cursor(batch.records)
             reason = "changed after the run began, so a later run collects it"
             batch.dropped = [*batch.dropped, Dropped(reason, sum(later), expected=True)]
 
-    def _choose(self, records: list[Record]) -> selection.Selection:
+    def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
         layouts = {self.field: self.layout} if self.layout else {}
-        chosen = selection.selection_of(self._context, lambda field: get_column(records, field), layouts)
-        assert chosen is not None
-        self.layout = chosen.layout.name
-        if self._asked and (keep := chosen.keep) is not None:
-            chosen.keep = lambda value: value is None or keep(value)
-        return chosen
+        record_filter = selection.build_record_filter(self._context, lambda field: get_column(records, field), layouts)
+        assert record_filter is not None
+        self.layout = record_filter.layout.name
+        if self._server_filters and (keep := record_filter.keep) is not None:
+            record_filter.keep = lambda value: value is None or keep(value)
+        return record_filter

@@ -12,13 +12,13 @@ import jmespath
 from jmespath.exceptions import JMESPathError
 from yarl import URL
 
-_PLAIN = re.compile(r"[^\s\[\]{}()|&*?\"'`!<>=,]+")
-MAX_EXPRESSION = 4096
+_PLAIN_PATH = re.compile(r"[^\s\[\]{}()|&*?\"'`!<>=,]+")
+MAX_EXPRESSION_CHARS = 4096
 """Characters of a JMESPath expression. The node compiles it when a task is submitted."""
-_FALSE = frozenset({"", "0", "false", "no"})
+_FALSE_WORDS = frozenset({"", "0", "false", "no"})
 
 
-class Response(Protocol):
+class SelectorInput(Protocol):
     """What a selector looks at. `links`: relation -> URL, from the Link header."""
 
     @property
@@ -34,46 +34,46 @@ class Selector:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self._where, _, self._name = path.partition(":") if path.startswith(("header:", "link:")) else ("", "", "")
-        self.plain = not self._where and (not path or _PLAIN.fullmatch(path) is not None)
-        if not self.plain and len(path) > MAX_EXPRESSION:
-            raise ValueError(f"it is longer than {MAX_EXPRESSION} characters")
+        self._prefix, _, self._name = path.partition(":") if path.startswith(("header:", "link:")) else ("", "", "")
+        self.is_plain = not self._prefix and (not path or _PLAIN_PATH.fullmatch(path) is not None)
+        if not self.is_plain and len(path) > MAX_EXPRESSION_CHARS:
+            raise ValueError(f"it is longer than {MAX_EXPRESSION_CHARS} characters")
         try:
-            self._search = None if self.plain or self._where else jmespath.compile(path).search
+            self._search = None if self.is_plain or self._prefix else jmespath.compile(path).search
         except JMESPathError as error:
             raise ValueError(" ".join(str(error).split())) from None
         except RecursionError:
             raise ValueError("it is nested too deeply") from None
 
-    def find(self, response: Response) -> Any:
-        """The value; None if the response has none."""
-        if self._where == "header":
+    def extract_value(self, response: SelectorInput) -> Any:
+        """Return the value from the headers, links or body, or None if the response has none."""
+        if self._prefix == "header":
             return response.headers.get(self._name)
-        if self._where == "link":
+        if self._prefix == "link":
             link = response.links.get(self._name.lower())
             return None if link is None else str(link)
-        return self.search(response.document)
+        return self.search_document(response.document)
 
-    def search(self, document: Any) -> Any:
+    def search_document(self, document: Any) -> Any:
         if self._search is None:
-            return _walk(document, self.path)[0]
+            return _walk_path(document, self.path)[0]
         try:
             return self._search(document)
         except JMESPathError:  # a function that does not take this value, such as length(null)
             return None
 
-    def stop(self, document: Any) -> Any:
-        """The value at which a plain path gets stuck; None if the path ends in a value or null."""
-        return _walk(document, self.path)[1] if self.plain else None
+    def find_dead_end(self, document: Any) -> Any:
+        """Return the value at which a plain path gets stuck; None if the path ends in a value or null."""
+        return _walk_path(document, self.path)[1] if self.is_plain else None
 
 
-def is_true(value: Any) -> bool:
-    """Whether a value means yes. Headers express this as text."""
-    return value.strip().lower() not in _FALSE if isinstance(value, str) else bool(value)
+def is_truthy(value: Any) -> bool:
+    """Check whether a value means yes. Headers express this as text."""
+    return value.strip().lower() not in _FALSE_WORDS if isinstance(value, str) else bool(value)
 
 
-def _walk(document: Any, path: str) -> tuple[Any, Any]:
-    """The value at a plain path, and the value at which the path gets stuck."""
+def _walk_path(document: Any, path: str) -> tuple[Any, Any]:
+    """Return the value at a plain path, and the value at which the path gets stuck."""
     while path and path != "@" and document is not None:
         key = path if isinstance(document, dict) and path in document else path.partition(".")[0]
         if isinstance(document, dict) and key in document:

@@ -19,18 +19,18 @@ MAX_REDIRECTS = 5
 """Redirects followed for each request. A session cannot store this limit, so plugins apply it."""
 
 CONNECTIONS_PER_HOST = 16
-OVERLOADED = frozenset({408, 429, 502, 503, 504})
+OVERLOAD_STATUSES = frozenset({408, 429, 502, 503, 504})
 
 
-class Web:
+class SessionPool:
     """Creates the sessions of this process on first use, on the event loop that uses them."""
 
     def __init__(self, rules: NetworkRules) -> None:
         self._rules = rules
         self._sessions: dict[int, aiohttp.ClientSession] = {}
 
-    def session(self, per_host: int = CONNECTIONS_PER_HOST) -> "aiohttp.ClientSession":
-        """A pooled session. It ignores proxies and credentials in the environment and keeps no cookies.
+    def get_session(self, per_host: int = CONNECTIONS_PER_HOST) -> "aiohttp.ClientSession":
+        """Return a pooled session. It ignores proxies and credentials in the environment and keeps no cookies.
 
         `per_host`: the most connections to one host; 0: no such limit.
         """
@@ -46,7 +46,7 @@ class Web:
 
 
 @contextlib.asynccontextmanager
-async def permitted(
+async def throttle_request(
     context: PluginContext, pause: Callable[[], Awaitable[None]] | None = None
 ) -> AsyncIterator[Callable[[int], None]]:
     """Wait until the limits of the task allow one request. Call the yielded function with the status of the response.
@@ -54,9 +54,9 @@ async def permitted(
     `pause`: a last wait before the request.
     """
 
-    def answered(status: int) -> None:
-        if status < 300 or status == 304 or status in OVERLOADED:  # a quick 404 says nothing about the load
-            permit.outcome = time.monotonic() - sent, status in OVERLOADED
+    def report_status(status: int) -> None:
+        if status < 300 or status == 304 or status in OVERLOAD_STATUSES:  # a quick 404 says nothing about the load
+            permit.outcome = time.monotonic() - sent, status in OVERLOAD_STATUSES
 
     if context.permit is None:
         await context.budget.take(1)
@@ -65,7 +65,7 @@ async def permitted(
             await pause()
         sent = time.monotonic()
         try:
-            yield answered
+            yield report_status
         except Retryable as error:
             if error.code in ("timeout", "connection"):
                 permit.outcome = time.monotonic() - sent, True

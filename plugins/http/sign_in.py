@@ -27,26 +27,26 @@ from collect_node.plugin.options import (
     formerly,
     report_ignored,
 )
-from plugins.http.answer import check_path, judge
-from plugins.http.fetch import Answer, Request
+from plugins.http.answer import check_selector, classify_response
+from plugins.http.fetch import HttpRequest, HttpResponse
 from plugins.http.selector import Selector
 
-Send = Callable[[Request], Awaitable[Answer]]
+Send = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
-EARLY = 30.0
+RENEWAL_MARGIN = 30.0
 """A token is renewed this many seconds before it expires."""
-SHARED = 3600.0
+MAX_TOKEN_TTL = 3600.0
 """The longest time that a token is cached, in seconds."""
-MOST = 1000
+MAX_SESSIONS = 1000
 """Sessions that a process keeps."""
 
-_NEEDS = {
+_REQUIRED_FIELDS = {
     "bearer": ("token",),
     "basic": (),
     "oauth2": ("token_url",),
     "login": ("url",),
 }
-_USES = {
+_USED_FIELDS = {
     "bearer": {"token"},
     "basic": {"user", "password"},
     "oauth2": {
@@ -94,7 +94,7 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = ""
 
     def __post_init__(self) -> None:
-        for field in _NEEDS[self.type]:
+        for field in _REQUIRED_FIELDS[self.type]:
             if not getattr(self, field):
                 secret = field in ("token", "password")
                 raise InvalidOption(
@@ -108,17 +108,17 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
             if getattr(self, field):
                 check_hosts(field, getattr(self, field))
         check_headers(self.headers)
-        check_path("token_path", self.token_path)
+        check_selector("token_path", self.token_path)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         for field in self.__struct_fields__:
-            if field != "type" and field not in _USES[self.type] and getattr(self, field):
-                sends_body = "body" in _USES[self.type] and field in ("user", "password")
+            if field != "type" and field not in _USED_FIELDS[self.type] and getattr(self, field):
+                sends_body = "body" in _USED_FIELDS[self.type] and field in ("user", "password")
                 alternative = "put it into auth.body" if sends_body else "choose another type"
                 yield report_ignored(f"auth/{field}", f'with type = "{self.type}"', alternative)
 
 
-class Grant(msgspec.Struct, frozen=True):
+class Credentials(msgspec.Struct, frozen=True):
     """The result of a sign-in. `until`: seconds since the epoch at which it expires, if that is known."""
 
     token: str = ""
@@ -126,77 +126,77 @@ class Grant(msgspec.Struct, frozen=True):
     until: float = float("inf")
 
     @property
-    def credentials(self) -> list[str]:
+    def secret_values(self) -> list[str]:
         """The token, the encoded user and password, and the values of the cookies."""
         cookies = [cookie.partition("=")[2] for cookie in self.headers.get("Cookie", "").split("; ")]
         return [self.headers.get("Authorization", "").partition(" ")[2], *cookies]
 
 
-class Session:
+class AuthSession:
     """Signs in when needed. Requests that need a token at the same moment share one sign-in."""
 
     def __init__(self, auth: Auth, clock: Callable[[], float]) -> None:
         self._auth = auth
         self._clock = clock
         self._lock = asyncio.Lock()
-        self._grant: Grant | None = None
+        self._credentials: Credentials | None = None
         self._refresh_token = auth.refresh_token
 
     @property
-    def renews(self) -> bool:
+    def can_renew(self) -> bool:
         """Whether signing in again may help after a 401."""
         return self._auth.type in ("oauth2", "login")
 
-    async def grant(self, send: Send, cache: Cache, *, refused: Grant | None = None) -> Grant:
-        """The credentials for a request. `refused`: a grant that the API no longer accepts."""
+    async def get_credentials(self, send: Send, cache: Cache, *, refused: Credentials | None = None) -> Credentials:
+        """Return the credentials for a request. `refused`: credentials that the API no longer accepts."""
         async with self._lock:
-            grant = self._grant
-            if grant is None or grant is refused or self._clock() > grant.until - EARLY:
-                self._grant = grant = await self._renew(send, cache, refused=refused is not None)
+            grant = self._credentials
+            if grant is None or grant is refused or self._clock() > grant.until - RENEWAL_MARGIN:
+                self._credentials = grant = await self._renew_credentials(send, cache, refused=refused is not None)
             return grant
 
-    async def _renew(self, send: Send, cache: Cache, *, refused: bool) -> Grant:
-        if not self.renews:
+    async def _renew_credentials(self, send: Send, cache: Cache, *, refused: bool) -> Credentials:
+        if not self.can_renew:
             return await self._sign_in(send)
         key = msgspec.json.encode(self._auth).decode()
-        if not refused and (found := await cache.get("token", [key])):
-            return msgspec.msgpack.decode(found[key], type=Grant)
+        if not refused and (hits := await cache.get("token", [key])):
+            return msgspec.msgpack.decode(hits[key], type=Credentials)
         grant = await self._sign_in(send)
-        ttl = min(SHARED, grant.until - EARLY - self._clock())
+        ttl = min(MAX_TOKEN_TTL, grant.until - RENEWAL_MARGIN - self._clock())
         await cache.put("token", {key: msgspec.msgpack.encode(grant)}, ttl=ttl)
         return grant
 
-    async def _sign_in(self, send: Send) -> Grant:
+    async def _sign_in(self, send: Send) -> Credentials:
         auth = self._auth
         match auth.type:
             case "bearer":
-                return _bearer(str(auth.token))
+                return _build_bearer(str(auth.token))
             case "basic":
-                return Grant(headers={"Authorization": _basic(auth.user, auth.password or "")})
+                return Credentials(headers={"Authorization": _format_basic_auth(auth.user, auth.password or "")})
             case "login":
                 return await self._log_in(send)
             case _:
                 return await self._fetch_token(send)
 
-    async def _log_in(self, send: Send) -> Grant:
+    async def _log_in(self, send: Send) -> Credentials:
         auth = self._auth
-        request = Request(method="POST", url=URL(auth.url), headers=auth.headers, body=auth.body, follow=False)
-        answer = await send(request)
-        if answer.status >= 400:
-            judge(answer, (), self._clock())
-        cookies = "; ".join(f"{name}={value}" for name, value in answer.cookies.items())
+        request = HttpRequest(method="POST", url=URL(auth.url), headers=auth.headers, body=auth.body, follow=False)
+        response = await send(request)
+        if response.status >= 400:
+            classify_response(response, (), self._clock())
+        cookies = "; ".join(f"{name}={value}" for name, value in response.cookies.items())
         sent = {"Cookie": cookies} if cookies else {}
         if auth.token_path:
-            grant = _bearer(self._taken(answer, auth.token_path))
+            grant = _build_bearer(self._extract_token(response, auth.token_path))
             return msgspec.structs.replace(grant, headers={**sent, **grant.headers})
         if not cookies:
             raise Permanent(
-                f"{answer.words}: the login sets no cookie; name the path of its token in auth.token_path",
+                f"{response.summary}: the login sets no cookie; name the path of its token in auth.token_path",
                 code="sign-in",
             )
-        return Grant(headers=sent)
+        return Credentials(headers=sent)
 
-    async def _fetch_token(self, send: Send) -> Grant:
+    async def _fetch_token(self, send: Send) -> Credentials:
         """Fetch an OAuth 2 token. Servers want the client in the header or in the form, so both are tried."""
         auth = self._auth
         form = {"grant_type": "client_credentials", "scope": auth.scope, **(auth.body or {})}
@@ -208,50 +208,50 @@ class Session:
             "Accept": "application/json",
             **auth.headers,
         }
-        basic = {**headers, "Authorization": _basic(*client.values())}
-        answer = None
+        basic = {**headers, "Authorization": _format_basic_auth(*client.values())}
+        response = None
         for sent, more in ((basic, {}), (headers, client)):
             body = {name: value for name, value in {**form, **more}.items() if value}
-            answer = await send(Request(method="POST", url=URL(auth.token_url), headers=sent, body=body))
-            if answer.status not in (400, 401):
+            response = await send(HttpRequest(method="POST", url=URL(auth.token_url), headers=sent, body=body))
+            if response.status not in (400, 401):
                 break
-        assert answer is not None
-        judge(answer, (), self._clock())
-        token = self._taken(answer, auth.token_path or "access_token")
-        self._refresh_token = Selector("refresh_token").find(answer) or self._refresh_token
-        lifetime = Selector("expires_in").find(answer)
-        return _bearer(token, self._clock() + float(lifetime) if lifetime else float("inf"))
+        assert response is not None
+        classify_response(response, (), self._clock())
+        token = self._extract_token(response, auth.token_path or "access_token")
+        self._refresh_token = Selector("refresh_token").extract_value(response) or self._refresh_token
+        lifetime = Selector("expires_in").extract_value(response)
+        return _build_bearer(token, self._clock() + float(lifetime) if lifetime else float("inf"))
 
     @staticmethod
-    def _taken(answer: Answer, path: str) -> str:
-        token = Selector(path).find(answer)
+    def _extract_token(response: HttpResponse, path: str) -> str:
+        token = Selector(path).extract_value(response)
         if not token:
             raise Permanent(
-                f"{answer.request}: the answer has no {path!r}; name the path of the token in auth.token_path",
+                f"{response.request}: the answer has no {path!r}; name the path of the token in auth.token_path",
                 code="sign-in",
             )
         return str(token)
 
 
-_sessions: dict[tuple[bytes, object], Session] = {}
+_sessions: dict[tuple[bytes, object], AuthSession] = {}
 
 
-def session_of(auth: Auth, context: PluginContext) -> Session:
-    """The session of this process for these credentials.
+def get_auth_session(auth: Auth, context: PluginContext) -> AuthSession:
+    """Return the session of this process for these credentials.
 
     An isolated tenant has sessions of its own, because its network rules may keep it from signing in.
     """
     key = msgspec.json.encode(auth), context.network if context.isolated else None
     if key not in _sessions:
-        while len(_sessions) >= MOST:
+        while len(_sessions) >= MAX_SESSIONS:
             del _sessions[next(iter(_sessions))]
-        _sessions[key] = Session(auth, context.clock)
+        _sessions[key] = AuthSession(auth, context.clock)
     return _sessions[key]
 
 
-def _bearer(token: str, until: float = float("inf")) -> Grant:
-    return Grant(token, {"Authorization": f"Bearer {token}"}, until)
+def _build_bearer(token: str, until: float = float("inf")) -> Credentials:
+    return Credentials(token, {"Authorization": f"Bearer {token}"}, until)
 
 
-def _basic(user: Any, password: Any) -> str:
+def _format_basic_auth(user: Any, password: Any) -> str:
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()

@@ -40,15 +40,15 @@ from collect_node.plugin.options import (
     check_headers,
     formerly,
 )
-from plugins.http.answer import judge
-from plugins.http.client import Client
-from plugins.http.fetch import Request
-from plugins.http.options import check_url, find_ignored_formats, report_placeholder
+from plugins.http.answer import classify_response
+from plugins.http.client import HttpClient
+from plugins.http.fetch import HttpRequest
+from plugins.http.options import check_url_template, find_ignored_formats, report_placeholder
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Auth
-from plugins.http.template import misspelt, place, places
+from plugins.http.template import find_misspelling, find_placeholders, render_template
 
-INVALID = frozenset({400, 422})
+REJECTION_STATUSES = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""
 
 
@@ -69,20 +69,20 @@ class WebhookOptions(PluginOptions, kw_only=True):
     timeout: Annotated[float, about("Seconds for one request.", 60)] = 30.0
 
     def __post_init__(self) -> None:
-        check_url(self.url)
+        check_url_template(self.url)
         check_headers(self.headers)
         if self.batch_size < 1:
             raise InvalidOption("batch_size", "is not positive", allowed="1 or more")
-        if (fault := misspelt(self.body)) is not None:
+        if (fault := find_misspelling(self.body)) is not None:
             raise InvalidOption("body", fault, remedy="use {records}, or {record.name} with batch_size = 1")
-        if self.batch_size > 1 and any(name.partition(".")[0] == "record" for name in places(self.body)):
+        if self.batch_size > 1 and any(name.partition(".")[0] == "record" for name in find_placeholders(self.body)):
             raise InvalidOption("batch_size", "is above 1, so there is no single {record}", remedy="batch_size = 1")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.auth is not None:
             yield from self.auth.find_ignored(usage)
         for field in ("url", "headers", "body"):
-            for name in places(getattr(self, field)):
+            for name in find_placeholders(getattr(self, field)):
                 if field != "body" or not name.startswith("record"):
                     yield report_placeholder(field, name, "a webhook fills in only {records} and {record.name} in body")
         yield from find_ignored_formats("body", self.body)
@@ -97,8 +97,8 @@ class WebhookSink(AppendSink[WebhookOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._client = Client(context, self.options.auth)
-        self._places = [name for name in places(self.options.body) if name.startswith("record.")]
+        self._client = HttpClient(context, self.options.auth)
+        self._placeholders = [name for name in find_placeholders(self.options.body) if name.startswith("record.")]
 
     async def open(self, context: SinkContext) -> Checkpoint:
         self._start: Position = None
@@ -109,48 +109,50 @@ class WebhookSink(AppendSink[WebhookOptions]):
     async def write(self, batch: Batch) -> None:
         if batch.start != self._start:
             self._start, self._sent = batch.start, set()
-        left = [record for record in batch.records if id(record) not in self._sent]
-        for first in range(0, len(left), self.options.batch_size):
-            await self._post(left[first : first + self.options.batch_size])
+        unsent = [record for record in batch.records if id(record) not in self._sent]
+        for first in range(0, len(unsent), self.options.batch_size):
+            await self._post_records(unsent[first : first + self.options.batch_size])
 
-    async def _post(self, records: list[Record]) -> None:
+    async def _post_records(self, records: list[Record]) -> None:
         options = self.options
-        body = to_json(place(options.body, self._values(records))).decode()
-        answer = await self._client.ask(
-            lambda grant: Request(
+        body = to_json(render_template(options.body, self._build_values(records))).decode()
+        response = await self._client.send_request(
+            lambda credentials: HttpRequest(
                 method="POST",
                 url=URL(options.url),
-                headers={"Content-Type": "application/json", **options.headers, **self._signed(body)}
-                | ({} if grant is None else dict(grant.headers)),
+                headers={"Content-Type": "application/json", **options.headers, **self._sign_request(body)}
+                | ({} if credentials is None else dict(credentials.headers)),
                 body=body,
                 timeout=options.timeout,
             )
         )
-        if answer.status in INVALID and len(records) == 1:
-            raise RecordError(records[0], answer.words, code=f"http-{answer.status}")
-        judge(answer, (), self._client.now())
+        if response.status in REJECTION_STATUSES and len(records) == 1:
+            raise RecordError(records[0], response.summary, code=f"http-{response.status}")
+        classify_response(response, (), self._client.read_clock())
         self._sent |= set(map(id, records))
 
-    def _values(self, records: list[Record]) -> dict[str, Any]:
-        single = {name: Selector(name[7:]).search(records[0]) for name in self._places}
+    def _build_values(self, records: list[Record]) -> dict[str, Any]:
+        single = {name: Selector(name[7:]).search_document(records[0]) for name in self._placeholders}
         return {"records": records, "record": records[0], **single}
 
-    def _signed(self, body: str) -> dict[str, str]:
-        """The key of the request, and its signature."""
-        name = hashlib.blake2b(
+    def _sign_request(self, body: str) -> dict[str, str]:
+        """Return the headers with the idempotency key and the signature of a request."""
+        message_id = hashlib.blake2b(
             msgspec.json.encode([self.shard.task, self.shard.run, self.shard.shard, self._start, body]),
             digest_size=16,
         ).hexdigest()
         now = str(int(self.context.clock()))
-        headers = {"Idempotency-Key": name, "webhook-id": name, "webhook-timestamp": now}
+        headers = {"Idempotency-Key": message_id, "webhook-id": message_id, "webhook-timestamp": now}
         if self.options.secret is not None:
-            digest = hmac.digest(_key(self.options.secret), f"{name}.{now}.{body}".encode(), "sha256")
+            digest = hmac.digest(
+                _decode_signing_key(self.options.secret), f"{message_id}.{now}.{body}".encode(), "sha256"
+            )
             headers["webhook-signature"] = "v1," + base64.b64encode(digest).decode()
         return headers
 
 
-def _key(secret: str) -> bytes:
-    """The key in a secret. Standard Webhooks writes it in Base64, after `whsec_`."""
+def _decode_signing_key(secret: str) -> bytes:
+    """Return the key in a secret. Standard Webhooks writes it in Base64, after `whsec_`."""
     if not secret.startswith("whsec_"):
         return secret.encode()
     try:

@@ -31,25 +31,25 @@ from collect_node.plugin import (
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.ordering import NUMBER, split_range, to_sort_key, unwrap_cursor
-from plugins.http.client import Client
-from plugins.http.endpoint import Pages
-from plugins.http.levels import Levels
-from plugins.http.options import HttpOptions, origin
-from plugins.http.paging import State
-from plugins.http.selection import Selection
-from plugins.http.template import Values, place, places
-from plugins.selection import range_slices
+from plugins.http.client import HttpClient
+from plugins.http.endpoint import EndpointReader
+from plugins.http.levels import NestedEndpoints
+from plugins.http.options import HttpOptions, parse_origin
+from plugins.http.paging import PageState
+from plugins.http.selection import TimeFilter
+from plugins.http.template import TemplateValues, find_placeholders, render_template
+from plugins.selection import slice_range
 
-DONE: State = {"done": True}
+DONE: PageState = {"done": True}
 
 
-class Window(NamedTuple):
-    """The time span of one request. `around`: what positions in it have in common. `after`: the position after it."""
+class TimeWindow(NamedTuple):
+    """The time span of one request. `shared_state`: what positions in it have in common. `after`: the next position."""
 
     since: Any
     until: Any
-    around: State
-    after: State
+    shared_state: PageState
+    after: PageState
 
 
 class HttpSource(Source[HttpOptions]):
@@ -62,43 +62,49 @@ class HttpSource(Source[HttpOptions]):
 
     @staticmethod
     def list_hosts(options: HttpOptions) -> list[str]:
-        """Leaves out URLs that come from a response, because requests to another origin get no credentials."""
+        """Leave out URLs that come from a response, because requests to another origin get no credentials."""
         return [address for address in find_addresses(options) if not address.startswith("{parent")]
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._client = client = Client(context, self.options.auth)
+        self._client = client = HttpClient(context, self.options.auth)
         home: URL | None = None
         levels = []
         for endpoint in self.options.endpoints:
-            home = origin(endpoint.url) or home
-            levels.append(Pages(endpoint, self.options, client, home))
-        self._levels = Levels(levels, list(places(self.options.add_fields)))
+            home = parse_origin(endpoint.url) or home
+            levels.append(EndpointReader(endpoint, self.options, client, home))
+        self._levels = NestedEndpoints(levels, list(find_placeholders(self.options.add_fields)))
         self._host = None if home is None else home.host
 
     async def warm_up(self) -> None:
-        await self._client.warm(origin(self.options.endpoints[0].url))
+        await self._client.warm(parse_origin(self.options.endpoints[0].url))
 
     async def check_connection(self) -> None:
         """Make the first request. Skip it if it has side effects, such as ordering a report."""
-        if self._levels.orders_nothing:
-            await self._first_records()
+        if self._levels.is_read_only:
+            await self._sample_records()
 
     async def discover(self) -> list[Stream]:
-        records = await self._first_records()
-        fields = {name: _kind(value) for record in records for name, value in record.items() if value is not None}
+        records = await self._sample_records()
+        fields = {
+            name: _describe_type(value) for record in records for name, value in record.items() if value is not None
+        }
         name = self.options.stream or URL(self.options.url).path.rstrip("/").rpartition("/")[2]
-        known = {to_text(record["id"]) for record in records if record.get("id") is not None}
-        return [Stream(name=name, fields=fields, key=("id",) if 0 < len(known) == len(records) else ())]
+        ids = {to_text(record["id"]) for record in records if record.get("id") is not None}
+        return [Stream(name=name, fields=fields, key=("id",) if 0 < len(ids) == len(records) else ())]
 
-    async def _first_records(self) -> list[Record]:
-        """The first records of the source. Requests that name a time ask for the last 24 hours."""
+    async def _sample_records(self) -> list[Record]:
+        """Return the first records of the source. Requests that name a time ask for the last 24 hours."""
         now = self.context.clock()
-        values = {"now": _instant(now), "since": _instant(now - 86_400), "until": _instant(now)}
-        async with contextlib.aclosing(self._levels.pages({}, values)) as turns:
-            async for turn in turns:
-                if turn.page.records or turn.after is None:
-                    return turn.page.records
+        values = {
+            "now": _format_timestamp(now),
+            "since": _format_timestamp(now - 86_400),
+            "until": _format_timestamp(now),
+        }
+        async with contextlib.aclosing(self._levels.iter_pages({}, values)) as page_steps:
+            async for step in page_steps:
+                if step.page.records or step.after is None:
+                    return step.page.records
         return []
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
@@ -107,7 +113,7 @@ class HttpSource(Source[HttpOptions]):
             return [ShardPlan(key="0", affinity=self._host)]
         return [
             ShardPlan(key=f"{index:04d}", affinity=self._host, covers=part)
-            for index, part in enumerate(_parts(request, request.range))
+            for index, part in enumerate(_list_range_parts(request, request.range))
         ]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -115,68 +121,69 @@ class HttpSource(Source[HttpOptions]):
         if position is not None and position.get("done"):
             return
         rest = dict(position or {})
-        asked = not self.options.used.isdisjoint({"since", "until"})
-        selection = Selection(context, self.options.formats, asked=asked, layout=rest.pop("as", ""))
-        began = rest.pop("began", _instant(self.context.clock()))
-        async with contextlib.aclosing(self._batches(selection, rest)) as batches:
+        server_filters = not self.options.all_placeholders.isdisjoint({"since", "until"})
+        selection = TimeFilter(context, self.options.formats, server_filters=server_filters, layout=rest.pop("as", ""))
+        began = rest.pop("began", _format_timestamp(self.context.clock()))
+        async with contextlib.aclosing(self._read_batches(selection, rest)) as batches:
             async for batch in batches:
-                if selection.open and (position is not None or batch.end is not DONE):  # one page is a snapshot
-                    selection.limit(batch, began)
+                if selection.is_open_ended and (
+                    position is not None or batch.end is not DONE
+                ):  # one page is a snapshot
+                    selection.cap_cursor(batch, began)
                     batch.end = DONE if batch.end is DONE else {**batch.end, "began": began}
                 if selection.layout and batch.end is not DONE:
                     batch.end = {**batch.end, "as": selection.layout}
                 batch.start, position = position, batch.end
                 yield batch
 
-    async def _batches(self, selection: Selection, position: State) -> AsyncGenerator[Batch, None]:
-        """The pages from `position` on. The caller sets `start` of each batch."""
-        now = _instant(self.context.clock())
-        for window in self._windows(selection, now, position):
+    async def _read_batches(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
+        """Yield the pages from `position` on. The caller sets `start` of each batch."""
+        now = _format_timestamp(self.context.clock())
+        for window in self._list_windows(selection, now, position):
             inner = {key: value for key, value in position.items() if key not in ("from", "until")}
             position = {}
             values = {"now": now, "since": window.since, "until": window.until}
-            async with contextlib.aclosing(self._levels.pages(inner, values)) as turns:
-                async for page, own, _, after in turns:
+            async with contextlib.aclosing(self._levels.iter_pages(inner, values)) as page_steps:
+                async for page, page_values, _, after in page_steps:
                     batch = Batch(self.options.stream, page.records, None, DONE, page.size, page.rejected)
-                    batch.end = window.after if after is None else {**after, **window.around}
-                    self._finish(batch, selection, own)
+                    batch.end = window.after if after is None else {**after, **window.shared_state}
+                    self._finish_batch(batch, selection, page_values)
                     yield batch
 
-    def _finish(self, batch: Batch, selection: Selection, values: Values) -> None:
+    def _finish_batch(self, batch: Batch, selection: TimeFilter, values: TemplateValues) -> None:
         """Add the fields of the option `add_fields`, then leave out the records that the run did not ask for."""
         if self.options.add_fields and batch.records:
-            more = place(self.options.add_fields, values)
+            more = render_template(self.options.add_fields, values)
             batch.records = [{**record, **more} for record in batch.records]
-        selection.apply(batch)
+        selection.filter_batch(batch)
         batch.dropped = [*batch.dropped, *self._levels.dropped]
         self._levels.dropped.clear()
 
-    def _windows(self, selection: Selection, now: str, position: State) -> Iterator[Window]:
-        """The time to collect, in parts that one request may ask for."""
+    def _list_windows(self, selection: TimeFilter, now: str, position: PageState) -> Iterator[TimeWindow]:
+        """Yield the time to collect, in parts that one request may ask for."""
         since, until, length = unwrap_cursor(selection.since), selection.until, self.options.window
-        if selection.open and (length is not None or "until" in self.options.used):
-            until = position.get("until", _like(since, now, self.context.clock()))
+        if selection.is_open_ended and (length is not None or "until" in self.options.all_placeholders):
+            until = position.get("until", _format_now_like(since, now, self.context.clock()))
         elif length is None:
-            yield Window(since, until, {}, DONE)
+            yield TimeWindow(since, until, {}, DONE)
             return
         since = position.get("from", since)
-        cuts = [(since, until)] if length is None else _cut(since, until, length)
+        cuts = [(since, until)] if length is None else _split_window(since, until, length)
         for low, high in cuts:
             after = DONE if high == cuts[-1][1] else {"from": high, "until": until}
-            yield Window(low, high, {"from": low, "until": until}, after)
+            yield TimeWindow(low, high, {"from": low, "until": until}, after)
 
 
-def _instant(seconds: float) -> str:
+def _format_timestamp(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _kind(value: Any) -> str:
-    """The type of a JSON value in plain words."""
+def _describe_type(value: Any) -> str:
     kinds: dict[type, str] = {str: "text", bool: "boolean", list: "list", dict: "object"}
     return kinds.get(type(value), "number")
 
 
-def _cut(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
+def _split_window(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
     if since is None:
         raise Permanent("the option window needs a time to begin at: set start in [incremental]", code="window")
     low, high = to_sort_key(since), to_sort_key(until)
@@ -188,19 +195,19 @@ def _cut(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
         raise Permanent(f"window: {error}", code="window") from None
 
 
-def _like(since: Any, now: str, clock: float) -> Any:
-    """The present time in the form of `since`: a date, or seconds or milliseconds since 1970."""
+def _format_now_like(since: Any, now: str, clock: float) -> Any:
+    """Return the present time in the form of `since`: a date, or seconds or milliseconds since 1970."""
     key = to_sort_key(since)
     if key is None or key[0] != NUMBER:
         return now
     return int(clock * 1000) if key[1] > 1e11 else int(clock)
 
 
-def _parts(request: CollectRequest, wanted: Range) -> list[tuple[Any, Any]]:
-    """The missing parts of the range, cut by the step.
+def _list_range_parts(request: CollectRequest, wanted: Range) -> list[tuple[Any, Any]]:
+    """Return the missing parts of the range, cut by the step.
 
     Without a step the bounds keep the user's spelling, because the API may not accept another.
     """
     if wanted.step is not None:
-        return range_slices(request)
+        return slice_range(request)
     return list(request.ranges or [(wanted.from_, wanted.to)])

@@ -1,6 +1,6 @@
-"""Places values into requests: `{cursor}` in a parameter, `{since:%Y-%m-%d}` in a URL, `{page}` in a JSON body.
+"""Renders request templates: `{cursor}` in a parameter, `{since:%Y-%m-%d}` in a URL, `{page}` in a JSON body.
 
-A placeholder is a name from NAMES, with an optional format after a colon. Other text in braces stays as it is,
+A placeholder is one of PLACEHOLDER_NAMES, with an optional format after a colon. Other text in braces stays as it is,
 because bodies contain braces of their own, for example in GraphQL. If a placeholder has no value, the whole text has no
 value, and the parameter, header or field of the body that holds it is left out.
 
@@ -16,24 +16,24 @@ from urllib.parse import quote
 
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import to_text
-from plugins.formats import EPOCHS, layout
+from plugins.formats import EPOCHS, compile_layout
 from plugins.option_decoding import find_nearest_name
 
-NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
-PAGING = ("page", "offset", "cursor")
-Values = Mapping[str, Any]
+PLACEHOLDER_NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
+PAGING_PLACEHOLDERS = ("page", "offset", "cursor")
+TemplateValues = Mapping[str, Any]
 """Placeholder -> value. None: it has no value in this request."""
 
-_PLACE = re.compile(
+_PLACEHOLDER = re.compile(
     r"\{((?:parent|record)(?:\.[^{}:]+)?|cursor|now|offset|page|records|since|token|until)(?::([^{}]+))?\}"
 )
-_ALONE = re.compile(r"\{([A-Za-z_][A-Za-z_.]*)(?::[^{}]*)?\}")
+_LOOKS_LIKE_PLACEHOLDER = re.compile(r"\{([A-Za-z_][A-Za-z_.]*)(?::[^{}]*)?\}")
 
 
-def places(template: Any) -> dict[str, str | None]:
-    """The placeholders in a text, or in all texts of a JSON value, with their formats."""
-    found = (match for text in _texts(template) for match in _PLACE.finditer(text))
-    return {match[1]: match[2] for match in found}
+def find_placeholders(template: Any) -> dict[str, str | None]:
+    """Return the placeholders in a text, or in all texts of a JSON value, with their formats."""
+    matches = (match for text in _iter_strings(template) for match in _PLACEHOLDER.finditer(text))
+    return {match[1]: match[2] for match in matches}
 
 
 def is_time_format(form: str) -> bool:
@@ -42,45 +42,49 @@ def is_time_format(form: str) -> bool:
 
 
 def find_unknown_formats(template: Any) -> Iterator[str]:
-    """The placeholders whose format is neither a first value nor the format of a time."""
-    for match in (match for text in _texts(template) for match in _PLACE.finditer(text)):
-        if match[2] and match[1] not in PAGING and not is_time_format(match[2]):
+    """Yield the placeholders whose format is neither a first value nor the format of a time."""
+    for match in (match for text in _iter_strings(template) for match in _PLACEHOLDER.finditer(text)):
+        if match[2] and match[1] not in PAGING_PLACEHOLDERS and not is_time_format(match[2]):
             yield match[0]
 
 
-def misspelt(template: Any) -> str | None:
-    """What is wrong with a text that looks like a placeholder but is not one; None if there is no such text."""
-    for text in _texts(template):
-        match = _ALONE.fullmatch(text)
-        if match is not None and not _PLACE.fullmatch(text):
-            near = find_nearest_name(match[1], NAMES)
+def find_misspelling(template: Any) -> str | None:
+    """Describe a text that looks like a placeholder but is not one, or return None if there is no such text."""
+    for text in _iter_strings(template):
+        match = _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)
+        if match is not None and not _PLACEHOLDER.fullmatch(text):
+            near = find_nearest_name(match[1], PLACEHOLDER_NAMES)
             return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
     return None
 
 
-def place(template: Any, values: Values) -> Any:
-    """The JSON value with all placeholders replaced; None if one has no value.
+def render_template(template: Any, values: TemplateValues) -> Any:
+    """Return the JSON value with all placeholders replaced, or None if one has no value.
 
     A text that is one placeholder becomes the value itself, so numbers stay numbers. Entries without a value are left
     out of lists and tables.
     """
     if isinstance(template, str):
-        whole = _PLACE.fullmatch(template)
-        return _formatted(whole, values) if whole else _joined(template, values, str)
+        whole = _PLACEHOLDER.fullmatch(template)
+        return _format_value(whole, values) if whole else _render_text(template, values, str)
     if isinstance(template, dict):
-        return {key: new for key, old in template.items() if (new := place(old, values)) is not None or old is None}
+        return {
+            key: new
+            for key, old in template.items()
+            if (new := render_template(old, values)) is not None or old is None
+        }
     if isinstance(template, list):
-        return [new for old in template if (new := place(old, values)) is not None or old is None]
+        return [new for old in template if (new := render_template(old, values)) is not None or old is None]
     return template
 
 
-def place_in_url(template: str, values: Values) -> str:
-    """The URL. Values are escaped, except one at the very start, which is the URL of another resource."""
-    start = _PLACE.match(template)
-    first = "" if start is None else to_text(_formatted(start, values))
-    rest = _joined(template[start.end() if start else 0 :], values, lambda text: quote(text, safe=""))
+def render_url(template: str, values: TemplateValues) -> str:
+    """Render a URL. Values are escaped, except one at the very start, which is the URL of another resource."""
+    start = _PLACEHOLDER.match(template)
+    first = "" if start is None else to_text(_format_value(start, values))
+    rest = _render_text(template[start.end() if start else 0 :], values, lambda text: quote(text, safe=""))
     if rest is None or (start is not None and not first):
-        lacking = next(name for name in places(template) if values.get(name) is None)
+        lacking = next(name for name in find_placeholders(template) if values.get(name) is None)
         raise Permanent(
             f"url: {{{lacking}}} has no value in this request; "
             + ("set incremental.start" if lacking == "since" else "leave it out, or move it to params"),
@@ -89,10 +93,10 @@ def place_in_url(template: str, values: Values) -> str:
     return first + rest
 
 
-def _joined(template: str, values: Values, escape: Any) -> str | None:
+def _render_text(template: str, values: TemplateValues, escape: Any) -> str | None:
     parts, at = [], 0
-    for match in _PLACE.finditer(template):
-        value = _formatted(match, values)
+    for match in _PLACEHOLDER.finditer(template):
+        value = _format_value(match, values)
         if value is None:
             return None
         parts += [template[at : match.start()], escape(to_text(value))]
@@ -100,7 +104,7 @@ def _joined(template: str, values: Values, escape: Any) -> str | None:
     return "".join([*parts, template[at:]])
 
 
-def _formatted(match: re.Match[str], values: Values) -> Any:
+def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
     name, form = match.groups()
     value = values.get(name)
     if name == "cursor" and form is not None and not is_time_format(form):
@@ -110,7 +114,7 @@ def _formatted(match: re.Match[str], values: Values) -> Any:
         return value
     key = ordering.to_sort_key(value)
     if key is not None and key[0] == ordering.NUMBER:  # seconds or milliseconds since 1970
-        key = next(filter(None, (layout(unit).read(value) for unit in EPOCHS)), None)
+        key = next(filter(None, (compile_layout(unit).read(value) for unit in EPOCHS)), None)
     if key is None or key[0] != ordering.INSTANT:
         raise Permanent(f"{match[0]}: {value!r} is not a time; leave out the format", code="format")
     if form == "epoch":
@@ -120,9 +124,9 @@ def _formatted(match: re.Match[str], values: Values) -> Any:
     return (ordering.EPOCH + timedelta(microseconds=key[1] // 1000)).strftime(form)
 
 
-def _texts(value: Any) -> Iterator[str]:
+def _iter_strings(value: Any) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, dict | list):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _texts(item)
+            yield from _iter_strings(item)

@@ -1,10 +1,10 @@
-"""Follows the changes of a MongoDB collection.
+"""Change data capture (CDC) for a MongoDB collection, through its change stream.
 
-The first run begins with the existing documents. It notes its place in the change stream before it reads them, and
+The first run begins with a snapshot of the existing documents. It saves the resume token before the snapshot, and
 continues from there afterwards. So no change is missed. A document that changed meanwhile comes twice, with the newer
 version last.
 
-A position has the resume token of the change stream. While documents are read, it also has the `_id` of the last one.
+A position has the resume token of the change stream. During the snapshot, it also has the last `_id` read.
 """
 
 import asyncio
@@ -19,19 +19,19 @@ from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Record, Rejected, ShardPlan
 from collect_node.plugin.options import Idle, about, formerly
-from plugins.mongodb.connection import MongoOptions, explained
-from plugins.mongodb.queries import after
-from plugins.mongodb.source import MongoSource, highest, pages
-from plugins.mongodb.values import as_position, from_position, hidden_types, records
+from plugins.mongodb.connection import MongoOptions, translate_mongo_errors
+from plugins.mongodb.queries import match_id_range
+from plugins.mongodb.source import MongoSource, find_max_value, read_pages
+from plugins.mongodb.values import decode_documents, find_non_json_kinds, from_position, to_position
 
 if TYPE_CHECKING:
     from plugins.mongodb.connection import Collection
 
-KINDS = {"insert": "insert", "update": "update", "replace": "update", "delete": "delete"}
+CHANGE_KINDS = {"insert": "insert", "update": "update", "replace": "update", "delete": "delete"}
 """MongoDB's name of a change -> the name in a record."""
-PAUSE = 1.0
+FLUSH_INTERVAL = 1.0
 """Seconds for which changes are gathered into one batch."""
-KEPT = 60.0
+IDLE_CHECKPOINT_INTERVAL = 60.0
 """Seconds without a change after which the position moves anyway, because MongoDB forgets old tokens."""
 _RAW: CodecOptions[RawBSONDocument] = CodecOptions(document_class=RawBSONDocument)
 
@@ -48,8 +48,8 @@ class MongoChangesOptions(MongoOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class _Part(NamedTuple):
-    """Records, and the place after them: `{"token": ...}`, plus an `_id` in `"after"` during the initial read."""
+class _ChangeChunk(NamedTuple):
+    """Records, and the checkpoint after them: `{"token": ...}`, plus an `_id` in `"after"` during the snapshot."""
 
     end: dict[str, Any]
     records: list[Record]
@@ -72,85 +72,86 @@ class MongoChanges(MongoSource):
         return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yields the existing documents if nothing was collected before, then the changes until there are no more."""
+        """Yield the existing documents if nothing was collected before, then the changes until there are no more."""
         options: MongoChangesOptions = self.context.options
         since = context.request.since
         known = context.resume or (None if since is None else since.value)
         position = context.resume
-        with explained(options):
-            collection = await self._mongo.existing()
-            place = (
-                await _begin(collection, existing=options.initial_snapshot) if known is None else from_position(known)
+        with translate_mongo_errors(options):
+            collection = await self._mongo.require_collection()
+            checkpoint = (
+                await _open_checkpoint(collection, existing=options.initial_snapshot)
+                if known is None
+                else from_position(known)
             )
-            async for part in _parts(collection, place, context, options.idle_timeout):
-                end = as_position(part.end)
+            async for chunk in _read_chunks(collection, checkpoint, context, options.idle_timeout):
+                end = to_position(chunk.end)
                 yield Batch(
                     stream=options.stream,
-                    records=part.records,
+                    records=chunk.records,
                     start=position,
                     end=end,
-                    bytes=part.size,
-                    rejected=part.rejected,
-                    fields={**part.fields, "_changed_at": "timestamp"},
+                    bytes=chunk.size,
+                    rejected=chunk.rejected,
+                    fields={**chunk.fields, "_changed_at": "timestamp"},
                 )
                 position = end
 
 
-async def _begin(collection: "Collection", *, existing: bool) -> dict[str, Any]:
+async def _open_checkpoint(collection: "Collection", *, existing: bool) -> dict[str, Any]:
     async with await collection.watch() as stream:
-        place = {"token": stream.resume_token}
-    return {**place, "after": MinKey()} if existing else place
+        checkpoint = {"token": stream.resume_token}
+    return {**checkpoint, "after": MinKey()} if existing else checkpoint
 
 
-async def _parts(
-    collection: "Collection", place: dict[str, Any], context: CollectContext, idle: float | str
-) -> AsyncIterator[_Part]:
-    token = place["token"]
+async def _read_chunks(
+    collection: "Collection", checkpoint: dict[str, Any], context: CollectContext, idle: float | str
+) -> AsyncIterator[_ChangeChunk]:
+    token = checkpoint["token"]
     if context.resume is None:
-        yield _Part(place, [], [])  # so that another attempt continues from the same token
-    if "after" in place and (last := await highest(collection, "_id")) is not None:
-        left = functools.partial(after, end=last)
-        async for page, document in pages(collection, left, place["after"], context):
-            found, rejected = records(page)
-            documents = [{**document, "_change": "read"} for document in found]
-            place = {"token": token, "after": document["_id"]}
-            yield _Part(place, documents, rejected, len(page), hidden_types(document))
-    async for part in _changes(collection, token, context, idle):
-        yield part
+        yield _ChangeChunk(checkpoint, [], [])  # so that another attempt continues from the same token
+    if "after" in checkpoint and (last := await find_max_value(collection, "_id")) is not None:
+        build_filter = functools.partial(match_id_range, end=last)
+        async for page, document in read_pages(collection, build_filter, checkpoint["after"], context):
+            decoded, rejected = decode_documents(page)
+            documents = [{**document, "_change": "read"} for document in decoded]
+            checkpoint = {"token": token, "after": document["_id"]}
+            yield _ChangeChunk(checkpoint, documents, rejected, len(page), find_non_json_kinds(document))
+    async for chunk in _stream_changes(collection, token, context, idle):
+        yield chunk
 
 
-async def _changes(
+async def _stream_changes(
     collection: "Collection", token: Any, context: CollectContext, idle: float | str
-) -> AsyncIterator[_Part]:
+) -> AsyncIterator[_ChangeChunk]:
     clock = asyncio.get_running_loop().time
     stream = await collection.with_options(codec_options=_RAW).watch(
-        resume_after=token, full_document="updateLookup", max_await_time_ms=int(PAUSE * 1000)
+        resume_after=token, full_document="updateLookup", max_await_time_ms=int(FLUSH_INTERVAL * 1000)
     )
     async with stream:
-        part, begun, changed = _Part({}, [], []), clock(), clock()
+        chunk, started_at, last_change_at = _ChangeChunk({}, [], []), clock(), clock()
         while True:
             change = await stream.try_next()
             if change is not None:
-                changed = clock()
-                part = _with(part, change)
-            elif idle != "never" and clock() - changed >= float(idle):
+                last_change_at = clock()
+                chunk = _add_change(chunk, change)
+            elif idle != "never" and clock() - last_change_at >= float(idle):
                 break
-            full = len(part.records) >= context.batch_records or part.size >= context.batch_bytes
-            if full or clock() - begun >= (PAUSE if part.size else KEPT):
-                yield part._replace(end={"token": stream.resume_token})
-                part, begun = _Part({}, [], []), clock()
-        yield part._replace(end={"token": stream.resume_token})
+            full = len(chunk.records) >= context.batch_records or chunk.size >= context.batch_bytes
+            if full or clock() - started_at >= (FLUSH_INTERVAL if chunk.size else IDLE_CHECKPOINT_INTERVAL):
+                yield chunk._replace(end={"token": stream.resume_token})
+                chunk, started_at = _ChangeChunk({}, [], []), clock()
+        yield chunk._replace(end={"token": stream.resume_token})
 
 
-def _with(part: _Part, change: RawBSONDocument) -> _Part:
-    """The part with one more change."""
-    events, rejected = records(bytes(change.raw))
-    part.rejected.extend(rejected)
-    part = part._replace(size=part.size + len(change.raw))
+def _add_change(chunk: _ChangeChunk, change: RawBSONDocument) -> _ChangeChunk:
+    events, rejected = decode_documents(bytes(change.raw))
+    chunk.rejected.extend(rejected)
+    chunk = chunk._replace(size=chunk.size + len(change.raw))
     if not events:
-        return part
+        return chunk
     event = events[0]
-    kind = KINDS.get(event["operationType"])
+    kind = CHANGE_KINDS.get(event["operationType"])
     if kind is None:
         raise Permanent(
             f"the changes of the collection have ended with the operation {event['operationType']!r}; delete the task "
@@ -159,12 +160,12 @@ def _with(part: _Part, change: RawBSONDocument) -> _Part:
         )
     document = event["documentKey"] if kind == "delete" else event.get("fullDocument")
     if document is not None:  # otherwise it was deleted since, and that change follows
-        part.records.append({**document, "_change": kind, "_changed_at": _time(event)})
-    return part
+        chunk.records.append({**document, "_change": kind, "_changed_at": _get_change_time(event)})
+    return chunk
 
 
-def _time(event: dict[str, Any]) -> str:
-    """When the change happened. Servers before 6.0 report only whole seconds."""
+def _get_change_time(event: dict[str, Any]) -> str:
+    """Return when the change happened. Servers before 6.0 report only whole seconds."""
     if "wallTime" in event:
         return str(event["wallTime"])
     moment = dt.datetime.fromtimestamp(event["clusterTime"]["$timestamp"]["t"], dt.UTC)

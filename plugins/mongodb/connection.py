@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
-from plugins.net import certificate_error
+from plugins.net import explain_certificate_error
 from plugins.option_decoding import find_nearest_name
 
 if TYPE_CHECKING:
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     Collection = AsyncCollection[dict[str, Any]]
 
 SCHEMES = ("mongodb", "mongodb+srv")
-INTERNAL = "_collect_"
+INTERNAL_PREFIX = "_collect_"
 """Prefix of the collections in which sinks keep their state."""
-PATIENCE = 10_000
+CONNECT_TIMEOUT_MS = 10_000
 """Milliseconds to look for a server that answers."""
 
 AUTHENTICATION_FAILED, UNAUTHORIZED, HISTORY_LOST, NO_REPLICA_SET = 18, 13, 286, 40573
-FINAL = {2, 9, 14, 59, 121, 10334, 11000}
+PERMANENT_CODES = {2, 9, 14, 59, 121, 10334, 11000}
 """Codes of errors that a retry cannot fix: an invalid query, a rule of the collection, an oversized document."""
 
 
@@ -66,7 +66,7 @@ class MongoOptions(PluginOptions, kw_only=True):
             raise InvalidOption("url", "names no database", remedy="add /DATABASE to it")
 
 
-class Mongo:
+class MongoConnection:
     """The connection of one plugin. It opens on first use."""
 
     def __init__(self, options: MongoOptions, network: Network | None = None) -> None:
@@ -75,61 +75,61 @@ class Mongo:
         self._client: AsyncMongoClient[dict[str, Any]] | None = None
         self._checks: dict[tuple[str, int | None], asyncio.Task[object]] = {}
 
-    async def client(self) -> "AsyncMongoClient[dict[str, Any]]":
+    async def get_client(self) -> "AsyncMongoClient[dict[str, Any]]":
         if self._client is None:
             from pymongo import AsyncMongoClient
             from pymongo.asynchronous.uri_parser import parse_uri
 
             try:
-                given = await parse_uri(self._options.url)
+                parsed = await parse_uri(self._options.url)
             except ValueError as error:
                 raise Permanent(f"url: {error}", code="options") from None
-            for address in given["nodelist"] if self._network else ():
-                await self._check(address)
+            for address in parsed["nodelist"] if self._network else ():
+                await self._start_host_check(address)
             defaults: dict[str, Any] = {
                 "appname": "collect-node",
-                "connectTimeoutMS": PATIENCE,
-                "serverSelectionTimeoutMS": PATIENCE,
+                "connectTimeoutMS": CONNECT_TIMEOUT_MS,
+                "serverSelectionTimeoutMS": CONNECT_TIMEOUT_MS,
                 "socketTimeoutMS": self._options.timeout * 1000,
                 "w": "majority",
                 "journal": True,
-                "server_selector": self._allowed if self._network else None,
+                "server_selector": self._select_allowed_servers if self._network else None,
             }
-            own = {name: value for name, value in defaults.items() if name not in given["options"]}
+            own = {name: value for name, value in defaults.items() if name not in parsed["options"]}
             self._client = AsyncMongoClient(self._options.url, password=self._options.password, **own)
         return self._client
 
-    def _check(self, address: tuple[str, int | None]) -> asyncio.Task[object]:
+    def _start_host_check(self, address: tuple[str, int | None]) -> asyncio.Task[object]:
         assert self._network is not None
         if address not in self._checks:
             self._checks[address] = asyncio.create_task(self._network.check_host(address[0], address[1] or 0))
         return self._checks[address]
 
-    def _allowed(self, servers: "list[ServerDescription]") -> "list[ServerDescription]":
+    def _select_allowed_servers(self, servers: "list[ServerDescription]") -> "list[ServerDescription]":
         """A server can name any host as a member of its replica set. The driver asks again while this list is empty."""
-        checked = [server for server in servers if self._check(server.address).done()]
+        checked = [server for server in servers if self._start_host_check(server.address).done()]
         for server in checked:
-            self._check(server.address).result()
+            self._start_host_check(server.address).result()
         return checked
 
-    async def collection(self) -> "Collection":
-        return (await self.client()).get_default_database()[self._options.collection]
+    async def get_collection(self) -> "Collection":
+        return (await self.get_client()).get_default_database()[self._options.collection]
 
-    async def collections(self) -> "list[Collection]":
-        """The collections that the user may read."""
-        database = (await self.client()).get_default_database()
+    async def list_collections(self) -> "list[Collection]":
+        """List the collections that the user may read."""
+        database = (await self.get_client()).get_default_database()
         names = await database.list_collection_names(authorizedCollections=True)
-        return [database[name] for name in sorted(names) if not name.startswith(("system.", INTERNAL))]
+        return [database[name] for name in sorted(names) if not name.startswith(("system.", INTERNAL_PREFIX))]
 
-    async def existing(self) -> "Collection":
-        """The collection. Raises Permanent if the database has none of this name."""
-        wanted, known = self._options.collection, [one.name for one in await self.collections()]
+    async def require_collection(self) -> "Collection":
+        """Return the collection. Raises Permanent if the database has none of this name."""
+        wanted, known = self._options.collection, [collection.name for collection in await self.list_collections()]
         if wanted not in known:
             near = find_nearest_name(wanted, known)
-            there = f"it has: {', '.join(known)}" if known else "it is empty; check the database in url"
-            hint = f"did you mean {near}?" if near else there
+            available = f"it has: {', '.join(known)}" if known else "it is empty; check the database in url"
+            hint = f"did you mean {near}?" if near else available
             raise Permanent(f"the database has no collection {wanted!r}; {hint}", code="source-missing")
-        return await self.collection()
+        return await self.get_collection()
 
     async def close(self) -> None:
         client, self._client = self._client, None
@@ -141,23 +141,23 @@ class Mongo:
 
 
 @contextlib.contextmanager
-def explained(options: MongoOptions) -> Iterator[None]:
+def translate_mongo_errors(options: MongoOptions) -> Iterator[None]:
     """Raise the driver's errors as CollectErrors."""
     from pymongo.errors import PyMongoError
 
     try:
         yield
     except PyMongoError as error:
-        raise _explain(error, options) from error
+        raise _translate_error(error, options) from error
 
 
-def _explain(error: Exception, options: MongoOptions) -> CollectError:
+def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
     from pymongo import errors
 
     parts = urlsplit(options.url)
     user, _, server = parts.netloc.rpartition("@")
     text = str(error).partition(", full error: ")[0]
-    if (untrusted := certificate_error(server, text)) is not None:
+    if (untrusted := explain_certificate_error(server, text)) is not None:
         return untrusted
     match error:
         case errors.ServerSelectionTimeoutError():
@@ -196,6 +196,6 @@ def _explain(error: Exception, options: MongoOptions) -> CollectError:
                 f"{server} is a single server, which has no change streams; make it a replica set of one",
                 code="server",
             )
-        case errors.OperationFailure(code=code) if code not in FINAL:
+        case errors.OperationFailure(code=code) if code not in PERMANENT_CODES:
             return Retryable(f"{options.collection}: {text}", code="server")
     return Permanent(f"{options.collection}: {text}", code="refused")

@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from collect_node.plugin import Batch, Record, Rejected, Since, ordering
-from plugins.boundary import BoundaryRows, Group, KeyList, equal_to
-from plugins.mongodb.queries import Filter, near
-from plugins.mongodb.values import records
+from plugins.boundary import BoundaryRows, KeyGroup, KeyList, build_equality_test
+from plugins.mongodb.queries import MongoFilter, match_superset
+from plugins.mongodb.values import decode_documents
 
 if TYPE_CHECKING:
     from plugins.mongodb.connection import Collection
 
-_TEXTS = ["string", "binData"]
+_TEXT_TYPES = ["string", "binData"]
 """BSON types whose highest value the server cannot tell."""
 
 
-class Window(msgspec.Struct, omit_defaults=True):
+class CursorWindow(msgspec.Struct, omit_defaults=True):
     """The cursor values that a shard collects, besides being above the cursor.
 
     `bound`: the highest one; None if the plan found no value. `below`: the bound itself belongs to another shard.
@@ -36,26 +36,26 @@ class Window(msgspec.Struct, omit_defaults=True):
     latest: str
     below: bool = False
     apart: bool = False
-    group: Group | None = None
+    group: KeyGroup | None = None
 
-    def narrow(self, since: Since) -> Filter:
+    def build_filter(self, since: Since) -> MongoFilter:
         """Return a filter for at least the documents of the shard."""
         if self.group is None:
-            return near(since.field, since.value)
+            return match_superset(since.field, since.value)
         value = self.group.value
-        return near(since.field, self.latest) if value is None else near(since.field, value, value)
+        return match_superset(since.field, self.latest) if value is None else match_superset(since.field, value, value)
 
 
 class WindowFilter:
     """Removes the documents from a batch that lie outside a window."""
 
-    def __init__(self, window: Window, since: Since) -> None:
+    def __init__(self, window: CursorWindow, since: Since) -> None:
         self._window, self._since = window, since
         self._is_future = ordering.build_cursor_filter(window.latest, inclusive=True)
         self._is_above = ordering.build_cursor_filter(window.bound, inclusive=window.below)
-        self._has_key = None if window.group is None else window.group.key_test()
+        self._has_key = None if window.group is None else window.group.build_key_filter()
 
-    def apply(self, batch: Batch) -> None:
+    def filter_batch(self, batch: Batch) -> None:
         if self._window.group is not None:
             self._keep_group(batch, self._window.group.value)
             return
@@ -78,7 +78,7 @@ class WindowFilter:
 
     def _keep_group(self, batch: Batch, value: Any) -> None:
         assert self._has_key is not None
-        has_value, field = self._is_future if value is None else equal_to(value), self._since.field
+        has_value, field = self._is_future if value is None else build_equality_test(value), self._since.field
         batch.records = [
             record
             for record in batch.records
@@ -88,33 +88,35 @@ class WindowFilter:
         batch.max_cursor = "" if value is None else None
 
 
-async def find_bound(collection: "Collection", wanted: Filter, since: Since, latest: str) -> Any:
-    """Return the highest value of the field, but at least the cursor. `wanted`: the user's filter."""
+async def find_bound(collection: "Collection", user_filter: MongoFilter, since: Since, max_time: str) -> Any:
+    """Return the highest value of the field, but at least the cursor."""
     field = since.field
-    unusable = {"$nor": [{field: {"$gte": datetime.fromisoformat(latest)}}, {field: float("inf")}]}
-    candidates = [wanted, near(field, since.value), unusable]
+    unusable = {"$nor": [{field: {"$gte": datetime.fromisoformat(max_time)}}, {field: float("inf")}]}
+    candidates = [user_filter, match_superset(field, since.value), unusable]
     by_type = {"$group": {"_id": {"$type": f"${field}"}, "value": {"$max": f"${field}"}}}
     maxima: dict[str, Any] = {}
-    async for page in _decode(await collection.aggregate_raw_batches([{"$match": {"$and": candidates}}, by_type])):
+    async for page in _decode_batches(
+        await collection.aggregate_raw_batches([{"$match": {"$and": candidates}}, by_type])
+    ):
         maxima |= {row["_id"]: row["value"] for row in page}
     is_new, is_future = (
         ordering.build_cursor_filter(since.value),
-        ordering.build_cursor_filter(latest, inclusive=True),
+        ordering.build_cursor_filter(max_time, inclusive=True),
     )
-    high = ordering.MaxValue().include_values(
-        value for kind, value in maxima.items() if kind not in _TEXTS and is_new(value)
+    tracker = ordering.MaxValue().include_values(
+        value for kind, value in maxima.items() if kind not in _TEXT_TYPES and is_new(value)
     )
-    if not maxima.keys().isdisjoint(_TEXTS):
-        texts = {"$and": [*candidates, {field: {"$type": _TEXTS}}]}
-        async for page in _decode(collection.find_raw_batches(texts, {field: 1})):
+    if not maxima.keys().isdisjoint(_TEXT_TYPES):
+        texts = {"$and": [*candidates, {field: {"$type": _TEXT_TYPES}}]}
+        async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1})):
             values = ordering.get_column(page, field)
-            high = high.include_values(value for value in values if is_new(value) and not is_future(value))
-    bound = high.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"})
+            tracker = tracker.include_values(value for value in values if is_new(value) and not is_future(value))
+    bound = tracker.to_cursor(text=ordering.is_text_cursor(since.value) or maxima.keys() == {"objectId"})
     return since.value if bound is None else bound
 
 
 async def find_boundary_documents(
-    collection: "Collection", wanted: Filter, since: Since, window: Window
+    collection: "Collection", user_filter: MongoFilter, since: Since, window: CursorWindow
 ) -> BoundaryRows:
     """Find the ids of the documents at the cursor and at the upper bound, and of those far in the future."""
     result, field = BoundaryRows(KeyList(), KeyList(), KeyList()), since.field
@@ -123,10 +125,12 @@ async def find_boundary_documents(
         for value, keys in ((since.value, result.at_cursor), (window.bound, result.at_bound))
         if value is not None
     ]
-    tests = [(ordering.build_cursor_filter(window.latest, inclusive=True), result.odd)]
-    tests += [(equal_to(value), keys) for value, keys in ends]
-    places = [near(field, window.latest), *(near(field, value, value) for value, _ in ends)]
-    async for page in _decode(collection.find_raw_batches({"$and": [wanted, {"$or": places}]}, {field: 1})):
+    tests = [(ordering.build_cursor_filter(window.latest, inclusive=True), result.null_cursor)]
+    tests += [(build_equality_test(value), keys) for value, keys in ends]
+    filters = [match_superset(field, window.latest), *(match_superset(field, value, value) for value, _ in ends)]
+    async for page in _decode_batches(
+        collection.find_raw_batches({"$and": [user_filter, {"$or": filters}]}, {field: 1})
+    ):
         for record in page:
             for has_value, keys in tests:
                 if has_value(ordering.get_field(record, field)):
@@ -134,7 +138,7 @@ async def find_boundary_documents(
     return result
 
 
-async def _decode(cursor: Any) -> AsyncIterator[list[Record]]:
+async def _decode_batches(cursor: Any) -> AsyncIterator[list[Record]]:
     async with cursor:
         async for data in cursor:
-            yield records(data)[0]
+            yield decode_documents(data)[0]

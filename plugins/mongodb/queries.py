@@ -13,38 +13,40 @@ from bson.objectid import ObjectId
 
 from collect_node.plugin import ordering
 
-Filter = dict[str, Any]
+MongoFilter = dict[str, Any]
 
 
-def after(low: Any, end: Any) -> Filter:
-    """The documents with `low < _id <= end`. None: no such limit."""
+def match_id_range(low: Any, end: Any) -> MongoFilter:
+    """Match the documents with `low < _id <= end`. None: no such limit."""
     limits = {"$gt": low, "$lte": end}
     used = {operator: value for operator, value in limits.items() if value is not None}
-    if len(used) == 2 and _kind(low) == _kind(end):  # then all between them are of this kind, too
+    if len(used) == 2 and _get_comparison_type(low) == _get_comparison_type(
+        end
+    ):  # then all between them are of this kind, too
         return {"_id": used}
     tests = [{operator: ["$_id", {"$literal": value}]} for operator, value in used.items()]
     return {"$expr": {"$and": tests}} if tests else {}
 
 
-def _kind(value: Any) -> type[Any]:
+def _get_comparison_type(value: Any) -> type[Any]:
     return float if isinstance(value, int | float | Decimal128) and not isinstance(value, bool) else type(value)
 
 
-def at_most(field: str, value: Any) -> Filter:
-    """All documents except those with a higher value of the same kind."""
+def match_at_most(field: str, value: Any) -> MongoFilter:
+    """Match all documents except those with a higher value of the same kind."""
     return {"$nor": [{field: {"$gt": value}}]}
 
 
-def near(field: str, low: Any, high: Any = None) -> Filter:
-    """At least the documents whose field has a value in `[low, high)`, as `collect_node.plugin.ordering` compares.
+def match_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
+    """Match at least the documents whose field is in `[low, high)`, as `collect_node.plugin.ordering` compares.
 
-    A value may differ in type from its bounds: an instant may be a date or text. So the result may contain more, and
-    the caller has to look at each document.
+    A value may differ in type from its bounds: a timestamp may be a date or text. So the result may contain more, and
+    the caller has to check each document.
     """
     key, end = ordering.to_sort_key(low), ordering.to_sort_key(high)
     if key is None or (key[0] == ordering.STRING and ordering.is_null_marker(key[1])):
         return {}
-    limits = {"$gte": _bson(*key, -math.inf), "$lte": None if end is None else _bson(*end, math.inf)}
+    limits = {"$gte": _to_bson_bound(*key, -math.inf), "$lte": None if end is None else _to_bson_bound(*end, math.inf)}
     typed = {operator: value for operator, value in limits.items() if value is not None} or {"$exists": True}
     if key[0] != ordering.STRING:
         return {"$or": [{field: typed}, {field: {"$type": "string"}}]}
@@ -52,7 +54,7 @@ def near(field: str, low: Any, high: Any = None) -> Filter:
     return {"$or": [{field: typed}, {field: ids}, {field: {"$type": "binData"}}]}
 
 
-def _bson(domain: int, value: Any, outwards: float) -> Any:
+def _to_bson_bound(domain: int, value: Any, outwards: float) -> Any:
     """Return the bound as a BSON value.
 
     A bound is sent as a float, but the server compares exactly: there, the decimal 10.1 is above

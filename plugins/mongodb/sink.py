@@ -35,10 +35,10 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.options import about
 from plugins.mongodb import verify
-from plugins.mongodb.connection import Mongo, MongoOptions, explained
-from plugins.mongodb.staging import POSITIONS, Staging, publish
-from plugins.mongodb.values import ENCODING, Kind, typed
-from plugins.positions import Step, Steps, encode_position, is_same_position
+from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb.staging import POSITIONS, StagingCollection, publish_run
+from plugins.mongodb.values import ENCODE_OPTIONS, BsonKind, apply_bson_types
+from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from plugins.mongodb.connection import Collection
 
 DOLLAR = ord("$")
-LARGEST = 16_000_000
+MAX_DOCUMENT_BYTES = 16_000_000
 """Bytes of a document. MongoDB's limit of 16 MiB includes what the sink adds."""
 
 
@@ -54,7 +54,7 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
     """`types` are the types that JSON does not have."""
 
     types: Annotated[
-        dict[str, Kind],
+        dict[str, BsonKind],
         about(
             "Fields to store with a type that JSON lacks. A dot leads into objects and lists.",
             {"_id": "objectid", "paid_at": "date", "items.price": "decimal"},
@@ -68,100 +68,102 @@ class MongoSink(Sink[MongoSinkOptions]):
     modes = frozenset({"upsert", "append", "replace"})
 
     def __init__(self) -> None:
-        self._steps = Steps()
-        self._staging: Staging | None = None
+        self._buffer = WriteBuffer()
+        self._staging: StagingCollection | None = None
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._mongo = Mongo(context.options, context.network)
+        self._mongo = MongoConnection(context.options, context.network)
 
     @property
     def needs_commit(self) -> bool:
         """Whether the sink asks for a commit."""
-        return self._steps.full
+        return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
         self._context = context
-        with explained(self.options):
-            self._target = await self._mongo.collection()
+        with translate_mongo_errors(self.options):
+            self._target = await self._mongo.get_collection()
             self._positions: Collection = self._target.database[POSITIONS]
             if context.mode == "upsert":
                 await verify.restart_emptied_upsert(self._target, context)
                 await self._prepare_upsert()
             else:
-                self._staging = Staging(self._target, context)
+                self._staging = StagingCollection(self._target, context)
                 await self._staging.open()
-            return await self._restore()
+            return await self._load_checkpoint()
 
     async def write(self, batch: Batch) -> None:
-        documents = [self._encoded(record, batch.fields) for record in batch.records]
+        documents = [self._encode_record(record, batch.fields) for record in batch.records]
         if self._staging is not None:
-            with explained(self.options):
+            with translate_mongo_errors(self.options):
                 await self._staging.write(documents)
             return
         from pymongo import ReplaceOne
 
-        writes: list[Any] = [ReplaceOne(self._key(data), RawBSONDocument(data), upsert=True) for data in documents]
-        self._steps.add(batch.end, writes, sum(map(len, documents)))
+        writes: list[Any] = [
+            ReplaceOne(self._build_key_filter(data), RawBSONDocument(data), upsert=True) for data in documents
+        ]
+        self._buffer.add(batch.end, writes, sum(map(len, documents)))
 
     async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
-            self._encoded(record, batch.fields)
+            self._encode_record(record, batch.fields)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        steps, self._max_cursor = self._steps.take(), to.max_cursor
-        with explained(self.options):
+        steps, self._max_cursor = self._buffer.take_batches(), to.max_cursor
+        with translate_mongo_errors(self.options):
             if self._staging is not None:
-                await self._move(expected, to.position, *self._staging.seal())
+                await self._advance_checkpoint(expected, to.position, *self._staging.seal_commit())
                 return
             for step in steps:
-                await self._store(expected, step)
+                await self._commit_batch(expected, step)
                 expected = step.end
             if not is_same_position(expected, to.position):
-                await self._move(expected, to.position)
+                await self._advance_checkpoint(expected, to.position)
 
     async def publish(self, run: RunSummary) -> None:
-        with explained(self.options):
-            target = await self._mongo.collection()
-            await publish(target, run)
+        with translate_mongo_errors(self.options):
+            target = await self._mongo.get_collection()
+            await publish_run(target, run)
             await verify.record_published(target, run)
 
     async def read_history(self, task: str) -> SinkHistory:
-        with explained(self.options):
-            return await verify.read_history(await self._mongo.collection(), task)
+        with translate_mongo_errors(self.options):
+            return await verify.read_history(await self._mongo.get_collection(), task)
 
     async def write_identity(self, task: str, identity: str) -> None:
-        with explained(self.options):
-            await verify.write_identity(await self._mongo.collection(), task, identity)
+        with translate_mongo_errors(self.options):
+            await verify.write_identity(await self._mongo.get_collection(), task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
-        with explained(self.options):
-            return await verify.verify_published(await self._mongo.collection(), task, accept=accept)
+        with translate_mongo_errors(self.options):
+            return await verify.verify_published(await self._mongo.get_collection(), task, accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        with explained(self.options):
-            return await verify.verify_shards(await self._mongo.collection(), context, shards, discard=discard)
+        with translate_mongo_errors(self.options):
+            return await verify.verify_shards(await self._mongo.get_collection(), context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
-        """Erases published records only."""
+        """Erase published records only."""
         if erasure.field.startswith("$"):  # an operator, which may match every document
             return 0
-        wanted = {"$or": [{erasure.field: condition} for condition in _conditions(erasure)]}
-        with explained(self.options):
-            target = await self._mongo.collection()
+        wanted = {"$or": [{erasure.field: condition} for condition in _build_erase_conditions(erasure)]}
+        with translate_mongo_errors(self.options):
+            target = await self._mongo.get_collection()
             count = await target.count_documents(wanted)
             if erasure.plan:
                 return count
-            await verify.note_deleted(target, count)
+            await verify.record_deletions(target, count)
             deleted = (await target.delete_many(wanted)).deleted_count
-            await verify.note_deleted(target, deleted)  # again, because a publish may have counted them meanwhile
+            await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
             return deleted
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        with explained(self.options):
-            target = await self._mongo.collection()
+        with translate_mongo_errors(self.options):
+            target = await self._mongo.get_collection()
             async for shard in target.database[POSITIONS].find({"task": erasure.task, "collection": target.name}):
                 stored = (msgspec.json.decode(shard.get(name) or "null") for name in ("position", "high"))
                 if erasure.occurs_in_checkpoint(*stored):
@@ -169,32 +171,32 @@ class MongoSink(Sink[MongoSinkOptions]):
         return []
 
     async def shutdown(self) -> None:
-        self._steps.take()
+        self._buffer.take_batches()
         await self._mongo.close()
 
     async def _prepare_upsert(self) -> None:
-        hello = await (await self._mongo.client()).admin.command("hello")
+        hello = await (await self._mongo.get_client()).admin.command("hello")
         self._transactions = "setName" in hello or hello.get("msg") == "isdbgrid"
         if list(self._context.key) != ["_id"]:
             await self._target.create_index([(field, 1) for field in self._context.key], unique=True)
 
-    async def _restore(self) -> Checkpoint:
-        """The shard's position. It is created if it is missing."""
+    async def _load_checkpoint(self) -> Checkpoint:
+        """Return the shard's position. Its checkpoint is created if it is missing."""
         from pymongo import ReturnDocument
 
         context = self._context
-        place = {
+        shard_fields = {
             "task": context.task,
             "collection": self._target.name,
             "run": context.run,
             "shard": context.shard,
         }
-        self._place = {"_id": " ".join(place.values())}
-        found: Any = await self._positions.find_one_and_update(
-            self._place,
+        self._checkpoint_filter = {"_id": " ".join(shard_fields.values())}
+        checkpoint: Any = await self._positions.find_one_and_update(
+            self._checkpoint_filter,
             {
                 "$setOnInsert": {
-                    **place,
+                    **shard_fields,
                     "position": encode_position(None),
                     "high": encode_position(None),
                     "records": 0,
@@ -204,69 +206,74 @@ class MongoSink(Sink[MongoSinkOptions]):
             upsert=True,
             return_document=ReturnDocument.AFTER,
         )
-        return Checkpoint(msgspec.json.decode(found["position"]), found["records"], msgspec.json.decode(found["high"]))
+        return Checkpoint(
+            msgspec.json.decode(checkpoint["position"]), checkpoint["records"], msgspec.json.decode(checkpoint["high"])
+        )
 
-    def _encoded(self, record: Record, hidden: Mapping[str, str]) -> bytes:
-        """The record as BSON. Raises RecordError if MongoDB cannot hold it."""
+    def _encode_record(self, record: Record, source_kinds: Mapping[str, str]) -> bytes:
+        """Encode the record as BSON. Raises RecordError if MongoDB cannot hold it."""
         for field in self._context.key:
             if record.get(field) is None:
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
             types = self.options.types
-            data = bson.encode(typed(record, types, hidden) if types or hidden else record, codec_options=ENCODING)
+            data = bson.encode(
+                apply_bson_types(record, types, source_kinds) if types or source_kinds else record,
+                codec_options=ENCODE_OPTIONS,
+            )
         except (BSONError, ValueError, OverflowError, TypeError) as error:
             raise RecordError(record, str(error), code="value") from None
-        if len(data) > LARGEST:
-            raise RecordError(record, f"the record has more than {LARGEST} bytes", code="value")
+        if len(data) > MAX_DOCUMENT_BYTES:
+            raise RecordError(record, f"the record has more than {MAX_DOCUMENT_BYTES} bytes", code="value")
         if DOLLAR in data and any(name.startswith("$") for name in record):
             raise RecordError(record, "a field name starts with $", code="column")
         return data
 
-    def _key(self, data: bytes) -> dict[str, Any]:
+    def _build_key_filter(self, data: bytes) -> dict[str, Any]:
         """`$eq`: an object in a record is a value, never an operator."""
         document = RawBSONDocument(data)
         return {field: {"$eq": document[field]} for field in self._context.key}
 
-    async def _store(self, expected: Position, step: Step) -> None:
+    async def _commit_batch(self, expected: Position, step: BufferedBatch) -> None:
         if not self._transactions:
-            await self._write(None, expected, step)
+            await self._write_batch(None, expected, step)
             return
-        async with (await self._mongo.client()).start_session() as session:
-            await session.with_transaction(lambda session: self._write(session, expected, step))
+        async with (await self._mongo.get_client()).start_session() as session:
+            await session.with_transaction(lambda session: self._write_batch(session, expected, step))
 
-    async def _write(self, session: "AsyncClientSession | None", expected: Position, step: Step) -> None:
-        if session is None and (found := await self._position()) != encode_position(expected):
-            raise PositionMoved(msgspec.json.decode(found))
+    async def _write_batch(self, session: "AsyncClientSession | None", expected: Position, step: BufferedBatch) -> None:
+        if session is None and (stored := await self._read_position()) != encode_position(expected):
+            raise PositionMoved(msgspec.json.decode(stored))
         if step.writes:
             await self._target.bulk_write(step.writes, session=session)
-        await self._move(expected, step.end, len(step.writes), session=session)
+        await self._advance_checkpoint(expected, step.end, len(step.writes), session=session)
 
-    async def _move(
+    async def _advance_checkpoint(
         self,
         expected: Position,
         to: Position,
         count: int = 0,
-        mark: Any = None,
+        commit_id: Any = None,
         *,
         session: "AsyncClientSession | None" = None,
     ) -> None:
-        """Move the position and count the records. `mark`: identifies the staged records of this step."""
+        """Move the position and count the records. `commit_id`: identifies the staged records of this commit."""
         change: dict[str, Any] = {
             "$set": {"position": encode_position(to), "high": encode_position(self._max_cursor)},
             "$inc": {"records": count},
         }
-        if mark is not None:
-            change["$push"] = {"marks": mark}
-        place = {**self._place, "position": encode_position(expected)}
-        if not (await self._positions.update_one(place, change, session=session)).matched_count:
-            raise PositionMoved(msgspec.json.decode(await self._position()))
+        if commit_id is not None:
+            change["$push"] = {"marks": commit_id}
+        query = {**self._checkpoint_filter, "position": encode_position(expected)}
+        if not (await self._positions.update_one(query, change, session=session)).matched_count:
+            raise PositionMoved(msgspec.json.decode(await self._read_position()))
 
-    async def _position(self) -> str:
-        found = await self._positions.find_one(self._place)
-        return encode_position(None) if found is None else str(found["position"])
+    async def _read_position(self) -> str:
+        checkpoint = await self._positions.find_one(self._checkpoint_filter)
+        return encode_position(None) if checkpoint is None else str(checkpoint["position"])
 
 
-def _conditions(erasure: Erasure) -> list[dict[str, Any]]:
+def _build_erase_conditions(erasure: Erasure) -> list[dict[str, Any]]:
     """A value may be stored as text, or with a type of its own."""
     if erasure.before:
         return [
@@ -279,5 +286,5 @@ def _conditions(erasure: Erasure) -> list[dict[str, Any]]:
             values += [int(text)] if str(int(text)) == text and int(text).bit_length() < 64 else []
         for kind in ("objectid", "uuid"):
             with contextlib.suppress(ValueError):
-                values += typed({"value": text}, {"value": kind}, {}).values()
+                values += apply_bson_types({"value": text}, {"value": kind}, {}).values()
     return [{"$in": values}]

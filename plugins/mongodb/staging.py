@@ -1,7 +1,8 @@
 """The staging collection of a MongoDB sink: it holds the records of a run until the run is published.
 
-Each commit has a mark, which its records carry. The mark is stored together with the position, after the records. So
-records whose mark is not stored were never committed, and publishing leaves them out. This needs no transaction.
+Each commit has an id, which its records carry in the field `mark`. The id is stored together with the position, after
+the records. So records whose id is not stored were never committed, and publishing leaves them out. This needs no
+transaction.
 
 `_collect_runs` has one document for each run and collection. `state`:
 
@@ -10,7 +11,7 @@ records whose mark is not stored were never committed, and publishing leaves the
     complete   published; the staging collection is gone
     dropped    a newer run was published first; the records of this run were discarded
 
-Publishing is one aggregation, which MongoDB applies as a whole. Its last step fails if the run may no longer be
+Publishing is one aggregation, which MongoDB applies atomically. Its last step fails if the run may no longer be
 published, so a node that was paused midway cannot overwrite a newer result.
 """
 
@@ -23,26 +24,26 @@ from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
-from plugins.mongodb.connection import INTERNAL
+from plugins.mongodb.connection import INTERNAL_PREFIX
 from plugins.runs import Publication, decide_publication, rank_run
 
 if TYPE_CHECKING:
     from plugins.mongodb.connection import Collection
 
-POSITIONS = f"{INTERNAL}positions"
-RUNS = f"{INTERNAL}runs"
-PUBLISHED = ["begun", "complete"]
+POSITIONS = f"{INTERNAL_PREFIX}positions"
+RUNS = f"{INTERNAL_PREFIX}runs"
+PUBLISHED_STATES = ["begun", "complete"]
 CONVERSION_FAILURE = 241
 
 
-class Staging:
+class StagingCollection:
     """The staged records of one shard."""
 
     def __init__(self, target: "Collection", context: SinkContext) -> None:
         self._target = target
         self._context = context
-        self._staged = staging_collection(target, context.task, context.run)
-        self._mark = ObjectId()
+        self._staged = get_staging_collection(target, context.task, context.run)
+        self._commit_id = ObjectId()
         self._count = 0
 
     async def open(self) -> None:
@@ -57,81 +58,85 @@ class Staging:
                 "write there; choose another collection, or use mode upsert with a key",
                 code="table-taken",
             )
-        run = _run(self._target, context.task, context.run)
-        found: Any = await runs.find_one_and_update(
+        run = _build_run_document(self._target, context.task, context.run)
+        stored: Any = await runs.find_one_and_update(
             {"_id": run.pop("_id")},
             {"$setOnInsert": {**run, "generation": context.generation, "state": "open"}},
             upsert=True,
             return_document=ReturnDocument.AFTER,
         )
-        if found["state"] == "dropped":
-            raise _superseded(context.run)
+        if stored["state"] == "dropped":
+            raise _build_superseded_error(context.run)
 
     async def write(self, documents: Sequence[bytes]) -> None:
-        """Store each as `{shard, mark, record}`. The server adds the `_id`; the driver would take longer for it."""
+        """Store each as `{shard, mark, record}`. The server adds the `_id`; the driver would take longer for
+        it.
+        """
         if documents:
-            empty = bson.encode({"shard": self._context.shard, "mark": self._mark, "record": {}})
+            empty = bson.encode({"shard": self._context.shard, "mark": self._commit_id, "record": {}})
             # BSON: 4 bytes of length, the fields, a zero. So the empty record has 5 bytes.
             fields, size = empty[4:-6], len(empty) - 5
             staged = [b"%b%b%b\0" % ((size + len(data)).to_bytes(4, "little"), fields, data) for data in documents]
             await self._staged.insert_many([*map(RawBSONDocument, staged)], ordered=False)
             self._count += len(documents)
 
-    def seal(self) -> tuple[int, ObjectId | None]:
-        """The number of records since the last call, and their mark."""
-        count, mark = self._count, self._mark
-        self._count, self._mark = 0, ObjectId()
-        return count, mark if count else None
+    def seal_commit(self) -> tuple[int, ObjectId | None]:
+        """Return the number of records since the last call, and their commit id."""
+        count, commit_id = self._count, self._commit_id
+        self._count, self._commit_id = 0, ObjectId()
+        return count, commit_id if count else None
 
 
-async def publish(target: "Collection", run: RunSummary) -> None:
+async def publish_run(target: "Collection", run: RunSummary) -> None:
     """Add the finished shards of a run to the target, or replace the target's documents by them."""
     runs = target.database[RUNS]
-    own = await runs.find_one({"_id": _run(target, run.task, run.run)["_id"]})
-    if own is not None and own["state"] != "complete":
-        await _publish(target, runs, run, own)
+    run_document = await runs.find_one({"_id": _build_run_document(target, run.task, run.run)["_id"]})
+    if run_document is not None and run_document["state"] != "complete":
+        await _publish_staged(target, runs, run, run_document)
     if run.complete:
         older = {"task": run.task, "collection": target.name, "run": {"$lt": run.run}}
         await target.database[POSITIONS].delete_many(older)
 
 
-async def _publish(target: "Collection", runs: "Collection", run: RunSummary, own: dict[str, Any]) -> None:
-    if own["state"] == "dropped":
+async def _publish_staged(
+    target: "Collection", runs: "Collection", run: RunSummary, run_document: dict[str, Any]
+) -> None:
+    if run_document["state"] == "dropped":
         if run.replaces:
             return
-        raise _superseded(run.run)
+        raise _build_superseded_error(run.run)
     others = {"task": run.task, "collection": target.name, "run": {"$ne": run.run}}
-    before = await runs.find_one({**others, "state": {"$in": PUBLISHED}}, sort=[("generation", -1), ("run", -1)])
+    before = await runs.find_one({**others, "state": {"$in": PUBLISHED_STATES}}, sort=[("generation", -1), ("run", -1)])
     publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
     if publication is Publication.DEFER or (publication is Publication.LATE and run.replaces):
         return  # a late run that only appends can still be added
     replaces = publication is Publication.REPLACE
-    if replaces and before is None and own["state"] == "open" and await target.find_one({}, {"_id": 1}):
+    if replaces and before is None and run_document["state"] == "open" and await target.find_one({}, {"_id": 1}):
         raise Permanent(
             f"the collection {target.name!r} has documents from elsewhere, which a full run would delete; choose "
             "another collection, or empty this one and retry",
             code="table-taken",
         )
-    await runs.update_one({"_id": own["_id"], "state": "open"}, {"$set": {"state": "begun"}})
-    if not await _move(target, run, own, replaces=replaces) or not run.complete:
+    await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
+    if not await _move_staged(target, run, run_document, replaces=replaces) or not run.complete:
         return
-    await runs.update_one({"_id": own["_id"]}, {"$set": {"state": "complete"}})
-    await staging_collection(target, run.task, run.run).drop()
+    await runs.update_one({"_id": run_document["_id"]}, {"$set": {"state": "complete"}})
+    await get_staging_collection(target, run.task, run.run).drop()
     async for older in runs.find(others):
-        if rank_run(older["generation"], older["run"]) < rank_run(own["generation"], own["run"]):
-            await _drop(target, older, replaces=replaces)
+        if rank_run(older["generation"], older["run"]) < rank_run(run_document["generation"], run_document["run"]):
+            await _drop_old_run(target, older, replaces=replaces)
 
 
-async def _move(target: "Collection", run: RunSummary, own: dict[str, Any], *, replaces: bool) -> bool:
-    """Returns False if another node has published this run, or a newer one, in the meantime."""
+async def _move_staged(target: "Collection", run: RunSummary, run_document: dict[str, Any], *, replaces: bool) -> bool:
+    """Return False if another node has published this run, or a newer one, in the meantime."""
     from pymongo.errors import OperationFailure
 
-    committed = {"mark": {"$in": await _marks(target, run)}}
+    committed = {"mark": {"$in": await _list_commit_ids(target, run)}}
     newer = {
-        "state": {"$in": PUBLISHED},
-        "$expr": {"$gt": [["$generation", "$run"], [own["generation"], run.run]]},
+        "state": {"$in": PUBLISHED_STATES},
+        "$expr": {"$gt": [["$generation", "$run"], [run_document["generation"], run.run]]},
     }
-    over = {"_id": own["_id"], "state": {"$nin": ["begun"]}}
+    over = {"_id": run_document["_id"], "state": {"$nin": ["begun"]}}
     late = {"task": run.task, "collection": target.name, "$or": [newer, over] if replaces else [over]}
     fails = {"$project": {"late": {"$toInt": "$_id"}}}
     write = {"$out": target.name} if replaces else {"$merge": {"into": target.name, "whenMatched": "replace"}}
@@ -142,7 +147,7 @@ async def _move(target: "Collection", run: RunSummary, own: dict[str, Any], *, r
         write,
     ]
     try:
-        await staging_collection(target, run.task, run.run).aggregate(steps)
+        await get_staging_collection(target, run.task, run.run).aggregate(steps)
     except OperationFailure as error:
         if error.code == CONVERSION_FAILURE:
             return False
@@ -150,44 +155,47 @@ async def _move(target: "Collection", run: RunSummary, own: dict[str, Any], *, r
     return True
 
 
-async def _marks(target: "Collection", run: RunSummary) -> list[ObjectId]:
-    """The marks of all commits. Raises Retryable if committed records are missing."""
-    place = {"task": run.task, "collection": target.name, "run": run.run, "shard": {"$in": list(run.shards)}}
-    shards = await target.database[POSITIONS].find(place).to_list()
-    marks, records = (
-        [mark for shard in shards for mark in shard["marks"]],
+async def _list_commit_ids(target: "Collection", run: RunSummary) -> list[ObjectId]:
+    """List the ids of all commits. Raises Retryable if committed records are missing."""
+    query = {"task": run.task, "collection": target.name, "run": run.run, "shard": {"$in": list(run.shards)}}
+    shards = await target.database[POSITIONS].find(query).to_list()
+    commit_ids, records = (
+        [commit_id for shard in shards for commit_id in shard["marks"]],
         sum(shard["records"] for shard in shards),
     )
-    found = await staging_collection(target, run.task, run.run).count_documents({"mark": {"$in": marks}})
-    if found < records or (len(shards) < len(run.shards) and records < run.records):
+    staged_count = await get_staging_collection(target, run.task, run.run).count_documents(
+        {"mark": {"$in": commit_ids}}
+    )
+    if staged_count < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
-            f"records that this run committed are missing: somebody has emptied a collection {INTERNAL}…; submit the "
+            "records that this run committed are missing: "
+            f"somebody has emptied a collection {INTERNAL_PREFIX}…; submit the "
             "task again",
             code="sink-lost",
         )
-    return marks
+    return commit_ids
 
 
-async def _drop(target: "Collection", run: dict[str, Any], *, replaces: bool) -> None:
+async def _drop_old_run(target: "Collection", run: dict[str, Any], *, replaces: bool) -> None:
     """Discard the leftovers of an older run. If the result then lacks its records, mark the run as dropped."""
-    await staging_collection(target, run["task"], run["run"]).drop()
-    runs, own = target.database[RUNS], {"_id": run["_id"]}
+    await get_staging_collection(target, run["task"], run["run"]).drop()
+    runs, query = target.database[RUNS], {"_id": run["_id"]}
     if replaces or run["state"] == "complete":
-        await runs.delete_one(own)
+        await runs.delete_one(query)
     else:
-        await runs.update_one(own, {"$set": {"state": "dropped"}})
+        await runs.update_one(query, {"$set": {"state": "dropped"}})
 
 
-def _run(target: "Collection", task: str, run: str) -> dict[str, str]:
+def _build_run_document(target: "Collection", task: str, run: str) -> dict[str, str]:
     return {"_id": f"{task} {run} {target.name}", "task": task, "collection": target.name, "run": run}
 
 
-def staging_collection(target: "Collection", task: str, run: str) -> "Collection":
+def get_staging_collection(target: "Collection", task: str, run: str) -> "Collection":
     digest = hashlib.blake2b(f"{task} {run} {target.name}".encode(), digest_size=8).hexdigest()
-    return target.database[f"{INTERNAL}staged_{digest}"]
+    return target.database[f"{INTERNAL_PREFIX}staged_{digest}"]
 
 
-def _superseded(run: str) -> Permanent:
+def _build_superseded_error(run: str) -> Permanent:
     return Permanent(
         f"run {run} was superseded by a newer run, which was published first; its records were discarded: submit the "
         "task again",

@@ -43,12 +43,12 @@ from collect_node.plugin.options import formerly
 _EXTENDED = json_util.RELAXED_JSON_OPTIONS
 
 
-def _extended(value: Any) -> Any:
+def _to_extended_json(value: Any) -> Any:
     return json_util.default(value, _EXTENDED)
 
 
-def _binary(value: Binary) -> Any:
-    return str(value.as_uuid()) if value.subtype == UUID_SUBTYPE else _extended(value)
+def _convert_binary(value: Binary) -> Any:
+    return str(value.as_uuid()) if value.subtype == UUID_SUBTYPE else _to_extended_json(value)
 
 
 _DECODERS: dict[type[Any], Callable[[Any], Any]] = {
@@ -58,26 +58,26 @@ _DECODERS: dict[type[Any], Callable[[Any], Any]] = {
     Int64: int,
     float: lambda value: value if value - value == 0 else str(value),
     bytes: lambda value: base64.b64encode(value).decode(),
-    Binary: _binary,
-    **dict.fromkeys((Code, DatetimeMS, DBRef, MaxKey, MinKey, Regex, Timestamp), _extended),
+    Binary: _convert_binary,
+    **dict.fromkeys((Code, DatetimeMS, DBRef, MaxKey, MinKey, Regex, Timestamp), _to_extended_json),
 }
 
 
-def _decoder(kind: type[Any], convert: Callable[[Any], Any]) -> TypeDecoder:
+def _make_type_decoder(kind: type[Any], convert: Callable[[Any], Any]) -> TypeDecoder:
     members = {"bson_type": kind, "transform_bson": staticmethod(convert)}
     decoder: TypeDecoder = type(f"{kind.__name__}Decoder", (TypeDecoder,), members)()
     return decoder
 
 
 _OPTIONS: CodecOptions[dict[str, Any]] = CodecOptions(
-    type_registry=TypeRegistry([_decoder(kind, convert) for kind, convert in _DECODERS.items()]),
+    type_registry=TypeRegistry([_make_type_decoder(kind, convert) for kind, convert in _DECODERS.items()]),
     uuid_representation=UuidRepresentation.UNSPECIFIED,
     datetime_conversion=DatetimeConversion.DATETIME_AUTO,
 )
 """The driver converts while it decodes. A pass over each document in Python takes three times as long."""
 _TYPED: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_AUTO)
 _PRECISE = json_util.JSONOptions(tz_aware=False, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
-_WORDS = {
+_TYPE_NAMES = {
     str: "text",
     int: "number",
     Int64: "number",
@@ -90,21 +90,21 @@ _WORDS = {
     dict: "object",
     list: "list",
 }
-_HIDDEN = {dt.datetime: "timestamp", bytes: "binary"}
-size_at = struct.Struct("<I").unpack_from
+_NON_JSON_KINDS = {dt.datetime: "timestamp", bytes: "binary"}
+read_document_size = struct.Struct("<I").unpack_from
 """(data, offset): the length of the document that begins there, in a tuple."""
 _LENIENT = _OPTIONS.with_options(unicode_decode_error_handler="replace")
 
 
-def records(data: bytes) -> tuple[list[Record], list[Rejected]]:
-    """The records of concatenated BSON documents. Documents with text that is not UTF-8 are rejected."""
+def decode_documents(data: bytes) -> tuple[list[Record], list[Rejected]]:
+    """Decode concatenated BSON documents into records. Documents with text that is not UTF-8 are rejected."""
     try:
         return bson.decode_all(data, _OPTIONS), []
     except bson.errors.InvalidBSON:
         pass
     good, bad, at = list[Record](), list[Rejected](), 0
     while at < len(data):
-        end = at + size_at(data, at)[0]
+        end = at + read_document_size(data, at)[0]
         try:
             good.append(bson.decode(data[at:end], _OPTIONS))
         except bson.errors.InvalidBSON as error:
@@ -113,21 +113,21 @@ def records(data: bytes) -> tuple[list[Record], list[Rejected]]:
     return good, bad
 
 
-def typed_document(data: bytes) -> dict[str, Any]:
-    """One document as the driver returns it."""
-    found = bson.decode(data, _TYPED)
-    if "_id" not in found:
+def decode_native(data: bytes) -> dict[str, Any]:
+    """Decode one document with the driver's own types."""
+    document = bson.decode(data, _TYPED)
+    if "_id" not in document:
         raise Permanent("the documents have no _id, so there is no order to read them in", code="key")
-    return found
+    return document
 
 
-def hidden_types(document: dict[str, Any]) -> dict[str, str]:
-    """The types that JSON does not show, for `Batch.fields`."""
-    return {name: _HIDDEN[type(value)] for name, value in document.items() if type(value) in _HIDDEN}
+def find_non_json_kinds(document: dict[str, Any]) -> dict[str, str]:
+    """Return the types that JSON does not show, for `Batch.fields`."""
+    return {name: _NON_JSON_KINDS[type(value)] for name, value in document.items() if type(value) in _NON_JSON_KINDS}
 
 
-def _exact(value: Any) -> Any:
-    """Encodes a Decimal as Decimal128, or as text if it has more than 34 digits."""
+def _encode_decimal(value: Any) -> Any:
+    """Encode a Decimal as Decimal128, or as text if it has more than 34 digits."""
     if not isinstance(value, Decimal):
         return value
     try:
@@ -136,10 +136,12 @@ def _exact(value: Any) -> Any:
         return str(value)
 
 
-ENCODING: CodecOptions[dict[str, Any]] = CodecOptions(type_registry=TypeRegistry(fallback_encoder=_exact))
+ENCODE_OPTIONS: CodecOptions[dict[str, Any]] = CodecOptions(
+    type_registry=TypeRegistry(fallback_encoder=_encode_decimal)
+)
 
 
-def as_position(value: Any) -> str:
+def to_position(value: Any) -> str:
     return json_util.dumps(value, json_options=_EXTENDED)
 
 
@@ -147,54 +149,53 @@ def from_position(position: str) -> Any:
     return json_util.loads(position, json_options=_PRECISE)
 
 
-def kind_of(value: Any) -> str:
-    """The type of a BSON value in plain words."""
-    return _WORDS.get(type(value), "other")
+def describe_bson_type(value: Any) -> str:
+    return _TYPE_NAMES.get(type(value), "other")
 
 
-Kind = Annotated[Literal["binary", "date", "decimal", "objectid", "uuid"], formerly(objectid="id")]
+BsonKind = Annotated[Literal["binary", "date", "decimal", "objectid", "uuid"], formerly(objectid="id")]
 
 
-_KINDS: dict[str, Kind] = {"timestamp": "date", "binary": "binary", "decimal": "decimal"}
+_KINDS: dict[str, BsonKind] = {"timestamp": "date", "binary": "binary", "decimal": "decimal"}
 
 
-def _date(value: Any) -> dt.datetime:
+def _parse_date(value: Any) -> dt.datetime:
     key = ordering.to_sort_key(value)
     if key is None or key[0] != ordering.INSTANT:
         raise ValueError("it is not a time")
     return ordering.EPOCH + dt.timedelta(microseconds=key[1] // 1000)
 
 
-_ENCODERS: dict[Kind, Callable[[Any], Any]] = {
+_ENCODERS: dict[BsonKind, Callable[[Any], Any]] = {
     "binary": lambda value: base64.b64decode(value, validate=True),
-    "date": _date,
+    "date": _parse_date,
     "decimal": lambda value: Decimal128(str(value)),
     "objectid": ObjectId,
     "uuid": lambda value: Binary.from_uuid(uuid.UUID(value)),
 }
 
 
-def typed(record: Record, types: Mapping[str, Kind], hidden: Mapping[str, str]) -> Record:
-    """The record with types that JSON does not have.
+def apply_bson_types(record: Record, types: Mapping[str, BsonKind], source_kinds: Mapping[str, str]) -> Record:
+    """Return the record with types that JSON does not have.
 
-    `types`: what the sink's options name. Raises ValueError if a value cannot become that type. `hidden`: what the
-    source says in `Batch.fields`. A value that does not fit stays as it is.
+    `types`: what the sink's options name. Raises ValueError if a value cannot become that type. `source_kinds`: what
+    the source says in `Batch.fields`. A value that does not fit stays as it is.
     """
-    for name, word in hidden.items():
-        kind = _KINDS.get(word.partition("(")[0])
+    for name, source_kind in source_kinds.items():
+        kind = _KINDS.get(source_kind.partition("(")[0])
         if kind is not None and name not in types and name in record:
             with contextlib.suppress(ValueError):
-                record = _replaced(record, [name], name, kind)
+                record = _convert_at_path(record, [name], name, kind)
     for path, kind in types.items():
-        record = _replaced(record, path.split("."), path, kind)
+        record = _convert_at_path(record, path.split("."), path, kind)
     return record
 
 
-def _replaced(value: Any, path: Sequence[str], name: str, kind: Kind) -> Any:
+def _convert_at_path(value: Any, path: Sequence[str], name: str, kind: BsonKind) -> Any:
     if isinstance(value, list):
-        return [_replaced(item, path, name, kind) for item in value]
+        return [_convert_at_path(item, path, name, kind) for item in value]
     if path and isinstance(value, dict) and path[0] in value:
-        return {**value, path[0]: _replaced(value[path[0]], path[1:], name, kind)}
+        return {**value, path[0]: _convert_at_path(value[path[0]], path[1:], name, kind)}
     if path or value is None:
         return value
     try:

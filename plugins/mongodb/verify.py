@@ -12,19 +12,19 @@ import msgspec
 
 from collect_node.plugin import Position, RunSummary, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from plugins.mongodb.connection import INTERNAL
-from plugins.mongodb.staging import POSITIONS, PUBLISHED, RUNS, staging_collection
+from plugins.mongodb.connection import INTERNAL_PREFIX
+from plugins.mongodb.staging import POSITIONS, PUBLISHED_STATES, RUNS, get_staging_collection
 
 if TYPE_CHECKING:
     from plugins.mongodb.connection import Collection
 
-TASKS = f"{INTERNAL}tasks"
+TASKS = f"{INTERNAL_PREFIX}tasks"
 
 
 async def read_history(target: "Collection", task: str) -> SinkHistory:
     state = await _read_state(target, task)
     staged = await target.database[RUNS].find_one(
-        {"task": task, "collection": target.name, "state": {"$in": PUBLISHED}},
+        {"task": task, "collection": target.name, "state": {"$in": PUBLISHED_STATES}},
         sort=[("generation", -1), ("run", -1)],
     )
     runs = [(last["generation"], last["run"]) for last in (staged, state.get("upserted")) if last]
@@ -44,7 +44,7 @@ async def record_published(target: "Collection", run: RunSummary) -> None:
     await _update_state(target, run.task, change)
 
 
-async def note_deleted(target: "Collection", documents: int) -> None:
+async def record_deletions(target: "Collection", documents: int) -> None:
     """Record that the sink deletes this many documents, so that no task takes them for lost."""
     lower = {"$inc": {"min_documents": -documents}}
     await target.database[TASKS].update_many({"collection": target.name}, lower)
@@ -90,7 +90,7 @@ async def verify_shards(
             {"$match": {"mark": {"$in": marks}}},
             {"$group": {"_id": "$shard", "count": {"$sum": 1}}},
         ]
-        groups = await staging_collection(target, context.task, context.run).aggregate(steps)
+        groups = await get_staging_collection(target, context.task, context.run).aggregate(steps)
         staged = {group["_id"]: group["count"] async for group in groups}
         # Look at the run afterwards: a publish that is complete has dropped the staging collection.
         if not await target.database[RUNS].find_one({**run, "state": "complete"}):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
 from collect_node.plugin.options import Secret, about, check_driver_url, require_package
-from plugins.net import address_of, certificate_error, enable_keepalive
+from plugins.net import enable_keepalive, explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
     from aiormq.abc import AbstractChannel, AbstractConnection
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from yarl import URL
 
 SCHEMES = {"amqp": 5672, "amqps": 5671}
-PATIENCE = 30.0
+RESPONSE_TIMEOUT = 30.0
 """Seconds to wait for any response from the server."""
 
 logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs each error that it raises, with a traceback
@@ -41,7 +41,7 @@ class RabbitOptions(PluginOptions, kw_only=True):
         require_package("url", "aiormq", "amqp")
 
 
-class Rabbit:
+class RabbitConnection:
     """The connection and the channel of one plugin. They open on first use."""
 
     def __init__(self, options: RabbitOptions, network: Network | None = None) -> None:
@@ -50,17 +50,17 @@ class Rabbit:
         self._connection: AbstractConnection | None = None
         self._channel: AbstractChannel | None = None
 
-    async def channel(self) -> "AbstractChannel":
-        """A channel with publisher confirms. A message that no queue takes is an error."""
+    async def get_channel(self) -> "AbstractChannel":
+        """Return a channel with publisher confirms. A message that no queue takes is an error."""
         if self._channel is None:
             import aiormq
             from yarl import URL
 
             url = URL(self._options.url)
             port = url.port or SCHEMES[url.scheme]
-            address = await address_of(self._network, url.raw_host or "", port)
+            address = await resolve_host(self._network, url.raw_host or "", port)
             tls: dict[str, Any] = {"server_hostname": url.raw_host} if url.scheme == "amqps" else {}
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(RESPONSE_TIMEOUT):
                 given = url.update_query(name="collect-node").with_password(self._options.password or "guest")
                 self._connection = await aiormq.connect(
                     given.with_host(address), transport_factory=_create_transport_factory(url.scheme), **tls
@@ -72,12 +72,12 @@ class Rabbit:
         connection, self._connection, self._channel = self._connection, None, None
         if connection is not None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PATIENCE):
+                async with asyncio.timeout(RESPONSE_TIMEOUT):
                     await connection.close()
 
 
 def _create_transport_factory(scheme: str) -> "TransportFactory":
-    """Opens the driver's connections with TCP keepalive, for which it has no option."""
+    """Open the driver's connections with TCP keepalive, for which it has no option."""
     from aiormq.connection import TCPTransportFactory, TLSTransportFactory, TransportFactory
 
     plain = TLSTransportFactory() if scheme == "amqps" else TCPTransportFactory()
@@ -92,27 +92,27 @@ def _create_transport_factory(scheme: str) -> "TransportFactory":
 
 
 @contextlib.contextmanager
-def explained(options: RabbitOptions) -> Iterator[None]:
+def translate_amqp_errors(options: RabbitOptions) -> Iterator[None]:
     """Raise the driver's errors as CollectErrors."""
     from aiormq.exceptions import AMQPError, ChannelInvalidStateError
 
     try:
         yield
     except (AMQPError, ChannelInvalidStateError, OSError, TimeoutError) as error:
-        raise _explain(error, options) from error
+        raise _translate_error(error, options) from error
     except asyncio.CancelledError as error:
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
         # Nobody cancelled this task: the driver cancels its own calls when it gives up a connection.
-        raise _explain(ConnectionError("the server no longer answers"), options) from error
+        raise _translate_error(ConnectionError("the server no longer answers"), options) from error
 
 
-def _explain(error: Exception, options: RabbitOptions) -> CollectError:
+def _translate_error(error: Exception, options: RabbitOptions) -> CollectError:
     from aiormq import exceptions as errors
 
     user, _, server = options.url.partition("://")[2].partition("/")[0].rpartition("@")
-    if (untrusted := certificate_error(server, error)) is not None:
+    if (untrusted := explain_certificate_error(server, error)) is not None:
         return untrusted
     match error:
         case errors.AuthenticationError() | errors.ProbableAuthenticationError():
@@ -137,5 +137,5 @@ def _explain(error: Exception, options: RabbitOptions) -> CollectError:
         case errors.DeliveryError():
             return Retryable(f"{server} refused a message; is the queue full?", code="busy")
         case TimeoutError():
-            return Retryable(f"{server} did not answer within {PATIENCE:g} s", code="unreachable")
+            return Retryable(f"{server} did not answer within {RESPONSE_TIMEOUT:g} s", code="unreachable")
     return Retryable(f"the connection to {server} failed: {error}; check url and the network", code="unreachable")

@@ -14,14 +14,13 @@ from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Re
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
 from plugins.messages import fill_key
-from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explained
+from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 
-AT_ONCE = 500
+MAX_UNCONFIRMED = 500
 """Messages that wait for a confirmation together."""
 PERSISTENT = 2
 """The delivery mode of messages that survive a restart of the server."""
-LONGEST = 255
-"""Bytes of a routing key."""
+MAX_ROUTING_KEY_BYTES = 255
 
 
 class RabbitSinkOptions(RabbitOptions, kw_only=True):
@@ -45,22 +44,24 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._rabbit = Rabbit(context.options, context.network)
+        self._rabbit = RabbitConnection(context.options, context.network)
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        with explained(self.options):
-            await self._rabbit.channel()
+        with translate_amqp_errors(self.options):
+            await self._rabbit.get_channel()
         return await super().open(context)
 
     async def write(self, batch: Batch) -> None:
         from pamqp.commands import Basic
 
-        keys = [self._routing_key(record) for record in batch.records]
-        place = (self.shard.task, self.shard.run, self.shard.shard, batch.end)
-        name = hashlib.blake2b(msgspec.json.encode(place, order="deterministic"), digest_size=12).hexdigest()
-        with explained(self.options):
-            channel = await self._rabbit.channel()
-            for start in range(0, len(keys), AT_ONCE):
+        keys = [self._build_routing_key(record) for record in batch.records]
+        batch_identity = (self.shard.task, self.shard.run, self.shard.shard, batch.end)
+        id_prefix = hashlib.blake2b(
+            msgspec.json.encode(batch_identity, order="deterministic"), digest_size=12
+        ).hexdigest()
+        with translate_amqp_errors(self.options):
+            channel = await self._rabbit.get_channel()
+            for start in range(0, len(keys), MAX_UNCONFIRMED):
                 await asyncio.gather(
                     *(
                         channel.basic_publish(
@@ -70,25 +71,25 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
                             properties=Basic.Properties(
                                 content_type="application/json",
                                 delivery_mode=PERSISTENT,
-                                message_id=f"{name}-{index}",
+                                message_id=f"{id_prefix}-{index}",
                             ),
                             mandatory=True,
-                            timeout=PATIENCE,
+                            timeout=RESPONSE_TIMEOUT,
                         )
-                        for index in range(start, min(start + AT_ONCE, len(keys)))
+                        for index in range(start, min(start + MAX_UNCONFIRMED, len(keys)))
                     )
                 )
 
     async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
-            self._routing_key(record)
+            self._build_routing_key(record)
 
     async def shutdown(self) -> None:
         await self._rabbit.close()
 
-    def _routing_key(self, record: Record) -> str:
-        """Raises RecordError if the record lacks a field of the routing key."""
+    def _build_routing_key(self, record: Record) -> str:
+        """Raise RecordError if the record lacks a field of the routing key."""
         key = fill_key(self.options.routing_key, record, "routing key")
-        if len(key.encode()) > LONGEST:
-            raise RecordError(record, f"the routing key has more than {LONGEST} bytes", code="key")
+        if len(key.encode()) > MAX_ROUTING_KEY_BYTES:
+            raise RecordError(record, f"the routing key has more than {MAX_ROUTING_KEY_BYTES} bytes", code="key")
         return key

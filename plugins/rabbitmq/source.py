@@ -25,19 +25,21 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.options import Idle, about
-from plugins.messages import Format, read
-from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explained
+from plugins.messages import MessageFormat, decode_message
+from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage
 
-Property = Literal["correlation_id", "exchange", "headers", "message_id", "message_type", "routing_key", "timestamp"]
-HELD = 16_000_000
+MessageProperty = Literal[
+    "correlation_id", "exchange", "headers", "message_id", "message_type", "routing_key", "timestamp"
+]
+MAX_UNACKED_BYTES = 16_000_000
 """Bytes of messages that the server may send before they are acknowledged."""
-FEWEST, MOST = 100, 10_000
+INITIAL_PREFETCH, MAX_PREFETCH = 100, 10_000
 """The initial and the maximum number of unacknowledged messages. With more, a commit would take long."""
 
-GATHERED = 0.02
+LINGER_SECONDS = 0.02
 """Seconds for which messages are gathered into one batch. They arrive one by one."""
 
 
@@ -45,9 +47,9 @@ class RabbitSourceOptions(RabbitOptions, kw_only=True):
     """What to take."""
 
     queue: Annotated[str, about("The queue. It must exist.", "orders", min_length=1)]
-    format: Format = "json"
+    format: MessageFormat = "json"
     properties: Annotated[
-        dict[str, Property],
+        dict[str, MessageProperty],
         about("Fields that are filled from the properties of the message.", {"id": "message_id"}),
     ] = msgspec.field(default_factory=dict)
     idle_timeout: Idle = 5.0
@@ -67,112 +69,112 @@ class RabbitSource(Source[RabbitSourceOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._rabbit = Rabbit(context.options, context.network)
+        self._rabbit = RabbitConnection(context.options, context.network)
         self._arrived: asyncio.Queue[DeliveredMessage | None] = asyncio.Queue()
         self._session = uuid.uuid4().hex[:12]
         self._consumer = ""
-        self._window = self._open = 0
+        self._prefetch = self._unacked = 0
 
     async def check_connection(self) -> None:
         """Connect, and look for the queue."""
         await self.discover()
 
     async def discover(self) -> list[Stream]:
-        with explained(self.options):
-            channel = await self._rabbit.channel()
-            found = await channel.queue_declare(self.options.queue, passive=True, timeout=PATIENCE)
-            return [Stream(name=self.options.queue, records=found.message_count)]
+        with translate_amqp_errors(self.options):
+            channel = await self._rabbit.get_channel()
+            declared = await channel.queue_declare(self.options.queue, passive=True, timeout=RESPONSE_TIMEOUT)
+            return [Stream(name=self.options.queue, records=declared.message_count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yields batches of messages until the queue has been idle for a while."""
+        """Yield batches of messages until the queue has been idle for a while."""
         position = context.resume
         count = int(str(position).partition(".")[0]) if position else 0
-        with explained(self.options):
-            channel = await self._rabbit.channel()
+        with translate_amqp_errors(self.options):
+            channel = await self._rabbit.get_channel()
             channel.on_consumer_cancel_callbacks.add(lambda _: self._arrived.put_nowait(None))
             channel.closing.add_done_callback(lambda _: self._arrived.put_nowait(None))
-            await self._consume(FEWEST)
-            while messages := await self._take(context, count):
+            await self._set_prefetch(INITIAL_PREFETCH)
+            while messages := await self._take_messages(context, count):
                 count += len(messages)
-                self._open += len(messages)
+                self._unacked += len(messages)
                 size = sum(len(message.body) for message in messages)
                 end = f"{count}.{self._session}.{messages[-1].delivery_tag}"
-                read = [self._read(message) for message in messages]
+                items = [self._message_to_record(message) for message in messages]
                 yield Batch(
                     stream=self.options.stream,
-                    records=[one for one in read if not isinstance(one, Rejected)],
+                    records=[item for item in items if not isinstance(item, Rejected)],
                     start=position,
                     end=end,
                     bytes=size,
-                    rejected=[one for one in read if isinstance(one, Rejected)],
+                    rejected=[item for item in items if isinstance(item, Rejected)],
                 )
                 position = end
-                await self._consume(max(1, min(MOST, HELD * len(messages) // (size + 1))))
+                await self._set_prefetch(max(1, min(MAX_PREFETCH, MAX_UNACKED_BYTES * len(messages) // (size + 1))))
 
     @property
     def needs_commit(self) -> bool:
         """Whether the server will soon stop sending, because too many messages are not acknowledged."""
-        return 2 * self._open >= self._window
+        return 2 * self._unacked >= self._prefetch
 
     async def acknowledge(self, position: Position) -> None:
         _, session, tag = str(position).split(".")
         if session != self._session:  # from an earlier attempt: the server has redelivered these messages
             return
-        with explained(self.options):
-            channel = await self._rabbit.channel()
-            async with asyncio.timeout(PATIENCE):
+        with translate_amqp_errors(self.options):
+            channel = await self._rabbit.get_channel()
+            async with asyncio.timeout(RESPONSE_TIMEOUT):
                 await channel.basic_ack(int(tag), multiple=True)
-            self._open = 0
+            self._unacked = 0
 
     async def shutdown(self) -> None:
         """The server redelivers unacknowledged messages to other consumers."""
         await self._rabbit.close()
 
-    async def _consume(self, wanted: int) -> None:
+    async def _set_prefetch(self, prefetch: int) -> None:
         """Let the server send about this many messages before they are acknowledged."""
-        if self._consumer and self._window // 2 <= wanted <= self._window * 2:
+        if self._consumer and self._prefetch // 2 <= prefetch <= self._prefetch * 2:
             return
-        channel = await self._rabbit.channel()
+        channel = await self._rabbit.get_channel()
         if self._consumer:
-            await channel.basic_cancel(self._consumer, timeout=PATIENCE)
-        await channel.basic_qos(prefetch_count=wanted, timeout=PATIENCE)
-        begun = await channel.basic_consume(self.options.queue, self._arrived.put, timeout=PATIENCE)
-        self._consumer, self._window = str(begun.consumer_tag), wanted
+            await channel.basic_cancel(self._consumer, timeout=RESPONSE_TIMEOUT)
+        await channel.basic_qos(prefetch_count=prefetch, timeout=RESPONSE_TIMEOUT)
+        consumer = await channel.basic_consume(self.options.queue, self._arrived.put, timeout=RESPONSE_TIMEOUT)
+        self._consumer, self._prefetch = str(consumer.consumer_tag), prefetch
 
-    async def _take(self, context: CollectContext, count: int) -> "list[DeliveredMessage]":
-        """The messages that have arrived, at least one. An empty list ends the run."""
+    async def _take_messages(self, context: CollectContext, count: int) -> "list[DeliveredMessage]":
+        """Return the messages that have arrived, at least one. An empty list ends the run."""
         limit, idle = self.options.limit, self.options.idle_timeout
-        most = context.batch_records if limit is None else min(context.batch_records, limit - count)
-        if most <= 0:
+        max_records = context.batch_records if limit is None else min(context.batch_records, limit - count)
+        if max_records <= 0:
             return []
         try:
             async with asyncio.timeout(None if idle == "never" else float(idle)):
-                found = [await self._next()]
+                messages = [await self._next_message()]
         except TimeoutError:
             for _ in range(2):  # messages may be under way, and only the first answer can overtake them
                 await self.check_connection()
             if self._arrived.empty():
                 return []
-            found = [await self._next()]
-        if self._arrived.qsize() < most:
-            await asyncio.sleep(GATHERED)
-        size = len(found[0].body)
-        while len(found) < most and size < context.batch_bytes and not self._arrived.empty():
-            found.append(await self._next())
-            size += len(found[-1].body)
-        return found
+            messages = [await self._next_message()]
+        if self._arrived.qsize() < max_records:
+            await asyncio.sleep(LINGER_SECONDS)
+        size = len(messages[0].body)
+        while len(messages) < max_records and size < context.batch_bytes and not self._arrived.empty():
+            messages.append(await self._next_message())
+            size += len(messages[-1].body)
+        return messages
 
-    async def _next(self) -> "DeliveredMessage":
+    async def _next_message(self) -> "DeliveredMessage":
         message = await self._arrived.get()
         if message is None:
-            closing = (await self._rabbit.channel()).closing
+            closing = (await self._rabbit.get_channel()).closing
             if closing.done():
                 closing.result()  # raises the cause
             raise Retryable(f"the server no longer delivers from the queue {self.options.queue!r}: was it deleted?")
         return message
 
-    def _read(self, message: "DeliveredMessage") -> Record | Rejected:
-        record = read(message.body, self.options.format)
+    def _message_to_record(self, message: "DeliveredMessage") -> Record | Rejected:
+        record = decode_message(message.body, self.options.format)
         if isinstance(record, Rejected):
             return record
         for field, name in self.options.properties.items():

@@ -22,19 +22,19 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
-from plugins.net import address_of, certificate_error
+from plugins.net import explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 SCHEMES = ("redis", "rediss")
-PORT = 6379
+DEFAULT_PORT = 6379
 URL_OPTIONS = frozenset({
     "client_name", "db", "health_check_interval", "max_connections", "protocol", "retry_on_timeout", "username",
     "socket_connect_timeout", "socket_keepalive", "socket_timeout",
     "ssl_ca_data", "ssl_cert_reqs", "ssl_check_hostname", "ssl_min_version",
 })  # fmt: skip
-PATIENCE = 30.0
+SOCKET_TIMEOUT = 30.0
 """Seconds to wait for any response from the server."""
 
 
@@ -54,7 +54,7 @@ class RedisOptions(PluginOptions, kw_only=True):
         check_driver_url(self.url, SCHEMES, "redis://user@host:6379/0", URL_OPTIONS)
 
 
-class Connection:
+class RedisConnection:
     """The connection of one plugin. It opens on first use."""
 
     def __init__(self, context: PluginContext) -> None:
@@ -62,22 +62,22 @@ class Connection:
         self._network = context.network
         self._redis: Redis | None = None
 
-    async def redis(self) -> "Redis":
+    async def get_client(self) -> "Redis":
         if self._redis is None:
             from redis.asyncio import Redis
 
             parts = urlsplit(self._options.url)
-            address = await address_of(self._network, parts.hostname or "", parts.port or PORT)
+            address = await resolve_host(self._network, parts.hostname or "", parts.port or DEFAULT_PORT)
             self._redis = Redis.from_url(
                 self._options.url,
                 password=self._options.password,
                 client_name="collect-node",
-                socket_connect_timeout=PATIENCE,
-                socket_timeout=PATIENCE,
+                socket_connect_timeout=SOCKET_TIMEOUT,
+                socket_timeout=SOCKET_TIMEOUT,
                 socket_keepalive=True,
             )
             pool = self._redis.connection_pool
-            pool.connection_class = _at(address, pool.connection_class)
+            pool.connection_class = _pin_address(address, pool.connection_class)
         return self._redis
 
     async def close(self) -> None:
@@ -86,17 +86,17 @@ class Connection:
             await redis.aclose()
 
 
-def _at(address: str, kind: Any) -> Any:
-    """A class of connections that go to this address. TLS still checks the name."""
+def _pin_address(address: str, connection_class: Any) -> Any:
+    """Derive a class of connections that go to this address. TLS still checks the name."""
 
-    def arguments(self: Any) -> dict[str, Any]:
-        given = kind._connection_arguments(self)  # noqa: SLF001 -- the driver has no option for it
+    def build_arguments(self: Any) -> dict[str, Any]:
+        given = connection_class._connection_arguments(self)  # noqa: SLF001 -- the driver has no option for it
         return {**given, "host": address, "server_hostname": self.host if "ssl" in given else None}
 
-    return type(kind.__name__, (kind,), {"_connection_arguments": arguments})
+    return type(connection_class.__name__, (connection_class,), {"_connection_arguments": build_arguments})
 
 
-class Cancellation:
+class CancellationWatch:
     """Notices that the current task was cancelled, even if the driver has swallowed the error.
 
     The driver sends with `asyncio.wait_for`. Before Python 3.12 that drops a cancellation that arrives just as the send
@@ -108,7 +108,7 @@ class Cancellation:
         assert task is not None
         self._task, self._before = task, task.cancelling()
 
-    def check(self) -> None:
+    def raise_if_cancelled(self) -> None:
         if self._task.cancelling() > self._before:
             raise asyncio.CancelledError
 
@@ -120,7 +120,7 @@ class RedisBaseSource(Source):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._connection = Connection(context)
+        self._connection = RedisConnection(context)
 
     async def check_connection(self) -> None:
         """Connect, and look for what the source reads."""
@@ -134,21 +134,21 @@ class RedisBaseSource(Source):
 
 
 @contextlib.contextmanager
-def explained(options: RedisOptions) -> Iterator[None]:
+def translate_redis_errors(options: RedisOptions) -> Iterator[None]:
     """Raise the driver's errors as CollectErrors."""
     from redis.exceptions import RedisError
 
     try:
         yield
     except (RedisError, OSError) as error:
-        raise _explain(error, options) from error
+        raise _translate_error(error, options) from error
 
 
-def _explain(error: Exception, options: RedisOptions) -> CollectError:
+def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
     from redis import exceptions as errors
 
     user, _, server = options.url.partition("://")[2].partition("/")[0].rpartition("@")
-    if (untrusted := certificate_error(server, error)) is not None:
+    if (untrusted := explain_certificate_error(server, error)) is not None:
         return untrusted
     match error:
         case errors.AuthenticationError():
@@ -171,19 +171,19 @@ def _explain(error: Exception, options: RedisOptions) -> CollectError:
     return Permanent(f"{server}: {error}", code="refused")
 
 
-def text(value: bytes) -> str:
+def decode_value(value: bytes) -> str:
     try:
         return value.decode()
     except UnicodeDecodeError:
         return base64.b64encode(value).decode()
 
 
-def texts(fields: dict[bytes, bytes]) -> dict[str, Any]:
-    return {text(name): text(value) for name, value in fields.items()}
+def decode_fields(fields: dict[bytes, bytes]) -> dict[str, Any]:
+    return {decode_value(name): decode_value(value) for name, value in fields.items()}
 
 
-def packed(record: Record) -> dict[str, str | bytes]:
-    """The fields of a record as Redis stores them. Fields that are null are left out. Lists and objects become JSON."""
+def encode_fields(record: Record) -> dict[str, str | bytes]:
+    """Encode the fields of a record for Redis. Null fields are left out. Lists and objects become JSON."""
     return {
         name: value if isinstance(value, str) else to_json(value) for name, value in record.items() if value is not None
     }

@@ -11,15 +11,15 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Stream
 from collect_node.plugin.options import about
-from plugins.messages import read
-from plugins.redis.connection import RedisBaseSource, RedisOptions, explained, text, texts
+from plugins.messages import decode_message
+from plugins.redis.connection import RedisBaseSource, RedisOptions, decode_fields, decode_value, translate_redis_errors
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-END = "end"
+END_POSITION = "end"
 """The position after the last page."""
-PAGE = 200
+FIRST_PAGE_KEYS = 200
 """Keys of the first page. Their size decides how many the next pages have."""
 
 
@@ -42,29 +42,29 @@ class RedisSource(RedisBaseSource):
     Options = RedisKeysOptions
 
     async def discover(self) -> list[Stream]:
-        with explained(self.options):
-            count = await (await self._connection.redis()).dbsize()
+        with translate_redis_errors(self.options):
+            count = await (await self._connection.get_client()).dbsize()
             return [Stream(name=self.options.keys, key=("_key",), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """A batch may have no records: Redis applies the pattern after it fetches a page."""
-        position, count = context.resume, min(PAGE, context.batch_records)
-        with explained(self.options):
-            redis = await self._connection.redis()
-            while position != END:
+        position, count = context.resume, min(FIRST_PAGE_KEYS, context.batch_records)
+        with translate_redis_errors(self.options):
+            redis = await self._connection.get_client()
+            while position != END_POSITION:
                 cursor, keys = await redis.scan(int(position or 0), match=self.options.keys, count=count)
-                read_ = await _values(redis, list(dict.fromkeys(keys)), json=self.options.json)
-                records = [one for one in read_ if isinstance(one, dict)]
+                items = await _read_keys(redis, list(dict.fromkeys(keys)), json=self.options.json)
+                records = [item for item in items if isinstance(item, dict)]
                 size = len(msgspec.json.encode(records))
-                end = str(cursor) if cursor else END
+                end = str(cursor) if cursor else END_POSITION
                 yield Batch(
                     stream=self.options.stream,
                     records=records,
                     start=position,
                     end=end,
                     bytes=size,
-                    rejected=[one for one in read_ if isinstance(one, Rejected)],
-                    dropped=[one for one in read_ if isinstance(one, Dropped)],
+                    rejected=[item for item in items if isinstance(item, Rejected)],
+                    dropped=[item for item in items if isinstance(item, Dropped)],
                 )
                 position = end
                 count = max(1, min(context.batch_records, context.batch_bytes * (len(keys) + 1) // size))
@@ -79,8 +79,8 @@ _COMMANDS: dict[bytes, Callable[[Any, bytes], Any]] = {
 }
 
 
-async def _values(redis: "Redis", keys: list[Any], *, json: bool) -> list[Record | Rejected | Dropped]:
-    """What the keys hold. A key that has expired in the meantime is left out."""
+async def _read_keys(redis: "Redis", keys: list[Any], *, json: bool) -> list[Record | Rejected | Dropped]:
+    """Read the values of the keys. A key that has expired in the meantime is left out."""
     async with redis.pipeline(transaction=False) as pipeline:
         for key in keys:
             pipeline.type(key)
@@ -89,27 +89,27 @@ async def _values(redis: "Redis", keys: list[Any], *, json: bool) -> list[Record
             if kind in _COMMANDS:
                 _COMMANDS[kind](pipeline, key)
         values = iter(await pipeline.execute())
-    found: list[Record | Rejected | Dropped] = []
+    items: list[Record | Rejected | Dropped] = []
     for key, kind in kinds.items():
         if kind in _COMMANDS:
             value = next(values)
             if value or value == b"":  # only a string can exist and be empty
-                found.append(_record(text(key), kind, value, json=json))
+                items.append(_build_record(decode_value(key), kind, value, json=json))
         elif kind != b"none":
-            found.append(Dropped(f"the type {text(kind)} is not read", example=text(key)))
-    return found
+            items.append(Dropped(f"the type {decode_value(kind)} is not read", example=decode_value(key)))
+    return items
 
 
-def _record(key: str, kind: bytes, value: Any, *, json: bool) -> Record | Rejected:
+def _build_record(key: str, kind: bytes, value: Any, *, json: bool) -> Record | Rejected:
     match kind:
         case b"hash":
-            return {"_key": key, **texts(value)}
+            return {"_key": key, **decode_fields(value)}
         case b"string" if json:
-            record = read(value, "json")
+            record = decode_message(value, "json")
             return record if isinstance(record, Rejected) else {"_key": key, **record}
         case b"string":
-            return {"_key": key, "value": text(value)}
+            return {"_key": key, "value": decode_value(value)}
         case b"zset":
-            return {"_key": key, "value": {text(member): score for member, score in value}}
-    members = [text(member) for member in value]
+            return {"_key": key, "value": {decode_value(member): score for member, score in value}}
+    members = [decode_value(member) for member in value]
     return {"_key": key, "value": members if kind == b"list" else sorted(members)}

@@ -14,15 +14,21 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
 from collect_node.plugin.options import Idle, about
-from plugins.messages import Format, read
-from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained, text
+from plugins.messages import MessageFormat, decode_message
+from plugins.redis.connection import (
+    CancellationWatch,
+    RedisBaseSource,
+    RedisOptions,
+    decode_value,
+    translate_redis_errors,
+)
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-AT_ONCE = 1000
+MOVE_BATCH_SIZE = 1000
 """Elements that are moved together."""
-_MOVE = """
+_MOVE_SCRIPT = """
 local found = redis.call(ARGV[1], KEYS[1], ARGV[2])
 if not found then return false end
 redis.call('RPUSH', KEYS[2], unpack(found))
@@ -30,8 +36,9 @@ local ends = {0}
 for index, element in ipairs(found) do ends[index + 1] = ends[index] + #element end
 return {table.concat(found), table.concat(ends, ' ')}
 """
-"""Moves elements from one list to another, and returns them in one piece, with the offsets between them.
-The driver takes longer for each part of an answer than the node takes to read a record.
+"""Moves elements from one list to another, and returns them concatenated, with the offsets between them.
+
+The driver takes longer for each part of a reply than the node takes to read a record.
 """
 
 
@@ -43,7 +50,7 @@ class RedisListOptions(RedisOptions, kw_only=True):
         Literal["left", "right"],
         about("The end to take from. Programs that use LPUSH and RPOP take from the right.", "right"),
     ] = "left"
-    format: Format = "json"
+    format: MessageFormat = "json"
     idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
@@ -63,85 +70,87 @@ class RedisList(RedisBaseSource):
         self._stored = 0
 
     async def discover(self) -> list[Stream]:
-        with explained(self.options):
-            count: int = await (await self._connection.redis()).llen(self.options.key)
+        with translate_redis_errors(self.options):
+            count: int = await (await self._connection.get_client()).llen(self.options.key)
             return [Stream(name=self.options.key, records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yields elements until the list has been idle for a while."""
+        """Yield elements until the list has been idle for a while."""
         options, clock = self.options, asyncio.get_running_loop().time
-        position, begun = context.resume, int(str(context.resume or 0).partition(".")[0])
-        cancellation = Cancellation()
-        with explained(options):
-            redis = await self._begin(context.request.task)
-            count = self._stored = begun
-            changed, most = clock(), context.batch_records
-            while options.idle_timeout == "never" or clock() - changed < float(options.idle_timeout):
-                bodies = await self._take(redis, most)
+        position, start_count = context.resume, int(str(context.resume or 0).partition(".")[0])
+        cancellation = CancellationWatch()
+        with translate_redis_errors(options):
+            redis = await self._register_reader(context.request.task)
+            count = self._stored = start_count
+            last_item_at, max_records = clock(), context.batch_records
+            while options.idle_timeout == "never" or clock() - last_item_at < float(options.idle_timeout):
+                bodies = await self._take_elements(redis, max_records)
                 if not bodies:
-                    cancellation.check()
+                    cancellation.raise_if_cancelled()
                     continue
-                found = [read(body, options.format) for body in bodies]
+                items = [decode_message(body, options.format) for body in bodies]
                 count += len(bodies)
                 size = sum(map(len, bodies))
                 end = f"{count}.{self._reader}"
                 yield Batch(
                     stream=options.stream,
-                    records=[one for one in found if isinstance(one, dict)],
+                    records=[item for item in items if isinstance(item, dict)],
                     start=position,
                     end=end,
                     bytes=size,
-                    rejected=[one for one in found if isinstance(one, Rejected)],
+                    rejected=[item for item in items if isinstance(item, Rejected)],
                 )
-                position, changed = end, clock()
-                most = max(1, min(context.batch_records, context.batch_bytes * len(bodies) // (size + 1)))
+                position, last_item_at = end, clock()
+                max_records = max(1, min(context.batch_records, context.batch_bytes * len(bodies) // (size + 1)))
 
     async def acknowledge(self, position: Position) -> None:
         count, _, reader = str(position).partition(".")
         if reader != self._reader:  # an earlier reader took them; its list went back
             return
-        with explained(self.options):
-            redis = await self._connection.redis()
-            await redis.ltrim(self._taken(self._reader), int(count) - self._stored, -1)
+        with translate_redis_errors(self.options):
+            redis = await self._connection.get_client()
+            await redis.ltrim(self._get_processing_key(self._reader), int(count) - self._stored, -1)
             self._stored = int(count)
 
     async def shutdown(self) -> None:
         """Give back what the sinks have not stored."""
         if self._readers:
-            with explained(self.options):
-                await self._give_back(await self._connection.redis(), self._reader)
+            with translate_redis_errors(self.options):
+                await self._requeue_elements(await self._connection.get_client(), self._reader)
             self._readers = ""
         await super().shutdown()
 
-    def _taken(self, reader: str) -> str:
+    def _get_processing_key(self, reader: str) -> str:
         return f"{self._readers}:{reader}"
 
-    async def _begin(self, task: str) -> "Redis":
-        """Note this reader, and give back what earlier ones have left."""
-        redis = await self._connection.redis()
+    async def _register_reader(self, task: str) -> "Redis":
+        """Register this reader, and requeue what earlier ones have left."""
+        redis = await self._connection.get_client()
         self._readers = f"{self.options.key}:taken:{task}"
         readers: Any = await redis.smembers(self._readers)
         for reader in readers:
-            await self._give_back(redis, text(reader))
+            await self._requeue_elements(redis, decode_value(reader))
         await redis.sadd(self._readers, self._reader)
         return redis
 
-    async def _give_back(self, redis: "Redis", reader: str) -> None:
+    async def _requeue_elements(self, redis: "Redis", reader: str) -> None:
         """The elements return to the end from which they came, in their order."""
-        taken, side = self._taken(reader), self.options.side.upper()
+        taken, side = self._get_processing_key(reader), self.options.side.upper()
         while left := await redis.llen(taken):
             async with redis.pipeline() as pipeline:
-                for _ in range(min(left, AT_ONCE)):
+                for _ in range(min(left, MOVE_BATCH_SIZE)):
                     pipeline.lmove(taken, self.options.key, "RIGHT", side)
                 await pipeline.execute()
         await redis.srem(self._readers, reader)
 
-    async def _take(self, redis: "Redis", most: int) -> list[bytes]:
-        """The next elements, or an empty list if none arrived within a second."""
-        key, taken, side = self.options.key, self._taken(self._reader), self.options.side.upper()
-        found: Any = await redis.register_script(_MOVE)([key, taken], [f"{side[0]}POP", min(most, AT_ONCE)])
-        if not found:
+    async def _take_elements(self, redis: "Redis", max_records: int) -> list[bytes]:
+        """Return the next elements, or an empty list if none arrived within a second."""
+        key, taken, side = self.options.key, self._get_processing_key(self._reader), self.options.side.upper()
+        moved: Any = await redis.register_script(_MOVE_SCRIPT)(
+            [key, taken], [f"{side[0]}POP", min(max_records, MOVE_BATCH_SIZE)]
+        )
+        if not moved:
             first: Any = await redis.blmove(key, taken, 1, side, "RIGHT")
             return [] if first is None else [first]
-        joined, ends = found
+        joined, ends = moved
         return [joined[start:end] for start, end in itertools.pairwise(map(int, ends.split()))]

@@ -32,16 +32,23 @@ from collect_node.plugin import (
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.messages import PLACEHOLDER, fill_key
-from plugins.positions import Step, Steps, encode_position, is_same_position
-from plugins.redis.connection import Connection, RedisOptions, explained, packed, text, texts
+from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
+from plugins.redis.connection import (
+    RedisConnection,
+    RedisOptions,
+    decode_fields,
+    decode_value,
+    encode_fields,
+    translate_redis_errors,
+)
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
     from redis.asyncio.client import Pipeline
 
-JOINED = 2000
+MAX_MERGED_RECORDS = 2000
 """Records of small batches that share a transaction, which takes three round trips."""
-KEPT = 30 * 86_400
+CHECKPOINT_TTL = 30 * 86_400
 """Seconds after which an unused position expires."""
 
 
@@ -76,64 +83,66 @@ class RedisSink(Sink[RedisSinkOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._connection = Connection(context)
-        self._steps = Steps(JOINED)
+        self._connection = RedisConnection(context)
+        self._buffer = WriteBuffer(MAX_MERGED_RECORDS)
 
     @property
     def needs_commit(self) -> bool:
         """Whether the sink asks for a commit."""
-        return self._steps.full
+        return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
         options = self.options
         if context.mode == "upsert" and options.hash is None:
             raise Permanent("a list and a stream cannot upsert: remove mode and key, or use hash", code="options")
-        self._place = self._state_key(context.task, context.run, context.shard)
-        with explained(options):
-            found: Any = await (await self._connection.redis()).hgetall(self._place)
-            self._records = int(found.get(b"records", 0))
-            position, max_cursor = (msgspec.json.decode(found.get(name, b"null")) for name in (b"position", b"high"))
+        self._checkpoint_key = self._state_key(context.task, context.run, context.shard)
+        with translate_redis_errors(options):
+            checkpoint: Any = await (await self._connection.get_client()).hgetall(self._checkpoint_key)
+            self._records = int(checkpoint.get(b"records", 0))
+            position, max_cursor = (
+                msgspec.json.decode(checkpoint.get(name, b"null")) for name in (b"position", b"high")
+            )
             return Checkpoint(position, self._records, max_cursor)
 
     async def write(self, batch: Batch) -> None:
-        form = self._write if self.options.list is None else to_json
-        self._steps.add(batch.end, [*map(form, batch.records)], batch.bytes)
+        encode = self._encode_record if self.options.list is None else to_json
+        self._buffer.add(batch.end, [*map(encode, batch.records)], batch.bytes)
 
     async def check_batch(self, batch: Batch) -> None:
         for record in batch.records if self.options.list is None else ():
-            self._write(record)
+            self._encode_record(record)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        steps = self._steps.take()
+        steps = self._buffer.take_batches()
         if not steps or not is_same_position(steps[-1].end, to.position):
-            steps.append(Step(to.position, []))
-        with explained(self.options):
-            redis = await self._connection.redis()
+            steps.append(BufferedBatch(to.position, []))
+        with translate_redis_errors(self.options):
+            redis = await self._connection.get_client()
             for step in steps:
-                await self._store(redis, expected, step, to.max_cursor)
+                await self._commit_batch(redis, expected, step, to.max_cursor)
                 expected = step.end
 
     async def publish(self, run: RunSummary) -> None:
         """Only note the run: records are visible once they are committed."""
         key = self._state_key(run.task, "published")
-        with explained(self.options):
-            async with (await self._connection.redis()).pipeline() as pipeline:
+        with translate_redis_errors(self.options):
+            async with (await self._connection.get_client()).pipeline() as pipeline:
                 # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.
                 pipeline.zadd(key, {f"{run.generation:020d} {run.run}": 0})
                 pipeline.zremrangebyrank(key, 0, -2)
                 await pipeline.execute()
 
     async def read_history(self, task: str) -> SinkHistory:
-        with explained(self.options):
-            redis: Any = await self._connection.redis()
+        with translate_redis_errors(self.options):
+            redis: Any = await self._connection.get_client()
             identity = await redis.get(self._state_key(task, "identity")) or b""
             newest = await redis.zrange(self._state_key(task, "published"), -1, -1) or [b"0 "]
         generation, _, run = newest[0].decode().partition(" ")
         return SinkHistory(identity=identity.decode(), generation=int(generation), run=run, lists_old_runs=False)
 
     async def write_identity(self, task: str, identity: str) -> None:
-        with explained(self.options):
-            await (await self._connection.redis()).set(self._state_key(task, "identity"), identity)
+        with translate_redis_errors(self.options):
+            await (await self._connection.get_client()).set(self._state_key(task, "identity"), identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- see the module
         return ""
@@ -145,8 +154,8 @@ class RedisSink(Sink[RedisSinkOptions]):
         *,
         discard: bool,  # noqa: ARG002 -- nothing is staged
     ) -> Mapping[str, Position]:
-        with explained(self.options):
-            async with (await self._connection.redis()).pipeline(transaction=False) as pipeline:
+        with translate_redis_errors(self.options):
+            async with (await self._connection.get_client()).pipeline(transaction=False) as pipeline:
                 for shard in shards:
                     pipeline.hget(self._state_key(context.task, context.run, shard), "position")
                 positions = await pipeline.execute()
@@ -156,12 +165,16 @@ class RedisSink(Sink[RedisSinkOptions]):
         if (template := self.options.hash) is None:
             raise Permanent("it cannot delete from a list or a stream; ask its consumers", code="plugin")
         found = set()
-        with explained(self.options):
-            redis: Any = await self._connection.redis()
+        with translate_redis_errors(self.options):
+            redis: Any = await self._connection.get_client()
             pattern = PLACEHOLDER.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
                 value = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
-                if value is not None and erasure.matches_value(text(value)) and await _is_named(redis, key, template):
+                if (
+                    value is not None
+                    and erasure.matches_value(decode_value(value))
+                    and await _matches_key_template(redis, key, template)
+                ):
                     found.add(key)
                     if not erasure.plan:
                         await redis.delete(key)
@@ -169,8 +182,8 @@ class RedisSink(Sink[RedisSinkOptions]):
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         pattern = f"_collect:{erasure.task}:*"
-        with explained(self.options):
-            redis: Any = await self._connection.redis()
+        with translate_redis_errors(self.options):
+            redis: Any = await self._connection.get_client()
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
                 stored = await redis.hmget(key, "position", "high")
                 if erasure.occurs_in_checkpoint(*(msgspec.json.decode(text or b"null") for text in stored)):
@@ -178,49 +191,49 @@ class RedisSink(Sink[RedisSinkOptions]):
         return []
 
     async def shutdown(self) -> None:
-        self._steps.take()
+        self._buffer.take_batches()
         await self._connection.close()
 
     def _state_key(self, *names: str) -> str:
         options = self.options
         return f"_collect:{':'.join(names)}:{options.hash or options.list or options.stream}"
 
-    def _write(self, record: Record) -> tuple[str, Any]:
-        """The key of the hash or stream, and the fields. Raises RecordError if Redis cannot hold it."""
+    def _encode_record(self, record: Record) -> tuple[str, Any]:
+        """Return the key of the hash or stream, and the fields. Raises RecordError if Redis cannot hold it."""
         options = self.options
-        fields = packed(record)
+        fields = encode_fields(record)
         if not fields:
             raise RecordError(record, "the record has no fields with values", code="value")
         if options.stream is not None:
             return options.stream, fields
         return fill_key(options.hash or "", record, "key"), fields
 
-    async def _store(self, redis: "Redis", expected: Position, step: Step, max_cursor: Any) -> None:
+    async def _commit_batch(self, redis: "Redis", expected: Position, step: BufferedBatch, max_cursor: Any) -> None:
         from redis.exceptions import WatchError
 
         async with redis.pipeline() as pipeline:
-            await pipeline.watch(self._place)
-            found: Any = await pipeline.hget(self._place, "position") or b"null"
-            if found != encode_position(expected).encode():
-                raise PositionMoved(msgspec.json.decode(found))
+            await pipeline.watch(self._checkpoint_key)
+            stored: Any = await pipeline.hget(self._checkpoint_key, "position") or b"null"
+            if stored != encode_position(expected).encode():
+                raise PositionMoved(msgspec.json.decode(stored))
             pipeline.multi()  # type: ignore[no-untyped-call]  # the driver lacks the type
-            self._add(pipeline, step.writes)
-            held = self._records + len(step.writes)
-            place: dict[Any, Any] = {
+            self._queue_writes(pipeline, step.writes)
+            total = self._records + len(step.writes)
+            checkpoint: dict[Any, Any] = {
                 "position": encode_position(step.end),
-                "records": held,
+                "records": total,
                 "high": encode_position(max_cursor),
             }
-            pipeline.hset(self._place, mapping=place)
-            pipeline.expire(self._place, KEPT)
+            pipeline.hset(self._checkpoint_key, mapping=checkpoint)
+            pipeline.expire(self._checkpoint_key, CHECKPOINT_TTL)
             try:
                 await pipeline.execute()
             except WatchError:
-                moved: Any = await redis.hget(self._place, "position")
+                moved: Any = await redis.hget(self._checkpoint_key, "position")
                 raise PositionMoved(msgspec.json.decode(moved or b"null")) from None
-        self._records = held
+        self._records = total
 
-    def _add(self, pipeline: "Pipeline", writes: list[Any]) -> None:
+    def _queue_writes(self, pipeline: "Pipeline", writes: list[Any]) -> None:
         if self.options.list is not None:
             if writes:
                 pipeline.rpush(self.options.list, *writes)
@@ -233,8 +246,8 @@ class RedisSink(Sink[RedisSinkOptions]):
                 pipeline.hset(key, mapping=fields)
 
 
-async def _is_named(redis: Any, key: bytes, template: str) -> bool:
-    """Whether the fields of the hash give its key. The pattern of `user:{id}` also finds `user:7:cart`."""
-    fields = texts(await redis.hgetall(key))
+async def _matches_key_template(redis: Any, key: bytes, template: str) -> bool:
+    """Check whether the fields of the hash give its key. The pattern of `user:{id}` also finds `user:7:cart`."""
+    fields = decode_fields(await redis.hgetall(key))
     name = PLACEHOLDER.sub(lambda match: fields.get(match[1], match[0]), template)
-    return name.lower() == text(key).lower()  # a key has True where its field has true
+    return name.lower() == decode_value(key).lower()  # a key has True where its field has true

@@ -12,12 +12,19 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Stream
 from collect_node.plugin.options import Idle, about, formerly
-from plugins.redis.connection import Cancellation, RedisBaseSource, RedisOptions, explained, text, texts
+from plugins.redis.connection import (
+    CancellationWatch,
+    RedisBaseSource,
+    RedisOptions,
+    decode_fields,
+    decode_value,
+    translate_redis_errors,
+)
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
-PAUSE = 1.0
+POLL_INTERVAL = 1.0
 """Seconds to wait for new entries before checking again."""
 
 
@@ -32,7 +39,7 @@ class RedisStreamOptions(RedisOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class _Place(NamedTuple):
+class _StreamPosition(NamedTuple):
     """`number`: how many entries had been added up to `id`."""
 
     id: str
@@ -47,43 +54,45 @@ class RedisStream(RedisBaseSource):
     Options = RedisStreamOptions
 
     async def discover(self) -> list[Stream]:
-        with explained(self.options):
-            _, count = await self._ends(await self._connection.redis())
+        with translate_redis_errors(self.options):
+            _, count = await self._read_stream_info(await self._connection.get_client())
             return [Stream(name=self.options.key, key=("_id",), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yields entries until the stream has been idle for a while."""
+        """Yield entries until the stream has been idle for a while."""
         options, since = self.options, context.request.since
-        known = context.resume or (since.value if since is not None else None)
+        checkpoint = context.resume or (since.value if since is not None else None)
         clock, position = asyncio.get_running_loop().time, context.resume
-        cancellation = Cancellation()
-        with explained(options):
-            redis = await self._connection.redis()
-            last, count = await self._ends(redis)
+        cancellation = CancellationWatch()
+        with translate_redis_errors(options):
+            redis = await self._connection.get_client()
+            last, count = await self._read_stream_info(redis)
             removed = last.number - count
-            start = _Place("0-0", removed) if options.initial_snapshot else last
-            place = _Place(*known) if known else start
-            if known is None or removed > place.number:
-                lost = [Dropped("removed from the stream before it was read", removed - place.number, expected=True)]
-                place = place._replace(number=max(removed, place.number))
-                yield Batch(options.stream, [], position, list(place), dropped=lost if known else [])
-                position = list(place)
-            changed, most = clock(), context.batch_records
-            while options.idle_timeout == "never" or clock() - changed < float(options.idle_timeout):
-                answer: Any = await redis.xread({options.key: place.id}, count=most, block=int(PAUSE * 1000))
-                if not answer:
-                    cancellation.check()
+            start = _StreamPosition("0-0", removed) if options.initial_snapshot else last
+            current = _StreamPosition(*checkpoint) if checkpoint else start
+            if checkpoint is None or removed > current.number:
+                lost = [Dropped("removed from the stream before it was read", removed - current.number, expected=True)]
+                current = current._replace(number=max(removed, current.number))
+                yield Batch(options.stream, [], position, list(current), dropped=lost if checkpoint else [])
+                position = list(current)
+            last_entry_at, max_records = clock(), context.batch_records
+            while options.idle_timeout == "never" or clock() - last_entry_at < float(options.idle_timeout):
+                reply: Any = await redis.xread(
+                    {options.key: current.id}, count=max_records, block=int(POLL_INTERVAL * 1000)
+                )
+                if not reply:
+                    cancellation.raise_if_cancelled()
                     continue
-                entries = answer[0][1]
-                records = [{"_id": text(name), **texts(fields)} for name, fields in entries]
-                place = _Place(records[-1]["_id"], place.number + len(records))
+                entries = reply[0][1]
+                records = [{"_id": decode_value(name), **decode_fields(fields)} for name, fields in entries]
+                current = _StreamPosition(records[-1]["_id"], current.number + len(records))
                 size = len(msgspec.json.encode(records))
-                yield Batch(options.stream, records, position, list(place), size)
-                position, changed = list(place), clock()
-                most = max(1, min(context.batch_records, context.batch_bytes * len(records) // size))
+                yield Batch(options.stream, records, position, list(current), size)
+                position, last_entry_at = list(current), clock()
+                max_records = max(1, min(context.batch_records, context.batch_bytes * len(records) // size))
 
-    async def _ends(self, redis: "Redis") -> tuple[_Place, int]:
-        """The last entry, and how many entries the stream has."""
-        found: Any = await redis.xinfo_stream(self.options.key)
-        count = int(found["length"])
-        return _Place(text(found["last-generated-id"]), int(found.get("entries-added", count))), count
+    async def _read_stream_info(self, redis: "Redis") -> tuple[_StreamPosition, int]:
+        """Return the last entry, and how many entries the stream has."""
+        info: Any = await redis.xinfo_stream(self.options.key)
+        count = int(info["length"])
+        return _StreamPosition(decode_value(info["last-generated-id"]), int(info.get("entries-added", count))), count

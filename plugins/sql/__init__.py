@@ -6,7 +6,7 @@
 
     connection   the options that they share, and how to connect
     url          parses the URL of a database, and finds its dialect
-    database     what source and sink ask of a database
+    database     the interface that source and sink use
     server       deadlines and keepalive for the connections to servers
     mysql, postgresql, sqlite
                  the dialects: each implements `database` with its driver, and has an entry point

@@ -1,10 +1,10 @@
-"""Follows the changes of a MySQL or MariaDB table.
+"""Change data capture (CDC) for a MySQL or MariaDB table.
 
-The binary log names the rows that changed. Their values are read from the table, as every source reads them. So a row
-that changed several times in quick succession comes once, as it is now, and a row that is no longer there was deleted.
+The binary log names the rows that changed. Their values are read from the table with a SELECT. So a row that changed
+several times in quick succession comes once, as it is now, and a row that is no longer there was deleted.
 
-The first run begins with the existing rows. It notes its place in the log before it reads them, and continues from
-there afterwards. So no change is missed. A row that changed meanwhile comes twice, with the newer version last.
+The first run begins with a snapshot of the existing rows. It saves its log position before the snapshot, and continues
+from there afterwards. So no change is missed. A row that changed meanwhile comes twice, newer version last.
 """
 
 import time
@@ -17,18 +17,18 @@ import msgspec
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Source, Stream
 from collect_node.plugin.options import Idle, InvalidOption, about, formerly
 from plugins.sql import relation
-from plugins.sql.connection import HARMLESS, SqlOptions, connected
-from plugins.sql.database import matching
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
+from plugins.sql.database import match_keys
 from plugins.sql.mysql import DIALECT, Mysql
 from plugins.sql.relation import Relation
-from plugins.sql.scan import Scan
+from plugins.sql.scan import KeysetScan
 
 if TYPE_CHECKING:
-    from plugins.sql.binlog import Change, Place
+    from plugins.sql.binlog import BinlogPosition, RowChange
 
 CHANGE, CHANGED_AT = "_change", "_changed_at"
 """The fields that a record has besides the columns."""
-KEYS = ("integer", "text", "binary", "date", "datetime")
+SUPPORTED_KEY_KINDS = ("integer", "text", "binary", "date", "datetime")
 """The kinds of key columns that the binary log gives without loss."""
 
 
@@ -44,7 +44,7 @@ class MysqlChangesOptions(SqlOptions):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.place.dialect != DIALECT or not self.place.database:
+        if self.parsed_url.dialect != DIALECT or not self.parsed_url.database:
             raise InvalidOption("url", "must name a database of MySQL or MariaDB", allowed=DIALECT.example_url)
 
 
@@ -53,35 +53,35 @@ class MysqlChanges(Source[MysqlChangesOptions]):
 
     modes = frozenset({"incremental"})
     resumes_last_run = True
-    operational_options = HARMLESS | {"idle_timeout"}
+    operational_options = OPERATIONAL_OPTIONS | {"idle_timeout"}
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._open: list[Mysql] = []
+        self._connections: list[Mysql] = []
 
     async def check_connection(self) -> None:
         """Connect, look for the table, and see whether the server names each changed row."""
-        from plugins.sql.binlog import check_settings
+        from plugins.sql.binlog import check_binlog_settings
 
-        db = await self._connected()
-        await check_settings(db)
-        await self._relation(db)
+        db = await self._open_connection()
+        await check_binlog_settings(db)
+        await self._describe_table(db)
 
     async def discover(self) -> list[Stream]:
-        one = await self._relation(await self._connected())
-        fields = {column.name: column.kind for column in one.columns.values()}
-        return [Stream(name=one.name, fields=fields, key=tuple(column.name for column in one.key))]
+        table = await self._describe_table(await self._open_connection())
+        fields = {column.name: column.kind for column in table.columns.values()}
+        return [Stream(name=table.name, fields=fields, key=tuple(column.name for column in table.key))]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yields the existing rows if nothing was collected before, then the changes until there are no more."""
-        db = await self._connected()
-        one, position = await self._relation(db), context.resume
-        fields = {column.name: column.kind for column in one.columns.values()}
-        async for records, place in self._parts(db, one, context):
-            end = msgspec.to_builtins(place)
+        """Yield the existing rows if nothing was collected before, then the changes until there are no more."""
+        db = await self._open_connection()
+        table, position = await self._describe_table(db), context.resume
+        fields = {column.name: column.kind for column in table.columns.values()}
+        async for records, log_position in self._read_changes(db, table, context):
+            end = msgspec.to_builtins(log_position)
             if end != position:
                 yield Batch(
-                    stream=self.options.stream or one.name,
+                    stream=self.options.stream or table.name,
                     records=records,
                     start=position,
                     end=end,
@@ -91,79 +91,83 @@ class MysqlChanges(Source[MysqlChangesOptions]):
                 position = end
 
     async def shutdown(self) -> None:
-        while self._open:
-            await self._open.pop().close()
+        while self._connections:
+            await self._connections.pop().close()
 
-    async def _connected(self) -> Mysql:
-        db = cast("Mysql", await connected(self.context))
-        self._open.append(db)
+    async def _open_connection(self) -> Mysql:
+        db = cast("Mysql", await connect_database(self.context))
+        self._connections.append(db)
         return db
 
-    async def _relation(self, db: Mysql) -> Relation:
-        one = await relation.table(db, None, self.options.table, ())
-        wrong = next((column for column in one.key if column.kind not in KEYS), None)
-        if wrong is not None:
+    async def _describe_table(self, db: Mysql) -> Relation:
+        table = await relation.describe_table(db, None, self.options.table, ())
+        unsupported = next((column for column in table.key if column.kind not in SUPPORTED_KEY_KINDS), None)
+        if unsupported is not None:
             raise Permanent(
-                f"{one.name}: changes cannot be followed by the key {wrong.name}, which holds {wrong.kind} values; "
+                f"{table.name}: changes cannot be followed by the key {unsupported.name}, "
+                f"which holds {unsupported.kind} values; "
                 'use the source sql with mode = "incremental"',
                 code="key",
             )
-        return one
+        return table
 
-    async def _parts(
-        self, db: Mysql, one: Relation, context: CollectContext
-    ) -> "AsyncIterator[tuple[list[Record], Place]]":
-        """Records, and the place after them."""
-        from plugins.sql.binlog import Place, check_settings, end_of_log, follow
+    async def _read_changes(
+        self, db: Mysql, table: Relation, context: CollectContext
+    ) -> "AsyncIterator[tuple[list[Record], BinlogPosition]]":
+        """Yield lists of records, each with the log position after it."""
+        from plugins.sql.binlog import BinlogPosition, check_binlog_settings, find_log_end, stream_changes
 
         since, options = context.request.since, self.options
-        known = context.resume or (None if since is None else since.value)
-        await check_settings(db)
-        if known is None:
-            place = msgspec.structs.replace(await end_of_log(db), copying=options.initial_snapshot)
+        checkpoint = context.resume or (None if since is None else since.value)
+        await check_binlog_settings(db)
+        if checkpoint is None:
+            log_position = msgspec.structs.replace(await find_log_end(db), copying=options.initial_snapshot)
         else:
-            place = msgspec.convert(known, Place)
+            log_position = msgspec.convert(checkpoint, BinlogPosition)
         if context.resume is None:
-            yield [], place  # so that another attempt continues from the same place
-        if place.copying:
-            async for portion in Scan(db, one, one.order).portions(place.after, None, context.batch_records):
-                place = msgspec.structs.replace(place, after=portion.end)
-                yield [{**record, CHANGE: "read"} for record in portion.records], place
-            place = msgspec.structs.replace(place, copying=False, after=None)
-        changed = time.monotonic()
-        log, schema = await self._connected(), self.options.place.database
-        async for some in follow(db, log, (schema, one.name), one.key, place, context.batch_records):
-            yield await _current(db, one, some.rows), some.place
-            if some.rows:
-                changed = time.monotonic()
+            yield [], log_position  # so that another attempt continues from the same place
+        if log_position.copying:
+            async for chunk in KeysetScan(db, table, table.order).read_chunks(
+                log_position.after, None, context.batch_records
+            ):
+                log_position = msgspec.structs.replace(log_position, after=chunk.end)
+                yield [{**record, CHANGE: "read"} for record in chunk.records], log_position
+            log_position = msgspec.structs.replace(log_position, copying=False, after=None)
+        last_change_at = time.monotonic()
+        log, schema = await self._open_connection(), self.options.parsed_url.database
+        async for changes in stream_changes(
+            db, log, (schema, table.name), table.key, log_position, context.batch_records
+        ):
+            yield await _fetch_current_rows(db, table, changes.rows), changes.position
+            if changes.rows:
+                last_change_at = time.monotonic()
             elif (
-                not some.behind
+                not changes.behind
                 and options.idle_timeout != "never"
-                and time.monotonic() - changed >= options.idle_timeout
+                and time.monotonic() - last_change_at >= options.idle_timeout
             ):
                 return
 
 
-async def _current(db: Mysql, one: Relation, rows: "Mapping[tuple[Any, ...], Change]") -> list[Record]:
-    """The rows with these keys as they are now. Deleted rows come first, with their keys only."""
+async def _fetch_current_rows(db: Mysql, table: Relation, rows: "Mapping[tuple[Any, ...], RowChange]") -> list[Record]:
+    """Fetch the rows with these keys as they are now. Deleted rows come first, with their keys only."""
     if not rows:
         return []
-    scan = Scan(db, one, one.order, [matching(db, one.key, rows)])
+    scan = KeysetScan(db, table, table.order, [match_keys(db, table.key, rows)])
     present: dict[tuple[Any, ...], Record] = {}
-    async for portion in scan.portions(None, None, len(rows)):
-        present |= {tuple(record[column.name] for column in one.key): record for record in portion.records}
-    gone = [
-        {**dict(zip((column.name for column in one.key), key, strict=True)), **_described("delete", change)}
+    async for chunk in scan.read_chunks(None, None, len(rows)):
+        present |= {tuple(record[column.name] for column in table.key): record for record in chunk.records}
+    deleted = [
+        {**dict(zip((column.name for column in table.key), key, strict=True)), **_build_change_fields("delete", change)}
         for key, change in rows.items()
         if key not in present
     ]
-    return gone + [{**record, **_described("", rows.get(key))} for key, record in present.items()]
+    return deleted + [{**record, **_build_change_fields("", rows.get(key))} for key, record in present.items()]
 
 
-def _described(kind: str, change: "Change | None") -> Record:
-    """The fields that describe the change."""
+def _build_change_fields(kind: str, change: "RowChange | None") -> Record:
     if change is None:  # the server finds a row by another spelling of its key
         return {CHANGE: "update", CHANGED_AT: None}
-    moment = datetime.fromtimestamp(change.time, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    again = "insert" if change.kind == "delete" else change.kind  # deleted, then inserted again
-    return {CHANGE: kind or again, CHANGED_AT: moment}
+    timestamp = datetime.fromtimestamp(change.time, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    logged_kind = "insert" if change.kind == "delete" else change.kind  # deleted, then inserted again
+    return {CHANGE: kind or logged_kind, CHANGED_AT: timestamp}

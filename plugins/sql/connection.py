@@ -14,11 +14,19 @@ from collect_node.plugin.options import (
     report_ignored,
     require_package,
 )
-from plugins.net import address_of
+from plugins.net import resolve_host
 from plugins.sql.database import Database
-from plugins.sql.url import Access, OpenPassword, Place, Tls, list_example_urls, load_dialects, parse
+from plugins.sql.url import (
+    ConnectionSettings,
+    DatabaseUrl,
+    PasswordInUrl,
+    Tls,
+    list_example_urls,
+    load_dialects,
+    parse_database_url,
+)
 
-HARMLESS = frozenset({"password", "timeout", "tls"})
+OPERATIONAL_OPTIONS = frozenset({"password", "timeout", "tls"})
 """Options that change how a source reads, not what."""
 
 
@@ -57,8 +65,8 @@ class SqlOptions(PluginOptions, kw_only=True):
                 "url", "is missing", allowed=list_example_urls(), remedy="add url, or path for an SQLite file"
             )
         try:
-            place = parse(self.url) if self.url else None
-        except OpenPassword:
+            url = parse_database_url(self.url) if self.url else None
+        except PasswordInUrl:
             raise InvalidOption(
                 "password",
                 "is part of the URL",
@@ -66,36 +74,38 @@ class SqlOptions(PluginOptions, kw_only=True):
             ) from None
         except ValueError as error:
             raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
-        if place is not None and place.dialect.driver:
-            require_package("url", place.dialect.driver, "sql")
+        if url is not None and url.dialect.driver:
+            require_package("url", url.dialect.driver, "sql")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
-        if self.place.path:
+        if self.parsed_url.path:
             if self.password:
                 yield report_ignored("password", "on a database that is a file")
             if self.tls != "auto":
                 yield report_ignored("tls", "on a database that is a file")
 
     @property
-    def place(self) -> Place:
+    def parsed_url(self) -> DatabaseUrl:
         if self.url:
-            return parse(self.url)
-        return parse(next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path) + self.path)
+            return parse_database_url(self.url)
+        return parse_database_url(
+            next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path) + self.path
+        )
 
 
 def paths(options: SqlOptions) -> tuple[str, ...]:
-    """The files that the node must allow."""
-    return tuple(filter(None, [options.place.path]))
+    """List the files that the node must allow."""
+    return tuple(filter(None, [options.parsed_url.path]))
 
 
-async def connected(context: PluginContext, *, target: str = "") -> Database:
-    """Open a new connection. `target`: see `Access`."""
+async def connect_database(context: PluginContext, *, target: str = "") -> Database:
+    """Open a new connection. `target`: see `ConnectionSettings`."""
     options: SqlOptions = context.options
-    place = options.place
-    access = Access(
-        place=place,
-        address="" if place.path else await address_of(context.network, place.host, place.port),
-        file=context.roots.resolve(place.path) if place.path else Path(),
+    url = options.parsed_url
+    access = ConnectionSettings(
+        url=url,
+        address="" if url.path else await resolve_host(context.network, url.host, url.port),
+        file=context.roots.resolve(url.path) if url.path else Path(),
         password=options.password or "",
         tls=options.tls,
         timeout=options.timeout,

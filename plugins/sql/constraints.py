@@ -12,42 +12,43 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 import msgspec
 
 from collect_node.plugin import Permanent
-from plugins.sql.columns import BATCH, Fitter
-from plugins.sql.database import VALUE, Condition, Database, ForeignKey
+from plugins.sql.columns import BATCH_COLUMN, SchemaManager
+from plugins.sql.database import PLACEHOLDER, Database, ForeignKey, SqlCondition
 
-EVERY_ROW = Condition("1 = 1")
+EVERY_ROW = SqlCondition("1 = 1")
 
 
 class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
     """What a staging table cannot enforce itself. `table` and `staging` are quoted names.
 
-    `unique`: sets of columns whose values no row of `table` may have already. `trial`: the table has triggers, or a
-    unique index that is not a set of columns, such as `lower(email)`. Only an INSERT that is rolled back can test that.
+    `unique`: sets of columns whose values no row of `table` may have already. `needs_trial_insert`: the table has
+    triggers, or a unique index that is not a set of columns, such as `lower(email)`. Only an INSERT that is rolled back
+    can test that.
     """
 
     table: str
     staging: str
     foreign_keys: Sequence[ForeignKey] = ()
     unique: Sequence[Sequence[str]] = ()
-    trial: bool = False
+    needs_trial_insert: bool = False
 
-    async def verify(self, db: Database, batch: int, columns: Collection[str]) -> None:
+    async def verify_batch(self, db: Database, batch: int, columns: Collection[str]) -> None:
         """Raise Permanent (code "refused") if a staged row of this batch cannot be published."""
-        rows = f"FROM {self.staging} AS staged WHERE staged.{db.quoted(BATCH)} = {VALUE}"
+        rows = f"FROM {self.staging} AS staged WHERE staged.{db.quote_name(BATCH_COLUMN)} = {PLACEHOLDER}"
         for key in self.foreign_keys:
-            await check_foreign_key(db, key, Condition(rows, (batch,)))
+            await check_foreign_key(db, key, SqlCondition(rows, (batch,)))
         for names in self.unique:
-            if await db.rows(f"SELECT 1 {rows} AND {_has_match(db, self.table, names, names)} LIMIT 1", batch):
+            if await db.fetch_rows(f"SELECT 1 {rows} AND {_build_exists(db, self.table, names, names)} LIMIT 1", batch):
                 reason = f"another row has the same value in the unique index on ({', '.join(names)})"
                 raise Permanent(f"table {self.table}: {reason}", code="refused")
-        if self.trial and columns:
-            listed = ", ".join(map(db.quoted, columns))
+        if self.needs_trial_insert and columns:
+            listed = ", ".join(map(db.quote_name, columns))
             async with db.savepoint(keep=False):
-                await db.run(f"{db.insert_into(self.table, listed)} SELECT {listed} {rows}", batch)
+                await db.execute(f"{db.build_insert_prefix(self.table, listed)} SELECT {listed} {rows}", batch)
 
 
 async def plan_check(
-    fitter: Fitter,
+    schemas: SchemaManager,
     name: str,
     staging: str,
     *,
@@ -61,7 +62,7 @@ async def plan_check(
     rows. The database checks it when the run is published.
 
     Args:
-        fitter: Describes the tables.
+        schemas: Describes the tables.
         name: The user's table.
         staging: Its staging table.
         columns: The columns whose staged values are those that will be published.
@@ -69,47 +70,47 @@ async def plan_check(
         is_filled: Tells whether the run may fill the table with this quoted name.
 
     """
-    table, rules = await fitter.table(name), await fitter.read_rules(name)
+    table, rules = await schemas.describe_table(name), await schemas.read_rules(name)
     assert table is not None
-    keys = await fitter.find_foreign_keys(name, incoming=False)
-    settled = [key for key in keys if key.parent != key.child and not await is_filled(key.parent)]
+    keys = await schemas.find_foreign_keys(name, incoming=False)
+    checkable = [key for key in keys if key.parent != key.child and not await is_filled(key.parent)]
     indexes = [index.columns for index in table.indexes if index.unique and all(index.columns)]
     unique = [names for names in dict.fromkeys([table.key, *indexes]) if appends and names and {*names} <= columns]
-    trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes)) and settled == keys
-    settled = [key for key in settled if {*key.columns} <= columns]
-    if not (settled or unique or trial):
+    trial = appends and (rules.has_triggers or rules.unique_indexes > len(indexes)) and checkable == keys
+    checkable = [key for key in checkable if {*key.columns} <= columns]
+    if not (checkable or unique or trial):
         return None
     return StagingCheck(
-        table=fitter.place(name),
-        staging=fitter.place(staging),
-        foreign_keys=settled,
+        table=schemas.quote_table(name),
+        staging=schemas.quote_table(staging),
+        foreign_keys=checkable,
         unique=unique,
-        trial=trial,
+        needs_trial_insert=trial,
     )
 
 
-async def check_foreign_key(db: Database, key: ForeignKey, rows: Condition) -> None:
+async def check_foreign_key(db: Database, key: ForeignKey, rows: SqlCondition) -> None:
     """Raise Permanent (code "refused") if a row has no parent. `rows`: FROM and WHERE, with the alias `staged`."""
-    given = " AND ".join(f"staged.{db.quoted(name)} IS NOT NULL" for name in key.columns)
-    parent = _has_match(db, key.parent, key.referenced, key.columns)
-    if await db.rows(f"SELECT 1 {rows.text} AND {given} AND NOT {parent} LIMIT 1", *rows.values):
+    given = " AND ".join(f"staged.{db.quote_name(name)} IS NOT NULL" for name in key.columns)
+    parent = _build_exists(db, key.parent, key.referenced, key.columns)
+    if await db.fetch_rows(f"SELECT 1 {rows.text} AND {given} AND NOT {parent} LIMIT 1", *rows.values):
         reason = f"the foreign key ({', '.join(key.columns)}) refers to no row of {key.parent}"
         raise Permanent(f"table {key.child}: {reason}", code="refused")
 
 
-def _has_match(db: Database, table: str, columns: Sequence[str], staged: Sequence[str]) -> str:
-    pairs = zip(map(db.quoted, columns), map(db.quoted, staged), strict=True)
+def _build_exists(db: Database, table: str, columns: Sequence[str], staged: Sequence[str]) -> str:
+    pairs = zip(map(db.quote_name, columns), map(db.quote_name, staged), strict=True)
     same = " AND ".join(f"other.{column} = staged.{staged_column}" for column, staged_column in pairs)
     return f"EXISTS (SELECT 1 FROM {table} AS other WHERE {same})"
 
 
-async def find_references(fitter: Fitter, names: Collection[str]) -> dict[str, list[ForeignKey]]:
+async def find_references(schemas: SchemaManager, names: Collection[str]) -> dict[str, list[ForeignKey]]:
     """Find the foreign keys that refer to each table. In the result, a table precedes the tables that refer to it."""
-    references = {name: await fitter.find_foreign_keys(name, incoming=True) for name in names}
-    by_place = {fitter.place(name): name for name in names}
+    references = {name: await schemas.find_foreign_keys(name, incoming=True) for name in names}
+    by_quoted_name = {schemas.quote_table(name): name for name in names}
     sorter = graphlib.TopologicalSorter[str](dict.fromkeys(names, ()))
     for name, keys in references.items():
-        for child in {by_place.get(key.child, name) for key in keys} - {name}:
+        for child in {by_quoted_name.get(key.child, name) for key in keys} - {name}:
             sorter.add(child, name)
     try:
         return {name: references[name] for name in sorter.static_order()}
@@ -117,22 +118,22 @@ async def find_references(fitter: Fitter, names: Collection[str]) -> dict[str, l
         return references
 
 
-async def find_referring_table(db: Database, keys: Sequence[ForeignKey], where: Condition) -> str | None:
+async def find_referring_table(db: Database, keys: Sequence[ForeignKey], where: SqlCondition) -> str | None:
     """Find a table with a row that refers to one of the selected rows, and is not itself selected."""
     for key in keys:
-        columns, referenced = (", ".join(map(db.quoted, names)) for names in (key.columns, key.referenced))
+        columns, referenced = (", ".join(map(db.quote_name, names)) for names in (key.columns, key.referenced))
         text, values = (
             f"({columns}) IN (SELECT {referenced} FROM {key.parent} WHERE {where.text})",
             where.values,
         )
         if key.child == key.parent:
             text, values = f"{text} AND ({where.text}) IS NOT TRUE", values * 2
-        if await db.rows(f"SELECT 1 FROM {key.child} WHERE {text} LIMIT 1", *values):
+        if await db.fetch_rows(f"SELECT 1 FROM {key.child} WHERE {text} LIMIT 1", *values):
             return key.child
     return None
 
 
-async def delete_rows(db: Database, table: str, keys: Sequence[ForeignKey], where: Condition) -> None:
+async def delete_rows(db: Database, table: str, keys: Sequence[ForeignKey], where: SqlCondition) -> None:
     """Delete rows, unless another row refers to one of them. Needs a transaction.
 
     A foreign key with ON DELETE CASCADE or SET NULL would otherwise destroy data that the task does not own.
@@ -148,12 +149,12 @@ async def delete_rows(db: Database, table: str, keys: Sequence[ForeignKey], wher
 
     """
     if keys:  # the lock keeps others from adding a reference between the check and the delete
-        locked = f"SELECT 1 FROM {table} WHERE {where.text}{db.lock}"
-        await db.rows(f"SELECT count(*) FROM ({locked}) AS doomed", *where.values)
+        locked = f"SELECT 1 FROM {table} WHERE {where.text}{db.for_update}"
+        await db.fetch_rows(f"SELECT count(*) FROM ({locked}) AS doomed", *where.values)
     if child := await find_referring_table(db, keys, where):
         raise Permanent(
-            f"{db.where}: cannot delete rows of table {table}, because rows of {child} refer to them; delete or "
+            f"{db.label}: cannot delete rows of table {table}, because rows of {child} refer to them; delete or "
             'change the referring rows and retry, or use mode upsert with on_delete = "soft_delete"',
             code="refused",
         )
-    await db.delete(table, where)
+    await db.delete_where(table, where)

@@ -1,6 +1,6 @@
-"""What the source and the sink ask of a database. Each dialect implements `Database` with its own driver.
+"""The interface that the source and the sink use. Each dialect implements `Database` with its own driver.
 
-Statements are text in which `VALUE` stands for each value. So a dialect can write its own mark there, whatever else
+In a statement, `PLACEHOLDER` stands for each parameter. So a dialect can substitute its own placeholder, whatever else
 the statement holds: quoted names and queries of users may contain `?`, `%` and `$1`.
 """
 
@@ -15,15 +15,15 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 
-VALUE = "\0"
-"""The place of a value in a statement. No database allows this character in a statement."""
+PLACEHOLDER = "\0"
+"""Marks a parameter in a statement. No database allows this character in a statement."""
 
-LOCK_PATIENCE = 3600.0
+MAX_LOCK_RETRY_SECONDS = 3600.0
 """Seconds for which a shard that makes no progress keeps trying to get a lock."""
 KINDS = (
     "boolean", "integer", "decimal", "number", "text", "date", "time", "datetime", "timestamp", "binary", "json"
 )  # fmt: skip
-KIND = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\))?")
+KIND_PATTERN = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\))?")
 """All that may name the type of a column: a kind, and digits in brackets."""
 ALIAS = "collect_query"
 """The name that a source gives its table or query in FROM."""
@@ -35,11 +35,11 @@ Row = Sequence[Any]
 class Column(msgspec.Struct, frozen=True, kw_only=True):
     """A column of a table or query.
 
-    `quoted`: its name in a statement. `select`: the expression that reads it. `kind`: its type in plain words:
-    boolean, integer, decimal(10,2), number, text, date, time, datetime (without a time zone), timestamp (with one),
-    json or binary; "" if each value has a type of its own, as in SQLite. `type`: its type in the words of the
-    database. `long`: values may be large. `nullable`: it may hold nulls. `json`: turns a value of the driver into a
-    JSON value; None: it is one already. `is_array`: an array of PostgreSQL, whose kind is json.
+    `quoted`: its name in a statement. `select`: the expression that reads it. `kind`: its portable type: boolean,
+    integer, decimal(10,2), number, text, date, time, datetime (without a time zone), timestamp (with one), json or
+    binary; "" if each value has its own type, as in SQLite. `type`: its native type. `is_large`: values may be large.
+    `max_length`: the longest text, or the highest integer. `to_json`: converts a value of the driver to a JSON value;
+    None: it is one already. `is_array`: an array of PostgreSQL, whose kind is json.
     """
 
     name: str
@@ -47,13 +47,13 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     select: str
     kind: str = ""
     type: str = ""
-    long: bool = False
-    room: int | None = None
+    is_large: bool = False
+    max_length: int | None = None
     nullable: bool = True
     is_array: bool = False
-    json: Callable[[Any], Any] | None = None
+    to_json: Callable[[Any], Any] | None = None
     key_type: str = ""
-    """What the dialect's `sort_key` has to know about the type."""
+    """What the dialect's `build_sort_key` has to know about the type."""
     members: int = 0
     """At least the number of members of a MySQL ENUM. 0 for other types, and if the number is unknown."""
 
@@ -104,8 +104,8 @@ class OpenTransaction(NamedTuple):
     utc_offset: int
 
 
-class Index(NamedTuple):
-    """An index of a table. `solid`: none of its columns allows nulls.
+class TableIndex(NamedTuple):
+    """An index of a table. `not_null`: none of its columns allows nulls.
 
     `descending`: the columns that it sorts downwards. `collations`: pairs of a column and the quoted name of its
     collation, where that may differ from the column's own.
@@ -113,20 +113,20 @@ class Index(NamedTuple):
 
     columns: tuple[str, ...]
     unique: bool
-    solid: bool = False
+    not_null: bool = False
     descending: tuple[str, ...] = ()
     collations: tuple[tuple[str, str], ...] = ()
 
 
-class Table(msgspec.Struct, frozen=True, kw_only=True):
+class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
     """A table or view as the database describes it. `key`: the columns that identify a row; empty if it has no such
     columns.
     """
 
     columns: Mapping[str, Column]
     key: tuple[str, ...] = ()
-    indexes: Sequence[Index] = ()
-    prefix_indexes: Sequence[Index] = ()
+    indexes: Sequence[TableIndex] = ()
+    prefix_indexes: Sequence[TableIndex] = ()
     """MySQL indexes that hold only the beginning of a column. They order nothing, but a unique one identifies rows."""
     inherited: bool = False
     """Whether a SELECT also returns rows of child tables, to which the indexes and constraints do not apply."""
@@ -170,23 +170,23 @@ class ForeignKey(NamedTuple):
     referenced: tuple[str, ...]
 
 
-class Condition(msgspec.Struct, frozen=True):
-    """A part of WHERE, and the values of its marks."""
+class SqlCondition(msgspec.Struct, frozen=True):
+    """A part of a WHERE clause, and the values of its placeholders."""
 
     text: str
     values: tuple[Any, ...] = ()
 
 
-class Page(NamedTuple):
+class RowPage(NamedTuple):
     """Rows that were read.
 
-    `cut`: there are more, but these hold as many bytes as a page may. `broken`: some text is not in its encoding;
-    lone surrogates stand for the bytes that are not (PEP 383).
+    `truncated`: there are more, but these reach the byte limit of a page. `has_invalid_text`: some text is not valid in
+    its encoding; lone surrogates stand for the invalid bytes (PEP 383).
     """
 
     rows: Sequence[Row]
-    cut: bool = False
-    broken: bool = False
+    truncated: bool = False
+    has_invalid_text: bool = False
 
 
 class Database(abc.ABC):
@@ -194,7 +194,7 @@ class Database(abc.ABC):
 
     name: ClassVar[str]
     """The name to show in messages."""
-    hidden: ClassVar[str] = ""
+    rowid_column: ClassVar[str] = ""
     """A column that identifies the rows of a table, but is not among its columns. "": there is none."""
     nulls_last: ClassVar[bool] = False
     """Whether an ascending ORDER BY puts NULL after all values."""
@@ -207,38 +207,38 @@ class Database(abc.ABC):
     """Kind -> the type of a new column. "name": short text that a key can hold."""
     typed: ClassVar[bool] = True
     """Whether columns have types. If not, each value keeps its own."""
-    lock: ClassVar[str] = " FOR UPDATE"
+    for_update: ClassVar[str] = " FOR UPDATE"
     """The end of a SELECT whose rows nobody else may change or lock until the transaction ends."""
-    share: ClassVar[str] = " FOR SHARE"
-    """Like `lock`, but others may take the same shared lock."""
-    longest: ClassVar[int] = 1000
+    for_share: ClassVar[str] = " FOR SHARE"
+    """Like `for_update`, but others may take the same shared lock."""
+    max_name_bytes: ClassVar[int] = 1000
     """Bytes of the name of a table or column."""
     exact_text: ClassVar[str] = "CAST({} AS TEXT)"
     """A column as text that compares case and accents exactly."""
     table_options: ClassVar[str] = ""
     """The end of CREATE TABLE."""
 
-    where: str
+    label: str
     """The server and database, for error messages; without credentials."""
 
     @abc.abstractmethod
     async def connect(self) -> Self: ...
 
     @abc.abstractmethod
-    def quoted(self, *names: str) -> str:
-        """A quoted identifier, such as "schema"."table"."""
+    def quote_name(self, *names: str) -> str:
+        """Build a quoted identifier, such as "schema"."table"."""
 
     @abc.abstractmethod
-    def bound(self, column: Column, value: Any) -> tuple[str, Any]:
-        """The SQL and the value that stand for a JSON value when it is compared with `column`."""
+    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
+        """Return the SQL and the parameter that stand for a JSON value when it is compared with `column`."""
 
-    def sort_key(self, column: Column) -> SortKey:
+    def build_sort_key(self, column: Column) -> SortKey:
         """Describe how to page by this column. Dialects override this for types whose JSON values do not serve."""
         return SortKey(
             expression=f"{ALIAS}.{column.quoted}",  # in ORDER BY, the bare name would mean the selected value
             select=column.select,
-            decode=column.json,
-            bind=functools.partial(self.bound, column),
+            decode=column.to_json,
+            bind=functools.partial(self.bind_value, column),
             nullable=column.nullable,
         )
 
@@ -247,40 +247,40 @@ class Database(abc.ABC):
         return ()
 
     @abc.abstractmethod
-    async def run(self, statement: str, *values: Any) -> None:
+    async def execute(self, statement: str, *values: Any) -> None:
         """Execute a statement that returns nothing."""
 
     @abc.abstractmethod
-    async def rows(self, statement: str, *values: Any) -> Sequence[Row]:
-        """All rows of a small result."""
+    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
+        """Fetch all rows of a small result."""
 
     @abc.abstractmethod
-    async def page(self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0) -> Page:
-        """Rows of a result that may be large. `long`: the columns with large values. `most`: their bytes in a
-        page.
-        """
+    async def fetch_page(
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
+    ) -> RowPage:
+        """Fetch rows of a large result, until the values in `large_columns` exceed `max_bytes`."""
 
     @abc.abstractmethod
-    async def begin(self, *, read_only: bool) -> None: ...
+    async def begin_transaction(self, *, read_only: bool) -> None: ...
 
     @abc.abstractmethod
-    async def end(self, *, commit: bool) -> None: ...
+    async def end_transaction(self, *, commit: bool) -> None: ...
 
     @abc.abstractmethod
     async def close(self) -> None:
         """Close the connection. A statement that is still running is cancelled."""
 
     @abc.abstractmethod
-    async def tables(self, schema: str | None) -> Mapping[str, int | None]:
-        """The tables of a schema, with about how many rows they have. `schema` None: the connection's schema."""
+    async def list_tables(self, schema: str | None) -> Mapping[str, int | None]:
+        """List the tables of a schema with their estimated row counts. `schema` None: the connection's schema."""
 
     @abc.abstractmethod
-    async def table(self, schema: str | None, name: str) -> Table | None:
-        """The description of a table or view. None: there is none."""
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        """Describe a table or view, or return None if it does not exist."""
 
     @abc.abstractmethod
-    async def columns(self, source: str) -> Sequence[Column]:
-        """The columns of `SELECT * FROM source`."""
+    async def describe_columns(self, source: str) -> Sequence[Column]:
+        """Describe the columns of `SELECT * FROM source`."""
 
     @abc.abstractmethod
     async def read_rules(self, schema: str | None, name: str) -> WriteRules:
@@ -316,123 +316,122 @@ class Database(abc.ABC):
         """
         yield False
 
-    def insert_into(self, table: str, columns: str) -> str:
-        """The beginning of an INSERT that stores the given values or fails."""
+    def build_insert_prefix(self, table: str, columns: str) -> str:
+        """Build the beginning of an INSERT that stores the given values or fails."""
         return f"INSERT INTO {table} ({columns})"
 
-    async def delete(self, table: str, where: Condition) -> None:
+    async def delete_where(self, table: str, where: SqlCondition) -> None:
         """Delete rows of this table only. Call it through `constraints.delete_rows`."""
-        await self.run(f"DELETE FROM {table} WHERE {where.text}", *where.values)  # noqa: S608 -- quoted
+        await self.execute(f"DELETE FROM {table} WHERE {where.text}", *where.values)  # noqa: S608 -- quoted
 
     @abc.abstractmethod
-    async def define(self, statement: str) -> None:
+    async def execute_ddl(self, statement: str) -> None:
         """Execute a statement that changes tables. Call it outside of transactions, because MySQL would end them."""
 
     @abc.abstractmethod
-    def widened(self, table: str, column: Column, kind: str) -> str:
-        """The statement that gives a column a wider type."""
+    def build_alter_type(self, table: str, column: Column, kind: str) -> str:
+        """Build the statement that gives a column a wider type."""
 
-    def folded(self, name: str) -> str:
-        """The name by which the database finds a column. Most do not tell upper from lower case."""
+    def fold_case(self, name: str) -> str:
+        """Return the name by which the database finds a column. Most databases are case-insensitive."""
         return name.lower()
 
     @abc.abstractmethod
-    def on_conflict(self, columns: Sequence[str], key: Sequence[str]) -> str:
-        """The end of an INSERT that changes the row with the same key instead, if there is one."""
+    def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
+        """Build the end of an INSERT that updates the row with the same key instead, if there is one."""
 
     @abc.abstractmethod
-    async def insert(
+    async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        """Insert many rows in a transaction. `columns`: name -> values as `encode` made them.
+        """Insert many rows in a transaction. `columns`: name -> values from `encode_column`.
 
-        `on_conflict`: from the method of that name. The new rows must then have distinct keys.
+        `on_conflict`: from `build_upsert_clause`. The new rows must then have distinct keys.
         """
 
     @abc.abstractmethod
-    def encode(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
-        """JSON values as `insert` takes them for this column."""
+    def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        """Convert JSON values to the form that `insert_rows` takes for this column."""
 
     def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
-        """A quick check whether the records may have a value that no column can hold. `text`: their JSON."""
+        """Check quickly whether the records may have a value that no column can hold. `text`: their JSON."""
         return False
 
-    def refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
-        """Why no column can hold this value. `text`: its JSON. Returns "" if the value can be stored."""
+    def explain_refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
+        """Return why no column can hold this value. `text`: its JSON. Returns "" if the value can be stored."""
         return ""
 
-    def type_of(self, kind: str, *, in_key: bool = False) -> str:
-        """The type of a new column."""
-        if kind not in self.types and not KIND.fullmatch(kind):  # it goes into the statement unquoted
+    def get_native_type(self, kind: str, *, in_key: bool = False) -> str:
+        """Return the type of a new column."""
+        if kind not in self.types and not KIND_PATTERN.fullmatch(kind):  # it goes into the statement unquoted
             raise Permanent(f"{kind!r} is not the name of a type", code="column")
         base, _, digits = kind.partition("(")
         return self.types["name" if in_key and base == "text" else base] + (f"({digits}" if digits else "")
 
     @contextlib.asynccontextmanager
     async def transaction(self, *, read_only: bool = False) -> AsyncIterator[None]:
-        """Commits at the end of the block. An error or a cancellation rolls it back.
+        """Commit at the end of the block. An error or a cancellation rolls it back.
 
         A read-only transaction is always rolled back, because servers allow some changes even there. For example,
         PostgreSQL 15 lets it delete large objects.
         """
-        await self.begin(read_only=read_only)
+        await self.begin_transaction(read_only=read_only)
         try:
             yield
         except BaseException:
             with contextlib.suppress(CollectError):
-                await self.end(commit=False)
+                await self.end_transaction(commit=False)
             raise
-        await self.end(commit=not read_only)
+        await self.end_transaction(commit=not read_only)
 
     @contextlib.asynccontextmanager
     async def savepoint(self, *, keep: bool = True) -> AsyncIterator[None]:
         """Undo the block if it raises Permanent, or always without `keep`. The transaction can then continue."""
         name = "collect_kept" if keep else "collect_undone"  # MySQL cannot nest savepoints of one name
-        await self.run(f"SAVEPOINT {name}")
+        await self.execute(f"SAVEPOINT {name}")
         try:
             yield
         except Permanent:
-            await self.run(f"ROLLBACK TO SAVEPOINT {name}")
-            await self.run(f"RELEASE SAVEPOINT {name}")
+            await self.execute(f"ROLLBACK TO SAVEPOINT {name}")
+            await self.execute(f"RELEASE SAVEPOINT {name}")
             raise
         if not keep:
-            await self.run(f"ROLLBACK TO SAVEPOINT {name}")
-        await self.run(f"RELEASE SAVEPOINT {name}")
+            await self.execute(f"ROLLBACK TO SAVEPOINT {name}")
+        await self.execute(f"RELEASE SAVEPOINT {name}")
 
 
-def lock_wait_error(message: str) -> Retryable:
+def build_lock_wait_error(message: str) -> Retryable:
     """Return the error for a lock that another transaction holds. However often it comes, it is only a wait."""
-    return Retryable(message, code="busy", after=1.0, give_up_after=LOCK_PATIENCE)
+    return Retryable(message, code="busy", after=1.0, give_up_after=MAX_LOCK_RETRY_SECONDS)
 
 
-def upserting(db: Database, columns: Sequence[str], key: Sequence[str]) -> str:
-    """`Database.on_conflict` as PostgreSQL and SQLite write it."""
-    rest = [db.quoted(name) for name in columns if name not in key]
-    change = f"UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in rest)}" if rest else "NOTHING"
-    return f"ON CONFLICT ({', '.join(map(db.quoted, key))}) DO {change}"
+def build_on_conflict(db: Database, columns: Sequence[str], key: Sequence[str]) -> str:
+    """Build the upsert clause in the syntax of PostgreSQL and SQLite."""
+    updated = [db.quote_name(name) for name in columns if name not in key]
+    action = f"UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in updated)}" if updated else "NOTHING"
+    return f"ON CONFLICT ({', '.join(map(db.quote_name, key))}) DO {action}"
 
 
-def either(conditions: Iterable[Condition]) -> Condition:
-    """The rows that fulfil one of the conditions."""
-    return _joined(" OR ", [*conditions])
+def join_or(conditions: Iterable[SqlCondition]) -> SqlCondition:
+    return _join_conditions(" OR ", [*conditions])
 
 
-def both(conditions: Iterable[Condition]) -> Condition:
-    """The rows that fulfil all conditions. All rows, if there is none."""
-    return _joined(" AND ", [*conditions] or [Condition("1 = 1")])
+def join_and(conditions: Iterable[SqlCondition]) -> SqlCondition:
+    """Combine conditions with AND. Without any, select all rows."""
+    return _join_conditions(" AND ", [*conditions] or [SqlCondition("1 = 1")])
 
 
-def _joined(word: str, conditions: Sequence[Condition]) -> Condition:
-    text = word.join(f"({one.text})" for one in conditions)
-    return Condition(text, tuple(value for one in conditions for value in one.values))
+def _join_conditions(operator: str, conditions: Sequence[SqlCondition]) -> SqlCondition:
+    text = operator.join(f"({condition.text})" for condition in conditions)
+    return SqlCondition(text, tuple(value for condition in conditions for value in condition.values))
 
 
-def matching(db: Database, columns: Sequence[Column], keys: Iterable[Sequence[Any]]) -> Condition:
-    """The rows in which the columns have one of these lists of JSON values."""
-    return either(
-        both(
-            Condition(f"{column.quoted} = {mark}", (bound,))
-            for column, (mark, bound) in zip(columns, map(db.bound, columns, key), strict=True)
+def match_keys(db: Database, columns: Sequence[Column], keys: Iterable[Sequence[Any]]) -> SqlCondition:
+    """Select the rows in which the columns have one of these lists of JSON values."""
+    return join_or(
+        join_and(
+            SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
+            for column, (placeholder, parameter) in zip(columns, map(db.bind_value, columns, key), strict=True)
         )
         for key in keys
     )

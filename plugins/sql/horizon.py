@@ -20,7 +20,7 @@ import msgspec
 from collect_node.plugin import ordering
 from plugins.sql.database import Database, OpenTransaction
 
-POLLS = (0.02, 0.03, 0.05, 0.1, 0.3, 0.5)
+POLL_DELAYS = (0.02, 0.03, 0.05, 0.1, 0.3, 0.5)
 """Seconds between the checks whether the open transactions have ended."""
 SECOND, DAY = 10**9, 86_400 * 10**9
 """In nanoseconds, the unit of instants in `collect_node.plugin.ordering`."""
@@ -55,19 +55,21 @@ async def find_horizon(
     """
     key = ordering.to_sort_key(bound)
     time = key[1] if key is not None and key[0] == ordering.INSTANT else None
-    blocking = [each for each in await db.find_open_transactions(sources) if _may_commit_below(each, time)]
-    for pause in POLLS:
+    blocking = [
+        transaction for transaction in await db.find_open_transactions(sources) if _may_commit_below(transaction, time)
+    ]
+    for pause in POLL_DELAYS:
         if blocking:
             await asyncio.sleep(pause)
-            still_open = {each.id for each in await db.find_open_transactions(sources)}
-            blocking = [each for each in blocking if each.id in still_open]
+            still_open = {transaction.id for transaction in await db.find_open_transactions(sources)}
+            blocking = [transaction for transaction in blocking if transaction.id in still_open]
     if not blocking:
         return None
-    processes = [each.process for each in blocking if each.process]
-    starts = [_start_of(each, time) for each in blocking]
+    processes = [transaction.process for transaction in blocking if transaction.process]
+    starts = [_estimate_start(transaction, time) for transaction in blocking]
     unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times
     limits = [ordering.from_sort_key((ordering.INSTANT, start - start % unit)) for start in starts if start is not None]
-    writers = [each.id for each, start in zip(blocking, starts, strict=True) if start is None]
+    writers = [transaction.id for transaction, start in zip(blocking, starts, strict=True) if start is None]
     if not writers:
         return Horizon(min(limits), processes, None)
     if pending is not None and {*pending.transactions} & {*writers}:
@@ -80,11 +82,11 @@ async def find_horizon(
 
 def _may_commit_below(transaction: OpenTransaction, time: int | None) -> bool:
     """A transaction that has not written yet counts too, because `now()` stays at the time when it began."""
-    start = _start_of(transaction, time)
+    start = _estimate_start(transaction, time)
     return transaction.writes if start is None or time is None else start < time
 
 
-def _start_of(transaction: OpenTransaction, time: int | None) -> int | None:
+def _estimate_start(transaction: OpenTransaction, time: int | None) -> int | None:
     """Return when the transaction began, by the clock of the cursor column, whose highest value is `time`.
 
     A column without a time zone may hold UTC or the server's local time. This takes the earlier of the two readings,

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from collect_node.plugin import Position
-from plugins.sql.database import Condition, Database, Row, SortKey, both, either
+from plugins.sql.database import Database, Row, SortKey, SqlCondition, join_and, join_or
 
-_NOTHING = Condition("1 = 0")
+_NO_ROWS = SqlCondition("1 = 0")
 
 
 class Keyset:
@@ -25,7 +25,7 @@ class Keyset:
         self._db = db
         self.keys = keys
 
-    def order_by(self, *, reverse: bool = False) -> str:
+    def build_order_by(self, *, reverse: bool = False) -> str:
         return ", ".join(f"{key.expression} {'ASC' if key.descending == reverse else 'DESC'}" for key in self.keys)
 
     def to_position(self, values: Row) -> Position:
@@ -36,69 +36,69 @@ class Keyset:
         ]
         return parts if len(parts) > 1 or parts[0] is None else parts[0]
 
-    def after(self, position: Position) -> Condition:
+    def where_after(self, position: Position) -> SqlCondition:
         """Select the rows that follow the position."""
-        return self._compare(position, forward=True, inclusive=False)
+        return self._compare_position(position, forward=True, inclusive=False)
 
-    def starting_at(self, position: Position) -> Condition:
+    def where_from(self, position: Position) -> SqlCondition:
         """Select the rows at the position and after it."""
-        return self._compare(position, forward=True, inclusive=True)
+        return self._compare_position(position, forward=True, inclusive=True)
 
-    def up_to(self, position: Position) -> Condition:
+    def where_up_to(self, position: Position) -> SqlCondition:
         """Select the rows at the position and before it."""
-        return self._compare(position, forward=False, inclusive=True)
+        return self._compare_position(position, forward=False, inclusive=True)
 
-    def at(self, position: Position) -> Condition:
-        return both(self._compare_column(key, "=", value) for key, value in self._pair(position))
+    def where_at(self, position: Position) -> SqlCondition:
+        return join_and(self._compare_column(key, "=", value) for key, value in self._pair_with_keys(position))
 
-    def is_null(self, key: SortKey) -> Condition:
-        return Condition(f"{key.expression} {self._db.null_test}")
+    def where_null(self, key: SortKey) -> SqlCondition:
+        return SqlCondition(f"{key.expression} {self._db.null_test}")
 
-    def _pair(self, position: Position) -> list[tuple[SortKey, Any]]:
+    def _pair_with_keys(self, position: Position) -> list[tuple[SortKey, Any]]:
         return [*zip(self.keys, position if isinstance(position, list) else [position], strict=False)]
 
-    def _compare(self, position: Position, *, forward: bool, inclusive: bool) -> Condition:
+    def _compare_position(self, position: Position, *, forward: bool, inclusive: bool) -> SqlCondition:
         """Write the comparison in the form for which the database uses an index.
 
         That is `(a, b) > (x, y)` where it is possible, and `a >= x AND (a > x OR a = x AND b > y)` elsewhere.
         """
-        pairs = self._pair(position)
+        pairs = self._pair_with_keys(position)
         signs = ["<" if key.descending == forward else ">" for key, _ in pairs]
         last_sign = signs[-1] + "=" * inclusive
         plain = all(value is not None and not (key.nullable or key.operators or key.collated) for key, value in pairs)
         if len(pairs) > 1 and self._db.row_comparisons and plain and len({*signs}) == 1:
-            marks, values = zip(*(key.bind(value) for key, value in pairs), strict=True)
-            columns = ", ".join(_operand(key) for key, _ in pairs)
-            return Condition(f"({columns}) {last_sign} ({', '.join(marks)})", values)
+            placeholders, values = zip(*(key.bind(value) for key, value in pairs), strict=True)
+            columns = ", ".join(_format_operand(key) for key, _ in pairs)
+            return SqlCondition(f"({columns}) {last_sign} ({', '.join(placeholders)})", values)
         condition = self._compare_column(pairs[-1][0], last_sign, pairs[-1][1])
         for (key, value), sign in reversed([*zip(pairs[:-1], signs, strict=False)]):
-            tied = both([self._compare_column(key, "=", value), condition])
-            beyond = either([self._compare_column(key, sign, value), tied])
-            condition = both([self._compare_column(key, f"{sign}=", value), beyond])
+            tied = join_and([self._compare_column(key, "=", value), condition])
+            beyond = join_or([self._compare_column(key, sign, value), tied])
+            condition = join_and([self._compare_column(key, f"{sign}=", value), beyond])
         return condition
 
-    def _compare_column(self, key: SortKey, sign: str, value: Any) -> Condition:
+    def _compare_column(self, key: SortKey, sign: str, value: Any) -> SqlCondition:
         """Compare one column. NULL counts as the highest or the lowest value, as in the database's ORDER BY."""
         towards_null = sign[0] == (">" if self._db.nulls_last else "<")
         if value is None:
-            parts = [self.is_null(key)] if "=" in sign else []
+            parts = [self.where_null(key)] if "=" in sign else []
             if sign != "=" and not towards_null:
-                parts.append(Condition(f"NOT ({self.is_null(key).text})"))
-            return either(parts) if parts else _NOTHING
+                parts.append(SqlCondition(f"NOT ({self.where_null(key).text})"))
+            return join_or(parts) if parts else _NO_ROWS
         condition = _compare_value(key, sign, value)
-        return either([condition, self.is_null(key)]) if key.nullable and towards_null else condition
+        return join_or([condition, self.where_null(key)]) if key.nullable and towards_null else condition
 
 
-def _operand(key: SortKey) -> str:
+def _format_operand(key: SortKey) -> str:
     return f"CAST({key.expression} AS {key.cast})" if key.cast else key.expression
 
 
-def _compare_value(key: SortKey, sign: str, value: Any) -> Condition:
+def _compare_value(key: SortKey, sign: str, value: Any) -> SqlCondition:
     if key.members and type(value) is int:
-        holds = {"<": int.__lt__, "<=": int.__le__, "=": int.__eq__, ">=": int.__ge__, ">": int.__gt__}[sign]
-        wanted = [str(member) for member in range(key.members + 1) if holds(member, value)]
+        compare = {"<": int.__lt__, "<=": int.__le__, "=": int.__eq__, ">=": int.__ge__, ">": int.__gt__}[sign]
+        wanted = [str(member) for member in range(key.members + 1) if compare(member, value)]
         # Repeat a member: for a list of one, MySQL reads all of its rows and ignores the following columns.
-        return Condition(f"{key.expression} IN ({', '.join(wanted + wanted[:1])})") if wanted else _NOTHING
-    mark, parameter = key.bind(value)
+        return SqlCondition(f"{key.expression} IN ({', '.join(wanted + wanted[:1])})") if wanted else _NO_ROWS
+    placeholder, parameter = key.bind(value)
     operator = f"OPERATOR({key.operators}.{sign})" if key.operators else sign
-    return Condition(f"{_operand(key)} {operator} {mark}", (parameter,))
+    return SqlCondition(f"{_format_operand(key)} {operator} {placeholder}", (parameter,))

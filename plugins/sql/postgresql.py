@@ -21,24 +21,32 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.exact_json import from_json, to_json, to_text
 from plugins.sql.database import (
-    VALUE,
+    PLACEHOLDER,
     Column,
-    Condition,
-    Index,
     OpenTransaction,
-    Page,
     Row,
+    RowPage,
     SortKey,
-    Table,
+    SqlCondition,
+    TableIndex,
+    TableSchema,
     WriteRules,
-    lock_wait_error,
-    upserting,
+    build_lock_wait_error,
+    build_on_conflict,
 )
-from plugins.sql.server import MAX_CLEANUP, MAX_STALL, ServerDatabase, detect_dead_peer
-from plugins.sql.url import Access, Dialect, shown, tls_context, unreachable
-from plugins.sql.values import as_text, decimal, finite, from_base64, iso, single, to_base64
+from plugins.sql.server import CLEANUP_TIMEOUT, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
+from plugins.sql.url import ConnectionSettings, Dialect, build_unreachable_error, strip_query_wrapper, tls_context
+from plugins.sql.values import (
+    describe_decimal,
+    encode_float,
+    format_datetime,
+    from_base64,
+    serialize_values,
+    shorten_float32,
+    to_base64,
+)
 
-APPLICATION = "collect-node"
+APPLICATION_NAME = "collect-node"
 """Begins the `application_name` of each transaction."""
 LOCK_TIMEOUT = "55P03"
 ESCAPE = re.compile(rb"\\(?:u....|.)")
@@ -46,39 +54,39 @@ CONTROL = re.compile(rb"\\[bfnrtu]")
 """The escapes of JSON: all of them, and those that COPY does not know."""
 NUL = b"\\u0000"
 """The character NUL in JSON."""
-CHUNK = 200
+FETCH_ROWS = 200
 """Rows between two checks of how large a page has become."""
 COPY_BYTES = 1 << 20
 """About the most bytes of one COPY. On a slow network, a longer one would look stalled; see `_END_STALLED`."""
 
 
-def _iso_utc(text: str) -> str:
-    """Times such as `infinity` and those before Christ stay as they are."""
+def _format_utc_timestamp(text: str) -> str:
+    """Convert a timestamptz to RFC 3339. Values such as `infinity` and those before Christ stay as they are."""
     return text[:-3].replace(" ", "T", 1) + "Z" if text.endswith("+00") else text
 
 
-Json = Callable[[Any], Any] | None
-_NATIVE: dict[str, tuple[str, Json]] = {
+JsonConverter = Callable[[Any], Any] | None
+_NATIVE: dict[str, tuple[str, JsonConverter]] = {
     **dict.fromkeys(("int2", "int4", "int8", "oid"), ("integer", None)),
     **dict.fromkeys(("text", "varchar", "bpchar", "name"), ("text", None)),
     **dict.fromkeys(("json", "jsonb"), ("json", from_json)),
     "bool": ("boolean", None),
     "bytea": ("binary", to_base64),
-    "float4": ("number", single),
-    "float8": ("number", finite),
+    "float4": ("number", shorten_float32),
+    "float8": ("number", encode_float),
 }
 """Types that the driver returns as JSON has them, or nearly."""
-_AS_TEXT: dict[str, tuple[str, Json]] = {
+_AS_TEXT: dict[str, tuple[str, JsonConverter]] = {
     "date": ("date", None),
     "numeric": ("decimal", None),
     "time": ("time", None),
-    "timestamp": ("datetime", iso),
-    "timestamptz": ("timestamp", _iso_utc),
+    "timestamp": ("datetime", format_datetime),
+    "timestamptz": ("timestamp", _format_utc_timestamp),
 }
-_ROOM = {"int2": 2**15 - 1, "int4": 2**31 - 1}
-_LISTS = {"int2[]", "int4[]", "int8[]", "text[]", "varchar[]", "bool[]"}
+_MAX_INTEGERS = {"int2": 2**15 - 1, "int4": 2**31 - 1}
+_NATIVE_ARRAYS = {"int2[]", "int4[]", "int8[]", "text[]", "varchar[]", "bool[]"}
 
-_CREDENTIALS = "check the user in the URL and the secret that `password` names"
+_CREDENTIALS_REMEDY = "check the user in the URL and the secret that `password` names"
 _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     "08": (Retryable, "unreachable", ""),
     "22": (Permanent, "value", ""),
@@ -86,7 +94,7 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     **dict.fromkeys(("21000", "23", "44", "P0001"), (Permanent, "refused", "")),  # P0001: raised by a trigger
     "25006": (Permanent, "query", "a source may only read"),
     "25P03": (Retryable, "unreachable", ""),
-    "28": (Permanent, "credentials", _CREDENTIALS),
+    "28": (Permanent, "credentials", _CREDENTIALS_REMEDY),
     "3D000": (Permanent, "source-missing", "check the database in the URL"),
     "40": (Retryable, "conflict", "two transactions waited for each other"),
     "42501": (Permanent, "permission", "ask for the privilege, or use another user"),
@@ -104,7 +112,7 @@ class Postgresql(ServerDatabase):
     """A connection to PostgreSQL."""
 
     name = "PostgreSQL"
-    longest = 63
+    max_name_bytes = 63
     nulls_last = True
     null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
     types = {
@@ -122,13 +130,15 @@ class Postgresql(ServerDatabase):
         "json": "jsonb",
     }
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: ConnectionSettings) -> None:
         import asyncpg
 
         super().__init__(access, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
         self._connection: Any = None
         self._operators: dict[str, str] = {}
-        """Type -> the schema of its comparison operators, for the types of extensions that `columns` has met."""
+        """Type -> the schema of its comparison operators, for the types of extensions that
+        `describe_columns` has met.
+        """
         self._in_transaction = False
         self._blocked = False
         """A statement of this transaction has waited for a lock in vain."""
@@ -139,18 +149,18 @@ class Postgresql(ServerDatabase):
     async def connect(self) -> Self:
         import asyncpg
 
-        access, place = self._access, self._access.place
+        access, url = self._access, self._access.url
         connect = functools.partial(
             asyncpg.connect,
-            host=access.address or place.host,
-            port=place.port,
-            user=place.user,
+            host=access.address or url.host,
+            port=url.port,
+            user=url.user,
             password=access.password,
-            database=place.database or None,
+            database=url.database or None,
             statement_cache_size=0,
             timeout=None,
         )
-        async with self.guard(self._connect_timeout):
+        async with self.guard_call(self._connect_timeout):
             try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
                 self._connection = await connect(ssl=access.tls != "off" and tls_context(access))
             except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
@@ -160,27 +170,27 @@ class Postgresql(ServerDatabase):
         detect_dead_peer(self._connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
         return self
 
-    def quoted(self, *names: str) -> str:
+    def quote_name(self, *names: str) -> str:
         return ".".join('"' + name.replace('"', '""') + '"' for name in names)
 
-    def bound(self, column: Column, value: Any) -> tuple[str, Any]:
+    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         if column.kind == "binary":
-            return f"decode({VALUE}::text, 'base64')", value
-        return f"{VALUE}::text::{column.type}", str(value)
+            return f"decode({PLACEHOLDER}::text, 'base64')", value
+        return f"{PLACEHOLDER}::text::{column.type}", str(value)
 
-    def sort_key(self, column: Column) -> SortKey:
+    def build_sort_key(self, column: Column) -> SortKey:
         """A position holds the text of the value, unless its JSON form is exact. The server casts it back."""
-        key = super().sort_key(column)
+        key = super().build_sort_key(column)
         if column.kind == "json":
             key = msgspec.structs.replace(key, select=f"{column.quoted}::text", decode=None)
-        elif column.kind.startswith("decimal") and (number := column.json) is not None:
+        elif column.kind.startswith("decimal") and (number := column.to_json) is not None:
             key = msgspec.structs.replace(key, decode=lambda text: text if text == "NaN" else number(text))
         if column.kind in ("binary", "integer"):
             return msgspec.structs.replace(key, arithmetic=not column.key_type.endswith('."oid"'))
         return msgspec.structs.replace(
             key,
             cast="" if column.key_type.startswith('"pg_catalog".') else column.key_type,  # for a domain over an enum
-            bind=lambda value: (f"{VALUE}::text::{column.key_type}", str(value)),
+            bind=lambda value: (f"{PLACEHOLDER}::text::{column.key_type}", str(value)),
             operators=self._operators.get(column.key_type, ""),
         )
 
@@ -189,36 +199,38 @@ class Postgresql(ServerDatabase):
         try:
             async with self.transaction(read_only=True):
                 for source in sources:  # locks the tables behind views, queries and partitioned tables
-                    await self.rows(f"SELECT 1 FROM {source} LIMIT 0")
-                return [OpenTransaction(*row) for row in await self.rows(_OPEN_TRANSACTIONS)]
+                    await self.fetch_rows(f"SELECT 1 FROM {source} LIMIT 0")
+                return [OpenTransaction(*row) for row in await self.fetch_rows(_OPEN_TRANSACTIONS)]
         except Permanent as error:
             if error.code != "permission":
                 raise
             return ()
 
-    async def run(self, statement: str, *values: Any) -> None:
-        async with self._statement():
-            await self._connection.execute(_numbered(statement), *values)
+    async def execute(self, statement: str, *values: Any) -> None:
+        async with self._ensure_transaction():
+            await self._connection.execute(_number_placeholders(statement), *values)
 
-    async def rows(self, statement: str, *values: Any) -> Sequence[Row]:
-        return (await self.page(statement, values)).rows
+    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
+        return (await self.fetch_page(statement, values)).rows
 
-    async def page(self, statement: str, values: Sequence[Any], long: Sequence[int] = (), most: int = 0) -> Page:
-        async with self._statement():
-            if not long:
-                return Page(await self._connection.fetch(_numbered(statement), *values))
+    async def fetch_page(
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
+    ) -> RowPage:
+        async with self._ensure_transaction():
+            if not large_columns:
+                return RowPage(await self._connection.fetch(_number_placeholders(statement), *values))
             # not `connection.cursor`: it names its statement, which would stay on a pooler's server connection
-            cursor = await (await self._connection.prepare(_numbered(statement), name="")).cursor(*values)
+            cursor = await (await self._connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
             rows: list[Row] = []
             size = 0
-            while fresh := await cursor.fetch(CHUNK):
-                rows += fresh
-                size += sum(len(row[index] or "") for index in long for row in fresh)
-                if size > most:
-                    return Page(rows, cut=True)
-            return Page(rows)
+            while fetched := await cursor.fetch(FETCH_ROWS):
+                rows += fetched
+                size += sum(len(row[index] or "") for index in large_columns for row in fetched)
+                if size > max_bytes:
+                    return RowPage(rows, truncated=True)
+            return RowPage(rows)
 
-    async def begin(self, *, read_only: bool) -> None:
+    async def begin_transaction(self, *, read_only: bool) -> None:
         """All settings are local to the transaction, because a pooler may hand the connection to others afterwards."""
         settings = {
             "TimeZone": "UTC",
@@ -227,155 +239,159 @@ class Postgresql(ServerDatabase):
             "extra_float_digits": 3,
             "statement_timeout": math.ceil(self._access.timeout * 1000),
             "lock_timeout": math.ceil(self._lock_wait * 1000),
-            "idle_in_transaction_session_timeout": MAX_STALL * 1000,
-            "application_name": f"{APPLICATION} {self._access.place.application_name}".strip(),
+            "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,
+            "application_name": f"{APPLICATION_NAME} {self._access.url.application_name}".strip(),
         }
         local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in settings.items())
         if self._lock_key:
             local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
-        async with self.guard():
+        async with self.guard_call():
             await self._connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
         self._in_transaction = True
 
-    async def end(self, *, commit: bool) -> None:
+    async def end_transaction(self, *, commit: bool) -> None:
         self._in_transaction = False
-        async with self.guard(MAX_CLEANUP if self._interrupted else 0):
+        async with self.guard_call(CLEANUP_TIMEOUT if self._interrupted else 0):
             await self._connection.execute("COMMIT" if commit else "ROLLBACK")
             if self._blocked and self._lock_key:
                 self._blocked = False
-                await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=MAX_STALL))
+                await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
 
     async def close(self) -> None:
         """The driver has already asked the server to cancel what a cancelled job left running."""
         if self._connection is not None:
             try:
                 with contextlib.suppress(OSError, *self._driver_errors):
-                    await asyncio.wait_for(self._connection.close(), min(MAX_CLEANUP, self._access.timeout))
+                    await asyncio.wait_for(self._connection.close(), min(CLEANUP_TIMEOUT, self._access.timeout))
             finally:
-                self._abort()
+                self._abort_connection()
 
-    async def tables(self, schema: str | None) -> dict[str, int | None]:
+    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
         statement = (
             "SELECT relname, nullif(reltuples, -1)::int8 FROM pg_class "
             "WHERE relkind IN ('r', 'p') AND NOT (relispartition AND relnamespace IN ("
             "SELECT parent.relnamespace FROM pg_inherits JOIN pg_class parent ON parent.oid = inhparent "
             "WHERE inhrelid = pg_class.oid)) "
-            f"AND relnamespace = coalesce({VALUE}::text, current_schema()::text)::regnamespace ORDER BY relname"
+            f"AND relnamespace = coalesce({PLACEHOLDER}::text, current_schema()::text)::regnamespace ORDER BY relname"
         )
-        found = await self.rows(statement, schema and self.quoted(schema))
-        return {name: count for name, count in found}  # noqa: C416 -- mypy sees no pair in a row
+        rows = await self.fetch_rows(statement, schema and self.quote_name(schema))
+        return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
 
-    async def table(self, schema: str | None, name: str) -> Table | None:
-        source = self.quoted(*filter(None, [schema, name]))
-        [[found]] = await self.rows(f"SELECT to_regclass({VALUE}::text)::oid::int8", source)
-        if found is None:
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
+        source = self.quote_name(*filter(None, [schema, name]))
+        [[oid]] = await self.fetch_rows(f"SELECT to_regclass({PLACEHOLDER}::text)::oid::int8", source)
+        if oid is None:
             return None
-        modifiers = await self.rows(
-            f"SELECT attname, atttypmod, attnotnull FROM pg_attribute WHERE attrelid = {VALUE}::int8::oid",
-            found,
+        modifiers = await self.fetch_rows(
+            f"SELECT attname, atttypmod, attnotnull FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::int8::oid",
+            oid,
         )
-        known = {column: (modifier, solid) for column, modifier, solid in modifiers}
-        columns = [_exact(column, *known[column.name]) for column in await self.columns(source)]
+        known = {column: (modifier, not_null) for column, modifier, not_null in modifiers}
+        columns = [_add_catalog_details(column, *known[column.name]) for column in await self.describe_columns(source)]
         indexes = []
-        for names, unique, primary, downwards, collations in await self.rows(_INDEXES, found):
+        for names, unique, primary, downwards, collations in await self.fetch_rows(_INDEXES, oid):
             descending = tuple(itertools.compress(names, downwards))
             collated = tuple(pair for pair in zip(names, collations, strict=True) if pair[1])
-            solid = all(known[part][1] for part in names)
-            indexes.append((primary, Index(tuple(names), unique, solid, descending, collated)))
-        return Table(
+            not_null = all(known[part][1] for part in names)
+            indexes.append((primary, TableIndex(tuple(names), unique, not_null, descending, collated)))
+        return TableSchema(
             columns={column.name: column for column in columns},
             key=next((index.columns for primary, index in indexes if primary), ()),
             indexes=[index for _, index in indexes],
-            inherited=bool(await self.rows(_CHILD_TABLES, found)),
+            inherited=bool(await self.fetch_rows(_CHILD_TABLES, oid)),
         )
 
-    async def columns(self, source: str) -> Sequence[Column]:
+    async def describe_columns(self, source: str) -> Sequence[Column]:
         """The server refuses to prepare more than one statement, so `source` cannot hold a second one."""
-        async with self._statement():
+        async with self._ensure_transaction():
             prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
         attributes = prepared.get_attributes()
-        if types := [found.type.oid for found in attributes if found.type.schema != "pg_catalog"]:
-            for schema, name, operators in await self.rows(_OPERATORS, types):
-                self._operators[self.quoted(schema, name)] = self.quoted(operators)
-        return [self._column(found.name, found.type) for found in attributes]
+        if types := [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]:
+            for schema, name, operators in await self.fetch_rows(_OPERATORS, types):
+                self._operators[self.quote_name(schema, name)] = self.quote_name(operators)
+        return [self._describe_column(attribute.name, attribute.type) for attribute in attributes]
 
-    async def define(self, statement: str) -> None:
-        await self.run(statement)
+    async def execute_ddl(self, statement: str) -> None:
+        await self.execute(statement)
 
-    def widened(self, table: str, column: Column, kind: str) -> str:
-        new = self.type_of(kind)
+    def build_alter_type(self, table: str, column: Column, kind: str) -> str:
+        new = self.get_native_type(kind)
         value = f"{column.quoted}::int" if column.kind == "boolean" and kind != "text" else column.quoted
         return f"ALTER TABLE {table} ALTER COLUMN {column.quoted} TYPE {new} USING {value}::{new}"
 
-    def folded(self, name: str) -> str:
+    def fold_case(self, name: str) -> str:
         return name
 
-    def on_conflict(self, columns: Sequence[str], key: Sequence[str]) -> str:
-        return upserting(self, columns, key)
+    def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
+        return build_on_conflict(self, columns, key)
 
     async def read_rules(self, schema: str | None, name: str) -> WriteRules:
-        source = self.quoted(*filter(None, [schema, name]))
-        [[unique]], triggers = await self.rows(_UNIQUE_COUNT, source), await self.rows(_TRIGGERS, source)
-        return WriteRules.from_rows(await self.rows(_COLUMN_RULES, source), unique, triggers)
+        source = self.quote_name(*filter(None, [schema, name]))
+        [[unique]], triggers = await self.fetch_rows(_UNIQUE_COUNT, source), await self.fetch_rows(_TRIGGERS, source)
+        return WriteRules.from_rows(await self.fetch_rows(_COLUMN_RULES, source), unique, triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
-        return await self.rows(_FOREIGN_KEYS.format(own=own, other=other), self.quoted(*filter(None, [schema, name])))
+        return await self.fetch_rows(
+            _FOREIGN_KEYS.format(own=own, other=other), self.quote_name(*filter(None, [schema, name]))
+        )
 
     async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """A serial column gets a sequence of its own, so that staged rows use up no numbers of the table.
 
         The copy is not partitioned, so a check refuses the rows for which the table has no partition.
         """
-        source, place = (self.quoted(*filter(None, [schema, table])) for table in (name, copy))
-        statements = [f"CREATE TABLE {place} (LIKE {source} INCLUDING ALL EXCLUDING STATISTICS)"]
-        for (column,) in await self.rows(_SERIALS, source):
-            alter = f"ALTER TABLE {place} ALTER {self.quoted(column)}"
+        source, target = (self.quote_name(*filter(None, [schema, table])) for table in (name, copy))
+        statements = [f"CREATE TABLE {target} (LIKE {source} INCLUDING ALL EXCLUDING STATISTICS)"]
+        for (column,) in await self.fetch_rows(_SERIALS, source):
+            alter = f"ALTER TABLE {target} ALTER {self.quote_name(column)}"
             statements += [f"{alter} DROP DEFAULT", f"{alter} ADD GENERATED BY DEFAULT AS IDENTITY"]
-        for (change,) in await self.rows(_RELAXATIONS, source, unchecked):
-            statements.append(f"ALTER TABLE {place} {change}")
-        [[bounds]] = await self.rows(_PARTITION_BOUNDS, source)
+        for (change,) in await self.fetch_rows(_RELAXATIONS, source, unchecked):
+            statements.append(f"ALTER TABLE {target} {change}")
+        [[bounds]] = await self.fetch_rows(_PARTITION_BOUNDS, source)
         if bounds:
-            statements.append(f'ALTER TABLE {place} ADD CONSTRAINT "a partition must exist" CHECK ({bounds})')
-        await self.define("; ".join(statements))
+            statements.append(f'ALTER TABLE {target} ADD CONSTRAINT "a partition must exist" CHECK ({bounds})')
+        await self.execute_ddl("; ".join(statements))
 
     async def check_immediately(self) -> None:
-        await self.run("SET CONSTRAINTS ALL IMMEDIATE")
+        await self.execute("SET CONSTRAINTS ALL IMMEDIATE")
 
-    def insert_into(self, table: str, columns: str) -> str:
+    def build_insert_prefix(self, table: str, columns: str) -> str:
         return f"INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE"
 
-    async def delete(self, table: str, where: Condition) -> None:
+    async def delete_where(self, table: str, where: SqlCondition) -> None:
         """Without ONLY, the tables that inherit from this one would lose their rows too."""
-        [[ordinary]] = await self.rows(f"SELECT relkind = 'r' FROM pg_class WHERE oid = {VALUE}::text::regclass", table)
-        await super().delete(f"ONLY {table}" if ordinary else table, where)
+        [[ordinary]] = await self.fetch_rows(
+            f"SELECT relkind = 'r' FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass", table
+        )
+        await super().delete_where(f"ONLY {table}" if ordinary else table, where)
 
-    async def insert(
+    async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
         """COPY is the fastest way in. It cannot upsert, so an upsert copies into a temporary table that lasts until the
         transaction ends.
         """
         if not on_conflict:
-            await self._copy(schema, table, columns)
+            await self._copy_rows(schema, table, columns)
             return
-        place, listed = self.quoted(*filter(None, [schema, table])), ", ".join(map(self.quoted, columns))
-        buffer = f"_collect_{hashlib.blake2b(f'{place} {listed}'.encode(), digest_size=8).hexdigest()}"
-        await self.run(
-            f"CREATE TEMP TABLE IF NOT EXISTS {buffer} ON COMMIT DROP AS SELECT {listed} FROM {place} LIMIT 0"
+        target, listed = self.quote_name(*filter(None, [schema, table])), ", ".join(map(self.quote_name, columns))
+        buffer = f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}"
+        await self.execute(
+            f"CREATE TEMP TABLE IF NOT EXISTS {buffer} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
         )
-        await self._copy(None, buffer, columns)
-        await self.run(
-            f"{self.insert_into(place, listed)} SELECT {listed} FROM {buffer} {on_conflict}; TRUNCATE {buffer}"
+        await self._copy_rows(None, buffer, columns)
+        await self.execute(
+            f"{self.build_insert_prefix(target, listed)} SELECT {listed} FROM {buffer} {on_conflict}; TRUNCATE {buffer}"
         )
 
     def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         return NUL in text
 
-    def refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
+    def explain_refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
         return "holds a NUL character, which PostgreSQL cannot store" if NUL in text else ""
 
-    def encode(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+    def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         types = set(map(type, values))
         if column.is_array:
             return [_format_array(value) if isinstance(value, list) else value for value in values]
@@ -384,14 +400,14 @@ class Postgresql(ServerDatabase):
         elif column.kind == "integer" and bool in types:
             values = [value and int(value) for value in values]
         else:
-            values = as_text(column, values, types)
+            values = serialize_values(column, values, types)
         if float in types and b"null" in to_json([*filter(None, values)]):  # JSON has no infinite numbers
-            return [finite(value) if isinstance(value, float) else value for value in values]
+            return [encode_float(value) if isinstance(value, float) else value for value in values]
         return values
 
-    async def _copy(self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]]) -> None:
-        for text in _csv(zip(*columns.values(), strict=True)):
-            async with self._statement():
+    async def _copy_rows(self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]]) -> None:
+        for text in _encode_csv(zip(*columns.values(), strict=True)):
+            async with self._ensure_transaction():
                 await self._connection.copy_to_table(
                     table,
                     schema_name=schema,
@@ -402,56 +418,57 @@ class Postgresql(ServerDatabase):
                     escape="\\",
                 )
 
-    def _column(self, name: str, of: Any) -> Column:
-        quoted = select = self.quoted(name)
-        if of.name in _NATIVE:
-            kind, json = _NATIVE[of.name]
-        elif of.name in _LISTS:
+    def _describe_column(self, name: str, pg_type: Any) -> Column:
+        quoted = select = self.quote_name(name)
+        if pg_type.name in _NATIVE:
+            kind, json = _NATIVE[pg_type.name]
+        elif pg_type.name in _NATIVE_ARRAYS:
             kind, json = "json", None
-        elif of.kind == "array":
+        elif pg_type.kind == "array":
             kind, json, select = "json", None, f"{select}::text[]"
         else:
-            kind, json = _AS_TEXT.get(of.name, ("text", None))
+            kind, json = _AS_TEXT.get(pg_type.name, ("text", None))
             select += "::text"
-        long = of.name in ("text", "bytea", "json", "jsonb", "xml") or of.kind == "array"
+        is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or pg_type.kind == "array"
         compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
         return Column(
             name=name,
             quoted=quoted,
             select=select,
             kind=kind,
-            type=compared or self.quoted(of.schema, of.name),
-            long=long,
-            is_array=of.kind == "array",
-            room=_ROOM.get(of.name),
-            key_type=self.quoted(of.schema, of.name.removesuffix("[]")) + "[]" * of.name.endswith("[]"),
-            json=json,
+            type=compared or self.quote_name(pg_type.schema, pg_type.name),
+            is_large=is_large,
+            is_array=pg_type.kind == "array",
+            max_length=_MAX_INTEGERS.get(pg_type.name),
+            key_type=self.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
+            + "[]" * pg_type.name.endswith("[]"),
+            to_json=json,
         )
 
     @contextlib.asynccontextmanager
-    async def _statement(self) -> AsyncIterator[None]:
+    async def _ensure_transaction(self) -> AsyncIterator[None]:
         """Run calls of the driver in a transaction, which is begun if there is none.
 
         Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
         """
-        async with contextlib.nullcontext() if self._in_transaction else self.transaction(), self.guard():
+        async with contextlib.nullcontext() if self._in_transaction else self.transaction(), self.guard_call():
             yield
 
-    def _abort(self) -> None:
+    def _abort_connection(self) -> None:
         if self._connection is not None:
             self._connection.terminate()
 
-    def _error(self, error: BaseException) -> CollectError:
+    def _translate_error(self, error: BaseException) -> CollectError:
         state = getattr(error, "sqlstate", None)
         if state is None and (isinstance(error, OSError | TimeoutError) or "SSL" in str(error)):
-            return unreachable(self._access, error)
+            return build_unreachable_error(self._access, error)
         if state == LOCK_TIMEOUT:
             self._blocked = True
-            return lock_wait_error(f"{self.where}: another transaction holds a lock that this one needs")
+            return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
         state = state or "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
-        text = shown(str(error)).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
-        return kind(f"{self.where}: {text}" + (f"; {remedy}" if remedy else ""), code=code)
+        text = strip_query_wrapper(str(error)).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
+        return kind(f"{self.label}: {text}" + (f"; {remedy}" if remedy else ""), code=code)
 
 
 _INDEXES = f"""
@@ -460,17 +477,18 @@ SELECT array_agg(attname::text ORDER BY place), indisunique, indisprimary,
        array_agg((SELECT collnamespace::regnamespace || '.' || quote_ident(collname) FROM pg_collation
                   WHERE oid = indcollation[place - 1] AND oid <> attcollation) ORDER BY place)
 FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number, place), pg_attribute
-WHERE indrelid = {VALUE}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+WHERE indrelid = {PLACEHOLDER}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL
   AND attrelid = indrelid AND attnum = number
 GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
 _CHILD_TABLES = f"""
-SELECT 1 FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE inhparent = {VALUE}::int8::oid AND NOT relispartition"""
+SELECT 1 FROM pg_inherits JOIN pg_class ON oid = inhrelid
+WHERE inhparent = {PLACEHOLDER}::int8::oid AND NOT relispartition"""
 _OPERATORS = f"""
 SELECT typnamespace.nspname, typname, oprnamespace.nspname
 FROM pg_operator JOIN pg_type ON pg_type.oid = oprleft
 JOIN pg_namespace typnamespace ON typnamespace.oid = pg_type.typnamespace
 JOIN pg_namespace oprnamespace ON oprnamespace.oid = pg_operator.oprnamespace
-WHERE oprname = '>' AND oprright = oprleft AND oprleft = ANY({VALUE}::oid[])
+WHERE oprname = '>' AND oprright = oprleft AND oprleft = ANY({PLACEHOLDER}::oid[])
   AND NOT pg_operator_is_visible(pg_operator.oid)"""
 _OPEN_TRANSACTIONS = """
 WITH locks AS (SELECT * FROM pg_locks WHERE granted),
@@ -497,15 +515,16 @@ during COPY. No timeout of the server applies while it waits for the rest of a s
 """
 _COLUMN_RULES = f"""
 SELECT attname::text, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a'
-FROM pg_attribute WHERE attrelid = {VALUE}::text::regclass AND attnum > 0 AND NOT attisdropped"""
+FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnum > 0 AND NOT attisdropped"""
 _UNIQUE_COUNT = f"""
-SELECT count(*) FROM pg_index WHERE indrelid = {VALUE}::text::regclass AND (indisunique OR indisexclusion)"""
+SELECT count(*) FROM pg_index WHERE indrelid = {PLACEHOLDER}::text::regclass AND (indisunique OR indisexclusion)"""
 _TRIGGERS = f"""
 SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
-WHERE tgrelid = {VALUE}::text::regclass AND tgtype & 7 = 7"""
+WHERE tgrelid = {PLACEHOLDER}::text::regclass AND tgtype & 7 = 7"""
 """The code of the triggers that run BEFORE INSERT FOR EACH ROW."""
 _RELAXATIONS = f"""
-WITH chosen AS (SELECT * FROM pg_attribute WHERE attrelid = {VALUE}::text::regclass AND attname = ANY({VALUE}::text[]))
+WITH chosen AS (SELECT * FROM pg_attribute
+    WHERE attrelid = {PLACEHOLDER}::text::regclass AND attname = ANY({PLACEHOLDER}::text[]))
 SELECT format('DROP CONSTRAINT %I', conname) FROM chosen JOIN pg_constraint
   ON conrelid = attrelid AND attnum = ANY(conkey) AND contype = 'c'
 UNION SELECT format('ALTER %I DROP NOT NULL', attname) FROM chosen WHERE attidentity = '' AND NOT EXISTS (
@@ -513,11 +532,11 @@ UNION SELECT format('ALTER %I DROP NOT NULL', attname) FROM chosen WHERE attiden
 """The changes that remove CHECK and NOT NULL from some columns of a table."""
 _PARTITION_BOUNDS = f"""
 SELECT string_agg(coalesce(pg_get_partition_constraintdef(relid), 'true'), ' OR ')
-FROM pg_partition_tree({VALUE}::text::regclass) WHERE isleaf"""
+FROM pg_partition_tree({PLACEHOLDER}::text::regclass) WHERE isleaf"""
 """The condition that a row belongs to some partition. NULL if the table has none."""
 _SERIALS = f"""
 SELECT attname::text FROM pg_attribute JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
-WHERE attrelid = {VALUE}::text::regclass AND attnotnull AND pg_get_expr(adbin, adrelid) LIKE 'nextval(%'
+WHERE attrelid = {PLACEHOLDER}::text::regclass AND attnotnull AND pg_get_expr(adbin, adrelid) LIKE 'nextval(%'
   AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)"""
 _FOREIGN_KEYS = f"""
 SELECT fk.oid, (SELECT nspname::text FROM pg_namespace WHERE oid = nullif(other.relnamespace, own.relnamespace)),
@@ -529,7 +548,7 @@ JOIN pg_class AS other ON other.oid = {{other}}
 CROSS JOIN unnest(conkey, confkey) AS pair(referring, referenced)
 JOIN pg_attribute AS child ON child.attrelid = conrelid AND child.attnum = referring
 JOIN pg_attribute AS parent ON parent.attrelid = confrelid AND parent.attnum = referenced
-WHERE own.oid = {VALUE}::text::regclass"""
+WHERE own.oid = {PLACEHOLDER}::text::regclass"""
 
 
 def _format_array(values: Sequence[Any]) -> str:
@@ -542,38 +561,39 @@ def _format_element(value: Any) -> str:
         return "NULL"
     if isinstance(value, list):
         return _format_array(value)
-    text = to_text(finite(value) if isinstance(value, float) else value)
+    text = to_text(encode_float(value) if isinstance(value, float) else value)
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _csv(rows: Iterable[Row]) -> Iterator[bytes]:
-    """A list of JSON without its brackets is a line of CSV, except for escapes. The module `csv` is much slower.
+def _encode_csv(rows: Iterable[Row]) -> Iterator[bytes]:
+    """Yield the rows as whole CSV lines, about `COPY_BYTES` at a time.
 
-    Each text is in quotes, so the server never takes it for null. Yields whole lines, about `COPY_BYTES` at a time.
+    A JSON array without its brackets is a CSV line, except for escapes; the module `csv` is much slower. Each text is
+    quoted, so the server never takes it for null.
     """
     text, start = b"\n".join([line[1:-1] for line in map(to_json, rows)]) + b"\n", 0
     while start < len(text):
         end = text.find(b"\n", start + COPY_BYTES) + 1 or len(text)
         part, start = text[start:end], end
-        yield ESCAPE.sub(lambda found: _unescaped(found[0]), part) if CONTROL.search(part) else part
+        yield ESCAPE.sub(lambda match: _unescape_control(match[0]), part) if CONTROL.search(part) else part
 
 
 @functools.cache
-def _unescaped(escape: bytes) -> bytes:
+def _unescape_control(escape: bytes) -> bytes:
     return msgspec.json.decode(b'"%b"' % escape, type=str).encode() if CONTROL.match(escape) else escape
 
 
-def _numbered(statement: str) -> str:
-    """The statement with `$1`, `$2`… for its values."""
-    first, *rest = statement.split(VALUE)
+def _number_placeholders(statement: str) -> str:
+    """Replace the placeholders of a statement by `$1`, `$2`…"""
+    first, *rest = statement.split(PLACEHOLDER)
     return first + "".join(f"${number}{part}" for number, part in zip(itertools.count(1), rest, strict=False))
 
 
-def _exact(column: Column, modifier: int, solid: bool) -> Column:  # noqa: FBT001 -- a row of the catalogue
-    """Adds the details that are known for a table's column but not for a query's."""
-    changes: dict[str, Any] = {"nullable": not solid}
+def _add_catalog_details(column: Column, modifier: int, not_null: bool) -> Column:  # noqa: FBT001 -- a row of the catalogue
+    """Add the details that are known for a table's column but not for a query's."""
+    changes: dict[str, Any] = {"nullable": not not_null}
     if column.kind == "decimal" and modifier >= 0:
-        changes["kind"], changes["json"] = decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
+        changes["kind"], changes["json"] = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
     elif column.kind == "text" and modifier >= 0:
         changes["room"] = modifier - 4
     return msgspec.structs.replace(column, **changes)

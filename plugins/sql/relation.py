@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
 from plugins.option_decoding import find_nearest_name
-from plugins.sql.database import ALIAS, Column, Database, Index, SortKey
-from plugins.sql.url import AROUND
+from plugins.sql.database import ALIAS, Column, Database, SortKey, TableIndex
+from plugins.sql.url import SUBQUERY_SUFFIX
 
 
 class Relation(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,25 +24,25 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     order: Sequence[SortKey] = ()
     unique: bool = False
     unique_with_nulls: bool = False
-    indexes: Sequence[Index] = ()
+    indexes: Sequence[TableIndex] = ()
 
-    def column(self, name: str) -> Column:
-        """Raises Permanent if there is no such column."""
+    def get_column(self, name: str) -> Column:
+        """Raise Permanent if there is no such column."""
         if name not in self.columns:
             near = find_nearest_name(name, self.columns)
             hint = f"did you mean {near}?" if near else f"it has: {', '.join(self.columns)}"
             raise Permanent(f"{self.name}: has no field {name!r}; {hint}", code="field")
         return self.columns[name]
 
-    def ordered_by(self, column: Column) -> bool:
-        """Whether an index can return the rows in the order of this column."""
+    def has_index_on(self, column: Column) -> bool:
+        """Check whether an index can return the rows in the order of this column."""
         return any(index.columns[:1] == (column.name,) for index in self.indexes)
 
-    def only(self, column: Column) -> "Relation":
+    def select_column(self, column: Column) -> "Relation":
         """Return the relation without its other columns."""
         return replace(self, columns={column.name: column})
 
-    def adapt(self, *, irregular: bool, index_order: bool) -> "Relation":
+    def adapt_order(self, *, irregular: bool, index_order: bool) -> "Relation":
         """Return the relation as a run reads it.
 
         `irregular`: the key has NULLs, or mixes numbers and text in an SQLite view or query. Comparisons that allow for
@@ -54,23 +54,25 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
             order = [replace(key, expression="+" * key.untyped + key.expression) for key in order]
         if index_order and (index := self.key_index) is not None:
             collations, backwards = dict(index.collations), index.columns[0] in index.descending
-            for place, (name, key) in enumerate(zip(index.columns, order, strict=True)):
+            for offset, (name, key) in enumerate(zip(index.columns, order, strict=True)):
                 collate = f" COLLATE {collations[name]}" if name in collations else ""
                 descending = (name in index.descending) != backwards
-                order[place] = replace(
+                order[offset] = replace(
                     key, expression=key.expression + collate, collated=bool(collate), descending=descending
                 )
         return replace(self, order=order, unique=self.unique_with_nulls if irregular else self.unique)
 
     @property
-    def key_index(self) -> Index | None:
+    def key_index(self) -> TableIndex | None:
         """The index of the key, if it has directions or collations of its own."""
         names = tuple(column.name for column in self.key)
         index = max((index for index in self.indexes if index.columns == names), key=_is_unique, default=None)
         return index if index is not None and (index.descending or index.collations) else None
 
 
-async def table(db: Database, schema: str | None, name: str, key: Sequence[str], *, children: bool = True) -> Relation:
+async def describe_table(
+    db: Database, schema: str | None, name: str, key: Sequence[str], *, children: bool = True
+) -> Relation:
     """Describe a table or view.
 
     Args:
@@ -82,41 +84,43 @@ async def table(db: Database, schema: str | None, name: str, key: Sequence[str],
 
     """
     async with db.transaction(read_only=True):  # some servers run a view to describe it
-        found = await db.table(schema, name)
-    if found is None:
-        known = list(await db.tables(schema))
+        described = await db.describe_table(schema, name)
+    if described is None:
+        known = list(await db.list_tables(schema))
         near = find_nearest_name(name, known)
         hint = f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'none'}"
-        raise Permanent(f"{db.where}: has no table {name!r}; {hint}", code="source-missing")
-    identifying = [index.columns for index in (*found.indexes, *found.prefix_indexes) if index.unique and index.solid]
-    own = found.key or next(iter(identifying), ())
-    if not key and not own:
+        raise Permanent(f"{db.label}: has no table {name!r}; {hint}", code="source-missing")
+    identifying = [
+        index.columns for index in (*described.indexes, *described.prefix_indexes) if index.unique and index.not_null
+    ]
+    primary_key = described.key or next(iter(identifying), ())
+    if not key and not primary_key:
         raise Permanent(f"{name}: has no primary key; set the option key to columns that order its rows", code="key")
-    identifying.append((db.hidden,))
+    identifying.append((db.rowid_column,))
     if not any({*columns} <= {*key} for columns in identifying):
-        key = [*dict.fromkeys([*key, *own])]
-    only = "ONLY " if found.inherited and not children else ""
-    unique = bool(own) and (not found.inherited or not children)
+        key = [*dict.fromkeys([*key, *primary_key])]
+    only = "ONLY " if described.inherited and not children else ""
+    unique = bool(primary_key) and (not described.inherited or not children)
     relation = Relation(
         name=name,
-        source=f"{only}{db.quoted(*filter(None, [schema, name]))} AS {ALIAS}",
-        columns=found.columns,
+        source=f"{only}{db.quote_name(*filter(None, [schema, name]))} AS {ALIAS}",
+        columns=described.columns,
         unique=unique,
-        indexes=found.indexes,
+        indexes=described.indexes,
     )
-    relation = _with_key(db, relation, [_ordering(db, relation, part) for part in key])
+    relation = _set_key(db, relation, [_get_key_column(db, relation, part) for part in key])
     nullable = {column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable}
-    solid = nullable.isdisjoint(own) or any({*columns} <= {*key} for columns in identifying)
-    return replace(relation, unique_with_nulls=unique and solid)
+    not_null = nullable.isdisjoint(primary_key) or any({*columns} <= {*key} for columns in identifying)
+    return replace(relation, unique_with_nulls=unique and not_null)
 
 
-async def query(db: Database, text: str, key: Sequence[str]) -> Relation:
-    """The relation for a user's SELECT."""
-    source = f"({text.strip().rstrip(';')}\n{AROUND}"  # \n ends a trailing comment
+async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relation:
+    """Describe the result of a user's SELECT."""
+    source = f"({text.strip().rstrip(';')}\n{SUBQUERY_SUFFIX}"  # \n ends a trailing comment
     async with db.transaction(read_only=True):  # some servers run the query to describe it
-        found = await db.columns(source)
+        described = await db.describe_columns(source)
     columns: dict[str, Column] = {}
-    for column in found:
+    for column in described:
         if column.name in columns:
             raise Permanent(
                 f"the query returns two columns named {column.name!r}; give one another name with AS",
@@ -124,18 +128,18 @@ async def query(db: Database, text: str, key: Sequence[str]) -> Relation:
             )
         columns[column.name] = column
     relation = Relation(name="query", source=source, columns=columns)
-    return _with_key(db, relation, [relation.column(name) for name in key])
+    return _set_key(db, relation, [relation.get_column(name) for name in key])
 
 
-def _with_key(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
-    return replace(relation, key=key, order=[*map(db.sort_key, key)])
+def _set_key(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
+    return replace(relation, key=key, order=[*map(db.build_sort_key, key)])
 
 
-def _is_unique(index: Index) -> bool:
+def _is_unique(index: TableIndex) -> bool:
     return index.unique
 
 
-def _ordering(db: Database, relation: Relation, name: str) -> Column:
-    if name not in relation.columns and name.lower() == db.hidden:
-        return Column(name=name, quoted=name, select=name, nullable=False, key_type=db.hidden)
-    return relation.column(name)
+def _get_key_column(db: Database, relation: Relation, name: str) -> Column:
+    if name not in relation.columns and name.lower() == db.rowid_column:
+        return Column(name=name, quoted=name, select=name, nullable=False, key_type=db.rowid_column)
+    return relation.get_column(name)

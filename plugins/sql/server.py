@@ -3,7 +3,7 @@
 Every call has a deadline in the client. When it passes, the connection is dropped, and the next attempt opens another.
 
 The server does not notice a client whose host has died or frozen, and keeps the locks of its transaction. So each
-transaction asks the server to end it after `MAX_STALL` seconds without a word from the client. Whoever needs these
+transaction asks the server to end it after `STALL_TIMEOUT` seconds without a word from the client. Whoever needs these
 locks waits for `MAX_LOCK_WAIT` seconds, and then tries again.
 """
 
@@ -16,38 +16,40 @@ from collections.abc import AsyncIterator
 from collect_node.plugin import CollectError, Retryable
 from plugins.net import enable_keepalive
 from plugins.sql.database import Database
-from plugins.sql.url import Access
+from plugins.sql.url import ConnectionSettings
 
-MAX_STALL = 30
+STALL_TIMEOUT = 30
 """Seconds. With one more lock wait after it, a takeover is blocked for less than a minute."""
 MAX_LOCK_WAIT = 15
 """Seconds that a statement waits for a lock."""
-MAX_CONNECT = 30.0
+CONNECT_TIMEOUT = 30.0
 """Seconds to connect and sign in."""
-MAX_CLEANUP = 5.0
+CLEANUP_TIMEOUT = 5.0
 """Seconds to roll back, cancel or close after an interruption."""
-GRACE = 5.0
+TIMEOUT_GRACE = 5.0
 """Seconds for the server's own timeout error to arrive. That error tells a slow statement from a silent connection."""
 MAX_UNACKNOWLEDGED_MS = 60_000
 """Keepalive probes are not sent while data waits for its acknowledgement, so this limit covers that case."""
 
 
 class ServerDatabase(Database):
-    """A connection to a server. Call `connect` first. `driver_errors`: the exceptions that `_error` translates."""
+    """A connection to a server. Call `connect` first. `driver_errors`: the exceptions that `_translate_error`
+    translates.
+    """
 
-    def __init__(self, access: Access, driver_errors: tuple[type[Exception], ...]) -> None:
+    def __init__(self, access: ConnectionSettings, driver_errors: tuple[type[Exception], ...]) -> None:
         self._driver_errors = driver_errors
-        self.where = str(access.place)
+        self.label = str(access.url)
         self._access = access
-        self._connect_timeout = access.place.connect_timeout or min(MAX_CONNECT, access.timeout + GRACE)
+        self._connect_timeout = access.url.connect_timeout or min(CONNECT_TIMEOUT, access.timeout + TIMEOUT_GRACE)
         self._lock_wait = min(MAX_LOCK_WAIT, access.timeout / 2)  # shorter than `timeout`, whose error is permanent
         self._interrupted = False
         """The last call was cancelled or has missed its deadline, so the server may still be working on it."""
 
     @contextlib.asynccontextmanager
-    async def guard(self, seconds: float = 0) -> AsyncIterator[None]:
+    async def guard_call(self, seconds: float = 0) -> AsyncIterator[None]:
         """Give calls of the driver a deadline, by default `timeout`, and turn their errors into CollectErrors."""
-        seconds = seconds or self._access.timeout + min(GRACE, self._access.timeout)
+        seconds = seconds or self._access.timeout + min(TIMEOUT_GRACE, self._access.timeout)
         deadline = asyncio.timeout(seconds)
         errors: tuple[type[BaseException], ...] = (asyncio.CancelledError, OSError, *self._driver_errors)
         try:
@@ -56,21 +58,21 @@ class ServerDatabase(Database):
         except errors as error:
             self._interrupted = deadline.expired() or isinstance(error, asyncio.CancelledError)
             if deadline.expired():
-                self._abort()
+                self._abort_connection()
             if isinstance(error, asyncio.CancelledError):
                 raise
             if deadline.expired():
                 remedy = "check the network and the server, or raise timeout if a statement needs longer"
-                raise Retryable(f"{self.where}: no answer within {seconds:g} s; {remedy}", code="unreachable") from None
-            raise self._error(error) from error
+                raise Retryable(f"{self.label}: no answer within {seconds:g} s; {remedy}", code="unreachable") from None
+            raise self._translate_error(error) from error
         self._interrupted = False
 
     @abc.abstractmethod
-    def _abort(self) -> None:
+    def _abort_connection(self) -> None:
         """Drop the connection without waiting for the server."""
 
     @abc.abstractmethod
-    def _error(self, error: BaseException) -> CollectError:
+    def _translate_error(self, error: BaseException) -> CollectError:
         """Turn an error of the driver into one that names the remedy."""
 
 

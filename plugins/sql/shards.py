@@ -4,7 +4,7 @@ A full run is cut into ranges of the key. So is the first run of an incremental 
 a range, read the rows in the order of the field if an index has that order. Otherwise they read in the order of the
 key, and the database leaves out the rows that do not belong.
 
-`ShardPlan.end` is the last position of a full run's shard. For the others it is a `Span`.
+`ShardPlan.end` is the last position of a full run's shard. For the others it is a `ShardSpan`.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -18,31 +18,40 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, Record, ShardPlan
-from plugins.boundary import Boundary, Group, Note, plan_boundary
+from plugins.boundary import BoundaryPlan, BoundaryState, KeyGroup, plan_boundary
 from plugins.files.reading.source import MAX_SHARDS
-from plugins.selection import range_slices
-from plugins.sql.choice import EARLIEST, INSTANTS, RowFilter, Sifted, compared, is_known, is_native, unplaced
+from plugins.selection import slice_range
+from plugins.sql.choice import (
+    MIN_CURSOR_TIME,
+    TIME_KINDS,
+    FilterResult,
+    RowFilter,
+    build_comparison,
+    is_natively_ordered,
+    where_not_null,
+    where_null_cursor,
+)
 from plugins.sql.cursor_boundary import find_boundary_rows, narrow_to_group
-from plugins.sql.database import Column, Condition, Database, both, either
+from plugins.sql.database import Column, Database, SqlCondition, join_and, join_or
 from plugins.sql.keyset import Keyset
 from plugins.sql.relation import Relation
-from plugins.sql.scan import Scan, holds
+from plugins.sql.scan import KeysetScan, has_row
 
-SMALL = 10_000
+MIN_ROWS_TO_SHARD = 10_000
 """Rows. A table with fewer is one shard, because more would cost time."""
 IRREGULAR, INDEX_ORDER = "n", "i"
-"""Flags in the key of a shard: the arguments of `Relation.adapt`."""
-LEAST = -(2**63)
+"""Flags in the key of a shard: the arguments of `Relation.adapt_order`."""
+MIN_INTEGER_KEY = -(2**63)
 """The lowest integer key."""
 
 
-class Span(msgspec.Struct, omit_defaults=True):
-    """The rows of a shard. `by`: what orders them. "odd" orders by the key and takes only the rows without a place in
-    the order of the field.
+class ShardSpan(msgspec.Struct, omit_defaults=True):
+    """The rows of a shard. `by`: the sort order. "odd" sorts by the key and takes only the rows without a usable cursor
+    value.
 
     `to`: the last position. `until`: the highest value of the field when the run was planned. `below`: the rows with
-    this value are in another shard. `latest`: times at or after this have no place; "": there are none. `apart`: the
-    rows without a place are in another shard. `group`: only these rows. `horizon`: see `UpperBound`.
+    this value are in another shard. `latest`: times at or after this are unusable; "": no limit. `apart`: the rows
+    without a usable value are in another shard. `group`: only these rows. `horizon`: see `UpperBound`.
     """
 
     by: Literal["key", "field", "odd"] = "key"
@@ -51,26 +60,30 @@ class Span(msgspec.Struct, omit_defaults=True):
     below: bool = False
     latest: str = ""
     apart: bool = False
-    group: Group | None = None
+    group: KeyGroup | None = None
     horizon: Any = None
 
 
 class UpperBound(NamedTuple):
     """Where an incremental run ends.
 
-    `value`: the highest cursor value to collect; None if there is none. `latest`: see `Span`. `horizon`: the cursor
-    must not rise above this value, although the run collects higher ones.
+    `value`: the highest cursor value to collect; None if there is none. `max_time`: see `ShardSpan`. `horizon`: the
+    cursor must not rise above this value, although the run collects higher ones.
     """
 
     value: Any
-    latest: str
+    max_time: str
     horizon: Any = None
 
 
-async def inspect_key(db: Database, relation: Relation) -> bool:
-    """Return whether the key is irregular (see `Relation.adapt`). Raises Permanent if the database cannot sort it."""
+async def has_irregular_key(db: Database, relation: Relation) -> bool:
+    """Return whether the key is irregular (see `Relation.adapt_order`). Raises Permanent if the database cannot sort
+    it.
+    """
     for column, key in zip(relation.key, relation.order, strict=True):
-        if key.max_length and await holds(db, relation, Condition(f"char_length({key.expression}) > {key.max_length}")):
+        if key.max_length and await has_row(
+            db, relation, SqlCondition(f"char_length({key.expression}) > {key.max_length}")
+        ):
             raise Permanent(
                 f"{relation.name}: the key {column.name} is longer than {key.max_length} characters in some rows, "
                 f"which {db.name} does not sort correctly; choose another key",
@@ -79,149 +92,165 @@ async def inspect_key(db: Database, relation: Relation) -> bool:
     for key in relation.order:
         if key.untyped and not relation.unique:
             texts, numbers = (
-                Condition(f"typeof({key.expression}) IN ({types})") for types in ("'text'", "'integer', 'real'")
+                SqlCondition(f"typeof({key.expression}) IN ({types})") for types in ("'text'", "'integer', 'real'")
             )
-            if await holds(db, relation, texts) and await holds(db, relation, numbers):
+            if await has_row(db, relation, texts) and await has_row(db, relation, numbers):
                 return True
-    tests = [Keyset(db, [key]).is_null(key) for key in relation.order if key.nullable]
-    return bool(tests) and await holds(db, relation, either(tests))
+    tests = [Keyset(db, [key]).where_null(key) for key in relation.order if key.nullable]
+    return bool(tests) and await has_row(db, relation, join_or(tests))
 
 
-async def plan_shards(db: Database, one: Relation, request: CollectRequest) -> list[ShardPlan]:
+async def plan_shards(db: Database, relation: Relation, request: CollectRequest) -> list[ShardPlan]:
     """Return the shards of a full run or a range run, without their keys."""
     if request.range is not None:
-        column = one.column(request.range.field)
-        span = msgspec.to_builtins(Span(by=_order(one, column)))
-        plans = [ShardPlan(key="", end=span, covers=covers) for covers in range_slices(request)]
-        if plans and is_native(column):
-            _conditions(db, column, request, Span(), plans[0].covers)  # refuses ends of another kind
+        column = relation.get_column(request.range.field)
+        span = msgspec.to_builtins(ShardSpan(by=_choose_order(relation, column)))
+        plans = [ShardPlan(key="", end=span, covers=covers) for covers in slice_range(request)]
+        if plans and is_natively_ordered(column):
+            _build_conditions(db, column, request, ShardSpan(), plans[0].covers)  # refuses ends of another kind
         return plans
-    cuts = itertools.pairwise(await _cuts(db, one, request))
+    cuts = itertools.pairwise(await _find_split_points(db, relation, request))
     return [ShardPlan(key="", start=start, end=end) for start, end in cuts]
 
 
-def _order(one: Relation, column: Column) -> Literal["key", "field"]:
-    return "field" if is_native(column) and one.ordered_by(column) else "key"
+def _choose_order(relation: Relation, column: Column) -> Literal["key", "field"]:
+    return "field" if is_natively_ordered(column) and relation.has_index_on(column) else "key"
 
 
 async def plan_incremental_shards(
-    db: Database, one: Relation, request: CollectRequest, bound: UpperBound, last: Note
-) -> tuple[list[ShardPlan], Boundary]:
-    """Return the shards of an incremental run. Their keys hold only flags. `last`: the previous run's note."""
+    db: Database, relation: Relation, request: CollectRequest, bound: UpperBound, last_state: BoundaryState
+) -> tuple[list[ShardPlan], BoundaryPlan]:
+    """Return the shards of an incremental run. Their keys hold only flags. `last_state`: that of the previous run."""
     since = request.since
     assert since is not None
-    column, boundary = one.column(since.field), Boundary(Note(), [])
+    column, boundary = relation.get_column(since.field), BoundaryPlan(BoundaryState(), [])
     if not since.keyed:
-        rows = await find_boundary_rows(db, one, request, bound.value, bound.latest)
-        boundary = plan_boundary(since, bound.value, rows, last)
-    span = Span(
+        rows = await find_boundary_rows(db, relation, request, bound.value, bound.max_time)
+        boundary = plan_boundary(since, bound.value, rows, last_state)
+    span = ShardSpan(
         by="odd" if bound.value is None else "key",
         until=bound.value,
         below=boundary.covers_bound,
-        latest=bound.latest,
-        apart=boundary.note.odd is not None,
+        latest=bound.max_time,
+        apart=boundary.state.null_cursor is not None,
         horizon=bound.horizon,
     )
-    if since.value is None or bound.value is None or _order(one, column) == "key":
-        cuts = itertools.pairwise(await _cuts(db, one, request))
+    if since.value is None or bound.value is None or _choose_order(relation, column) == "key":
+        cuts = itertools.pairwise(await _find_split_points(db, relation, request))
         spans = [(start, replace(span, to=end)) for start, end in cuts]
     else:
         spans = [(None, replace(span, by="field"))]
-        if not span.apart and await holds(db, one, unplaced(db, column, span.latest)):
+        if not span.apart and await has_row(db, relation, where_null_cursor(db, column, span.latest)):
             spans.append((None, replace(span, by="odd")))
     plans = [ShardPlan(key="", start=start, end=msgspec.to_builtins(span)) for start, span in spans]
-    for group in boundary.groups:  # a row with a NULL key may have joined the group after `inspect_key`
-        span = Span(until=bound.value, latest=bound.latest, group=group)
+    for group in boundary.groups:  # a row with a NULL key may have joined the group after `has_irregular_key`
+        span = ShardSpan(until=bound.value, latest=bound.max_time, group=group)
         plans.append(ShardPlan(key=IRREGULAR, end=msgspec.to_builtins(span)))
     return plans, boundary
 
 
-async def _cuts(db: Database, one: Relation, request: CollectRequest) -> list[Position]:
-    """The boundaries of about as many shards as the request wants.
+async def _find_split_points(db: Database, relation: Relation, request: CollectRequest) -> list[Position]:
+    """Find the boundaries of about as many shards as the request wants.
 
     They may name only the first column. The first boundary precedes all rows, so that a shard's progress can be shown.
     """
-    scan = Scan(db, one, one.order)
-    high = await scan.edge(last=True)
-    if high is None:
+    scan = KeysetScan(db, relation, relation.order)
+    last_position = await scan.find_edge(last=True)
+    if last_position is None:
         return [None, None]
-    low, top = _first(await scan.edge(last=False)), _first(high)
-    wanted = max(1, min(int(request.hints.get("shards") or 1), MAX_SHARDS))
-    if wanted > 1 and await _is_small(db, one):
-        wanted = 1
-    if type(low) is int and type(top) is int and one.order[0].arithmetic:
-        cuts = sorted({low - 1 + (top - low + 1) * part // wanted for part in range(1, wanted)})
-        return [low - 1 if low > LEAST else None, *(cut for cut in cuts if low <= cut < top), high]
+    low, top = _get_first_column(await scan.find_edge(last=False)), _get_first_column(last_position)
+    shard_count = max(1, min(int(request.hints.get("shards") or 1), MAX_SHARDS))
+    if shard_count > 1 and await _is_small(db, relation):
+        shard_count = 1
+    if type(low) is int and type(top) is int and relation.order[0].arithmetic:
+        cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
+        return [low - 1 if low > MIN_INTEGER_KEY else None, *(cut for cut in cuts if low <= cut < top), last_position]
     return [
         None,
-        *(await _quantiles(db, one, wanted) if (one.unique or one.indexes) and wanted > 1 else ()),
-        high,
+        *(
+            await _find_quantiles(db, relation, shard_count)
+            if (relation.unique or relation.indexes) and shard_count > 1
+            else ()
+        ),
+        last_position,
     ]
 
 
-def _first(position: Position) -> Any:
+def _get_first_column(position: Position) -> Any:
     return position[0] if isinstance(position, list) else position
 
 
-async def _is_small(db: Database, one: Relation) -> bool:
+async def _is_small(db: Database, relation: Relation) -> bool:
     async with db.transaction(read_only=True):
-        return not await db.rows(f"SELECT 1 FROM {one.source} LIMIT 1 OFFSET {SMALL}")
+        return not await db.fetch_rows(f"SELECT 1 FROM {relation.source} LIMIT 1 OFFSET {MIN_ROWS_TO_SHARD}")
 
 
-async def _quantiles(db: Database, one: Relation, wanted: int) -> list[Position]:
-    """Values of the first column of the key that cut the rows into about equal parts."""
-    keyset, total = Keyset(db, one.order[:1]), await Scan(db, one, one.order).count()
-    place = f"row_number() OVER (ORDER BY {keyset.order_by()}) AS place"
-    numbered = f"SELECT {one.order[0].select} AS cut, {place} FROM {one.source}"
-    chosen = f"place % {max(1, total // wanted)} = 0 AND place < {total}"
+async def _find_quantiles(db: Database, relation: Relation, shard_count: int) -> list[Position]:
+    """Find values of the first column of the key that cut the rows into about equal parts."""
+    keyset, total = Keyset(db, relation.order[:1]), await KeysetScan(db, relation, relation.order).count_rows()
+    row_number = f"row_number() OVER (ORDER BY {keyset.build_order_by()}) AS place"
+    numbered = f"SELECT {relation.order[0].select} AS cut, {row_number} FROM {relation.source}"
+    chosen = f"place % {max(1, total // shard_count)} = 0 AND place < {total}"
     statement = f"SELECT cut FROM ({numbered}) AS numbered WHERE {chosen} ORDER BY place"
     async with db.transaction(read_only=True):
-        page = await db.page(statement, (), (), sys.maxsize)
+        page = await db.fetch_page(statement, (), (), sys.maxsize)
     return [cut for cut, _ in itertools.groupby(map(keyset.to_position, page.rows))]
 
 
-def scan(
-    db: Database, one: Relation, context: CollectContext
-) -> tuple[Scan, Position, Callable[[list[Record]], Sifted]]:
-    """Reads the rows of a shard: the scan, its last position, and what becomes of the rows."""
+def prepare_scan(
+    db: Database, relation: Relation, context: CollectContext
+) -> tuple[KeysetScan, Position, Callable[[list[Record]], FilterResult]]:
+    """Return the scan of a shard, its last position, and the filter for its rows."""
     request, shard = context.request, context.shard
-    selects = request.range or request.since
-    if selects is None:
-        return Scan(db, one, one.order), shard.end, Sifted
-    span, column = msgspec.convert(shard.end, Span), one.column(selects.field)
-    native = is_native(column)
+    selector = request.range or request.since
+    if selector is None:
+        return KeysetScan(db, relation, relation.order), shard.end, FilterResult
+    span, column = msgspec.convert(shard.end, ShardSpan), relation.get_column(selector.field)
+    native = is_natively_ordered(column)
     row_filter = RowFilter(
         context,
         column if native else None,
         until=span.until,
         below=span.below,
-        latest=span.latest,
-        apart=span.apart,
-        only_odd=span.by == "odd",
+        max_time=span.latest,
+        skip_null_cursors=span.apart,
+        only_null_cursors=span.by == "odd",
         horizon=span.horizon,
     )
     if (group := span.group) is not None:
-        rows = Scan(db, one, one.order, narrow_to_group(db, one, column, group, span.latest), group.key_test())
-        return rows, None, functools.partial(row_filter.sift_group, group.value)
-    order = [replace(db.sort_key(column), nullable=False), *one.order] if span.by == "field" else one.order
-    where = _conditions(db, column, request, span, shard.covers) if native else []
-    return Scan(db, one, order, where), span.to, Sifted if native and request.range else row_filter.sift
+        rows = KeysetScan(
+            db,
+            relation,
+            relation.order,
+            narrow_to_group(db, relation, column, group, span.latest),
+            group.build_key_filter(),
+        )
+        return rows, None, functools.partial(row_filter.filter_group, group.value)
+    order = (
+        [replace(db.build_sort_key(column), nullable=False), *relation.order] if span.by == "field" else relation.order
+    )
+    where = _build_conditions(db, column, request, span, shard.covers) if native else []
+    return (
+        KeysetScan(db, relation, order, where),
+        span.to,
+        FilterResult if native and request.range else row_filter.filter_records,
+    )
 
 
-def _conditions(
-    db: Database, column: Column, request: CollectRequest, span: Span, covers: tuple[Any, Any] | None
-) -> list[Condition]:
+def _build_conditions(
+    db: Database, column: Column, request: CollectRequest, span: ShardSpan, covers: tuple[Any, Any] | None
+) -> list[SqlCondition]:
     if covers is not None:
-        return [compared(db, column, ">=", covers[0]), compared(db, column, "<", covers[1])]
+        return [build_comparison(db, column, ">=", covers[0]), build_comparison(db, column, "<", covers[1])]
     if span.by == "odd":
-        return [unplaced(db, column, span.latest)]
-    parts = [is_known(column)]
+        return [where_null_cursor(db, column, span.latest)]
+    parts = [where_not_null(column)]
     if span.until is not None:
-        parts.append(compared(db, column, "<" if span.below else "<=", span.until))
+        parts.append(build_comparison(db, column, "<" if span.below else "<=", span.until))
     if request.since is not None and request.since.value is not None:
-        parts.append(compared(db, column, ">=" if request.since.inclusive else ">", request.since.value))
-    elif span.latest and column.kind in INSTANTS:
-        parts.append(compared(db, column, ">=", EARLIEST))
+        parts.append(build_comparison(db, column, ">=" if request.since.inclusive else ">", request.since.value))
+    elif span.latest and column.kind in TIME_KINDS:
+        parts.append(build_comparison(db, column, ">=", MIN_CURSOR_TIME))
     if span.by == "field" or span.apart:
         return parts
-    return [either([unplaced(db, column, span.latest), both(parts)])]
+    return [join_or([where_null_cursor(db, column, span.latest), join_and(parts)])]

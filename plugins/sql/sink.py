@@ -41,23 +41,23 @@ from collect_node.plugin.options import (
 )
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
-from plugins.sql.columns import Fitter
-from plugins.sql.connection import SqlOptions, connected, paths
-from plugins.sql.database import KIND, KINDS, Database
-from plugins.sql.ownership import Ownership
-from plugins.sql.publish import Publisher
-from plugins.sql.state import HELD, POSITIONS, SHOWN, TARGETS, State, Stored
-from plugins.sql.transfer import erase
+from plugins.sql.columns import SchemaManager
+from plugins.sql.connection import SqlOptions, connect_database, paths
+from plugins.sql.database import KIND_PATTERN, KINDS, Database
+from plugins.sql.ownership import TableOwnership
+from plugins.sql.publish import SqlPublisher
+from plugins.sql.state import POSITIONS, PUBLISHED, STAGED, TARGETS, ShardCheckpoint, StateTables
+from plugins.sql.transfer import erase_rows
 from plugins.sql.url import load_dialects
-from plugins.sql.verify import Verifier
-from plugins.sql.writer import OnDelete, Pending, Refusal, Writer
+from plugins.sql.verify import SqlVerifier
+from plugins.sql.writer import OnDelete, PendingRecords, RefusedWrite, ShardWriter
 
-STREAM = "{stream}"
-MOST = 20_000
+STREAM_PLACEHOLDER = "{stream}"
+MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
-LARGE = 8 << 20
+MAX_BYTES_PER_COMMIT = 8 << 20
 """The sink also asks for a commit at this many bytes of JSON."""
-TRIES = 5
+MAX_COMMIT_ATTEMPTS = 5
 """Attempts at a commit that conflicts with other transactions."""
 
 
@@ -99,7 +99,7 @@ class SqlSinkOptions(SqlOptions):
         if not (self.schema or "").isprintable():
             raise InvalidOption("schema", "contains a control character", remedy="remove it")
         for kind in self.types.values():
-            if not KIND.fullmatch(kind):
+            if not KIND_PATTERN.fullmatch(kind):
                 raise InvalidOption(
                     "types",
                     f"has no type {kind!r}",
@@ -119,56 +119,56 @@ class SqlSink(Sink[SqlSinkOptions]):
     modes = frozenset({"upsert", "append", "replace"})
     list_paths = staticmethod(paths)
     refuses_at_commit = True
-    _writer: Writer
+    _writer: ShardWriter
 
     def __init__(self) -> None:
         self._db: Database | None = None
-        self._pending: dict[str, Pending] = {}
+        self._pending: dict[str, PendingRecords] = {}
         self._count = self._size = 0
 
     @property
     def needs_commit(self) -> bool:
-        return self._count >= MOST or self._size >= LARGE
+        return self._count >= MAX_ROWS_PER_COMMIT or self._size >= MAX_BYTES_PER_COMMIT
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        """Raises Permanent if a newer run of the task has already opened the table."""
+        """Raise Permanent if a newer run of the task has already opened the table."""
         if context.mode == "upsert" and not context.key:
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
         self._context = context
-        db = await self._connected(context.task)
+        db = await self._ensure_connected(context.task)
         await self._restart_emptied_upsert(context)
         async with db.transaction():
-            published = await self._state.open(context)
+            published = await self._state.claim_target(context)
             as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
             starts_over = decide_publication(as_append, published) is Publication.REPLACE
             staged = context.mode != "upsert" or starts_over
-            self._place = HELD if staged else SHOWN
-            stored = await self._state.stored(context.run, context.shard)
+            self._status = STAGED if staged else PUBLISHED
+            stored = await self._state.read_checkpoint(context.run, context.shard)
             if stored is None:
-                stored = Stored()
-                await self._state.store(context.run, context.shard, stored, self._place)
+                stored = ShardCheckpoint()
+                await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
         if not staged:
             await db.enforce_constraints()
-        self._writer = Writer(
+        self._writer = ShardWriter(
             db,
             self._state,
-            self._fitter,
+            self._schemas,
             self._ownership,
             context,
             staged=staged,
             replaces=context.replaces or starts_over,
-            several=STREAM in self.options.table,
+            table_per_stream=STREAM_PLACEHOLDER in self.options.table,
             on_delete=self.options.on_delete,
         )
-        if STREAM not in self.options.table:
-            await self._writer.destination(self.options.table)
-        return Checkpoint(stored.position, stored.records, stored.high)
+        if STREAM_PLACEHOLDER not in self.options.table:
+            await self._writer.open_destination(self.options.table)
+        return Checkpoint(stored.position, stored.records, stored.max_cursor)
 
     async def write(self, batch: Batch) -> None:
-        size = self._writer.check(batch.records)
-        if STREAM in self.options.table and not batch.stream:
+        size = self._writer.validate_records(batch.records)
+        if STREAM_PLACEHOLDER in self.options.table and not batch.stream:
             raise Permanent("the records have no stream to name the table; set `stream` in [source]", code="options")
-        name = self.options.table.replace(STREAM, batch.stream)
+        name = self.options.table.replace(STREAM_PLACEHOLDER, batch.stream)
         if not _is_table_name(name):
             raise Permanent(
                 f"the stream {batch.stream!r} gives the invalid table name {name!r}; leave the stream out, or put a "
@@ -177,113 +177,117 @@ class SqlSink(Sink[SqlSinkOptions]):
             )
         if batch.fields and not batch.records and batch.start == batch.end:
             await self._writer.create_empty(name, batch.fields)
-        pending = self._pending.setdefault(name, Pending())
+        pending = self._pending.setdefault(name, PendingRecords())
         pending.records += batch.records
         pending.fields.update(batch.fields)
         self._count += len(batch.records)
         self._size += size
 
     async def check_batch(self, batch: Batch) -> None:
-        self._writer.check(batch.records)
+        self._writer.validate_records(batch.records)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        """Raises RecordsRefused if the database refuses rows. The next call then stores the other records."""
+        """Raise RecordsRefused if the database refuses rows. The next call then stores the other records."""
         if not self._count and is_same_position(to.position, expected):
             return
         conflicts, search = 0, False
         while True:
             try:
-                await self._commit(expected, to, search=search)
+                await self._try_commit(expected, to, search=search)
             except _RolledBack as rolled_back:
-                if search and not await self._writer.widen(rolled_back.refusals):
-                    raise self._discard(rolled_back.refusals) from None
+                if search and not await self._writer.widen_columns(rolled_back.refusals):
+                    raise self._discard_refused(rolled_back.refusals) from None
                 search = not search
             except CollectError as error:
                 conflicts += 1
-                if error.code != "conflict" or conflicts == TRIES:
-                    self._clear()
+                if error.code != "conflict" or conflicts == MAX_COMMIT_ATTEMPTS:
+                    self._clear_pending()
                     raise
                 await asyncio.sleep(random.uniform(0, 0.1 * conflicts))
             else:
-                self._clear()
+                self._clear_pending()
                 return
 
     async def publish(self, run: RunSummary) -> None:
-        db = await self._connected(run.task)
-        await Publisher(
-            db, self._state, self._fitter, self._ownership, run=run, on_delete=self.options.on_delete
+        db = await self._ensure_connected(run.task)
+        await SqlPublisher(
+            db, self._state, self._schemas, self._ownership, run=run, on_delete=self.options.on_delete
         ).publish()
 
     async def read_history(self, task: str) -> SinkHistory:
-        return await (await self._verifier(task)).read_history()
+        return await (await self._create_verifier(task)).read_history()
 
     async def write_identity(self, task: str, identity: str) -> None:
-        await (await self._verifier(task)).write_identity(identity)
+        await (await self._create_verifier(task)).write_identity(identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
-        return await (await self._verifier(task)).verify_published(accept=accept)
+        return await (await self._create_verifier(task)).verify_published(accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         await self._restart_emptied_upsert(context)
-        return await (await self._verifier(context.task)).verify_shards(context, shards, discard=discard)
+        return await (await self._create_verifier(context.task)).verify_shards(context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
-        return await erase(await self._connected(erasure.task), self._state, self._fitter, erasure)
+        return await erase_rows(await self._ensure_connected(erasure.task), self._state, self._schemas, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        await self._connected(erasure.task)
-        rows = await self._state.rows(POSITIONS, "position, high")
+        await self._ensure_connected(erasure.task)
+        rows = await self._state.select_rows(POSITIONS, "position, high")
         stored = ([msgspec.json.decode(text or "null") for text in row] for row in rows)
         return [f"the table {POSITIONS}"] if any(erasure.occurs_in_checkpoint(*row) for row in stored) else []
 
     async def shutdown(self) -> None:
-        self._clear()
+        self._clear_pending()
         if self._db is not None:
             await self._db.close()
             self._db = None
 
     async def _restart_emptied_upsert(self, context: SinkContext) -> None:
-        verifier = await self._verifier(context.task)
+        verifier = await self._create_verifier(context.task)
         await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
 
-    async def _verifier(self, task: str) -> Verifier:
-        return Verifier(await self._connected(task), self._state, self._fitter)
+    async def _create_verifier(self, task: str) -> SqlVerifier:
+        return SqlVerifier(await self._ensure_connected(task), self._state, self._schemas)
 
-    async def _connected(self, task: str) -> Database:
+    async def _ensure_connected(self, task: str) -> Database:
         if self._db is None:
             options = self.options
-            self._db = await connected(self.context, target=f"{options.schema or ''}.{options.table}")
-            self._state = State(self._db, options.schema, task, options.table)
-            self._fitter = Fitter(self._db, options.schema, options.types)
-            self._ownership = Ownership(self._db, self._state, self._fitter, task)
-            await self._state.prepare()
-            await self._ownership.load()
+            self._db = await connect_database(self.context, target=f"{options.schema or ''}.{options.table}")
+            self._state = StateTables(self._db, options.schema, task, options.table)
+            self._schemas = SchemaManager(self._db, options.schema, options.types)
+            self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
+            await self._state.ensure_tables()
+            await self._ownership.load_claims()
         return self._db
 
-    async def _commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
+    async def _try_commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
         """Store records and position in one transaction. `search`: find each row that the database refuses.
 
         A search excludes the other shards. MySQL keeps the locks of statements that were undone, and these would make
         the shards wait for each other.
         """
-        context, state, db = self._context, self._state, await self._connected(self._context.task)
-        writes = [write for name, some in self._pending.items() for write in await self._writer.prepare(name, some)]
+        context, state, db = self._context, self._state, await self._ensure_connected(self._context.task)
+        writes = [
+            write
+            for name, pending in self._pending.items()
+            for write in await self._writer.prepare_writes(name, pending)
+        ]
         async with db.transaction():
             if search:
-                await state.rows(TARGETS, "run", db.lock)
-            await state.fence(context)
-            found = await state.stored(context.run, context.shard) or Stored()
+                await state.select_rows(TARGETS, "run", db.for_update)
+            await state.check_fence(context)
+            found = await state.read_checkpoint(context.run, context.shard) or ShardCheckpoint()
             if not is_same_position(found.position, expected):
                 raise PositionMoved(found.position)
             await db.check_immediately()
             if refusals := await self._writer.write(writes, search=search):
                 raise _RolledBack(refusals)
-            stored = Stored(to.position, found.records + self._count, to.max_cursor)
-            await state.store(context.run, context.shard, stored, self._place)
+            stored = ShardCheckpoint(to.position, found.records + self._count, to.max_cursor)
+            await state.write_checkpoint(context.run, context.shard, stored, self._status)
 
-    def _discard(self, refusals: Sequence[Refusal]) -> RecordsRefused:
+    def _discard_refused(self, refusals: Sequence[RefusedWrite]) -> RecordsRefused:
         """Remove the refused records from those that wait for the commit."""
         reasons = {id(write.records[0]): error for write, error in refusals}
         errors = []
@@ -294,14 +298,14 @@ class SqlSink(Sink[SqlSinkOptions]):
         self._count -= len(errors)
         return RecordsRefused(errors)
 
-    def _clear(self) -> None:
+    def _clear_pending(self) -> None:
         self._pending, self._count, self._size = {}, 0, 0
 
 
 class _RolledBack(Exception):
     """Ends a transaction in which the database has refused rows."""
 
-    def __init__(self, refusals: Sequence[Refusal]) -> None:
+    def __init__(self, refusals: Sequence[RefusedWrite]) -> None:
         self.refusals = refusals
 
 

@@ -8,8 +8,8 @@ changed while the run was reading, and the next run collects them. Otherwise the
 after they were read.
 
 Shard keys begin with a number. If the run reads several tables, the table follows: `0003-orders`. Letters after the
-number record how the plan ordered the rows (see `Relation.adapt`), because all shards must use that same order: `n` if
-the key is irregular, and `i` if it follows the directions and collations of its index.
+number record how the plan ordered the rows (see `Relation.adapt_order`), because all shards must use that same order:
+`n` if the key is irregular, and `i` if it follows the directions and collations of its index.
 """
 
 import fnmatch
@@ -35,31 +35,31 @@ from collect_node.plugin import (
     ordering,
 )
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from plugins.boundary import Note, find_future_limit
+from plugins.boundary import BoundaryState, find_future_limit
 from plugins.sql import relation
-from plugins.sql.choice import INSTANTS, is_native
-from plugins.sql.connection import HARMLESS, SqlOptions, connected, paths
+from plugins.sql.choice import TIME_KINDS, is_natively_ordered
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, paths
 from plugins.sql.cursor_boundary import find_max_value
-from plugins.sql.database import VALUE, Database
+from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.horizon import PendingBound, find_horizon
 from plugins.sql.relation import Relation
 from plugins.sql.shards import (
     INDEX_ORDER,
     IRREGULAR,
     UpperBound,
-    inspect_key,
+    has_irregular_key,
     plan_incremental_shards,
     plan_shards,
-    scan,
+    prepare_scan,
 )
 
-PENDING = ""
-"""The name of the note that holds a `PendingBound`. The other notes have the names of tables."""
-LOWEST = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
+PENDING_BOUND_KEY = ""
+"""The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
+MIN_CURSORS = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
 """Cursors below any value that an open transaction may write."""
-SAMPLED = 20
+SIZE_SAMPLE_RECORDS = 20
 """Records sampled to estimate the size of a batch."""
-_PLAIN = re.compile(r"[A-Za-z0-9._-]{1,50}")
+_SAFE_NAME = re.compile(r"[A-Za-z0-9._-]{1,50}")
 
 
 class SqlSourceOptions(SqlOptions):
@@ -89,7 +89,7 @@ class SqlSourceOptions(SqlOptions):
             raise InvalidOption("table", "needs exactly one of table, schema and query", remedy="give one of them")
         if self.query is not None and not self.key:
             raise InvalidOption("key", "is missing", remedy="name a column of the query that orders its rows")
-        if VALUE in (self.query or "") + (self.table or "") + (self.schema or ""):
+        if PLACEHOLDER in (self.query or "") + (self.table or "") + (self.schema or ""):
             raise InvalidOption("query" if self.query else "table", "contains a NUL character", remedy="remove it")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
@@ -98,11 +98,11 @@ class SqlSourceOptions(SqlOptions):
             yield report_ignored("exclude", "with table or query", "collect a whole schema")
 
     @property
-    def keys(self) -> list[str]:
+    def key_columns(self) -> list[str]:
         return [self.key] if isinstance(self.key, str) and self.key else [*self.key]
 
     @property
-    def several(self) -> bool:
+    def is_whole_schema(self) -> bool:
         return self.query is None and self.table is None
 
 
@@ -110,7 +110,7 @@ class SqlSource(Source[SqlSourceOptions]):
     """Tables, views and queries of MySQL, MariaDB, PostgreSQL and SQLite."""
 
     modes = frozenset({"full", "incremental", "range"})
-    operational_options = HARMLESS
+    operational_options = OPERATIONAL_OPTIONS
     default_batch_records = 500  # more do not fit into the cache of a core
     list_paths = staticmethod(paths)
 
@@ -121,175 +121,183 @@ class SqlSource(Source[SqlSourceOptions]):
 
     async def warm_up(self) -> None:
         """Load the driver, and wake a server that sleeps."""
-        await self._connected()
+        await self._ensure_connected()
 
     async def check_connection(self) -> None:
         """Connect, and look for the tables and columns."""
-        await self._relations()
+        await self._describe_relations()
 
     async def discover(self) -> list[Stream]:
         """The tables of the schema."""
-        db, schema = await self._connected(), self.options.schema
+        db, schema = await self._ensure_connected(), self.options.schema
         streams = []
-        for name, records in (await db.tables(schema)).items():
-            found = await db.table(schema, name)
-            if found is not None:
-                fields = {column.name: column.kind or "any" for column in found.columns.values()}
-                streams.append(Stream(name=name, fields=fields, key=found.key, records=records))
+        for name, records in (await db.list_tables(schema)).items():
+            table = await db.describe_table(schema, name)
+            if table is not None:
+                fields = {column.name: column.kind or "any" for column in table.columns.values()}
+                streams.append(Stream(name=name, fields=fields, key=table.key, records=records))
         return streams
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        relations = await self._relations()
-        if self.options.several:
-            _check_several(relations, request)
-        db = await self._connected()
+        relations = await self._describe_relations()
+        if self.options.is_whole_schema:
+            _check_multi_table(relations, request)
+        db = await self._ensure_connected()
         bound = None if request.since is None else await self._find_bound(relations, request, request.since)
         plans: list[ShardPlan] = []
-        for one in relations:
-            irregular, index_order = await inspect_key(db, one), one.key_index is not None
-            adapted = one.adapt(irregular=irregular, index_order=index_order)
-            suffix = INDEX_ORDER * index_order + (f"-{_mark(one.name)}" if self.options.several else "")
+        for table in relations:
+            irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
+            adapted = table.adapt_order(irregular=irregular, index_order=index_order)
+            suffix = INDEX_ORDER * index_order + (
+                f"-{_make_table_label(table.name)}" if self.options.is_whole_schema else ""
+            )
             for plan in await self._plan_relation(adapted, request, bound):
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{suffix}"
                 plans.append(msgspec.structs.replace(plan, key=key))
         return plans
 
-    async def _plan_relation(self, one: Relation, request: CollectRequest, bound: UpperBound | None) -> list[ShardPlan]:
-        db = await self._connected()
+    async def _plan_relation(
+        self, table: Relation, request: CollectRequest, bound: UpperBound | None
+    ) -> list[ShardPlan]:
+        db = await self._ensure_connected()
         if bound is None or request.since is None:
-            return await plan_shards(db, one, request)
-        last = msgspec.convert(request.source_state.get(one.name, ()), Note)
-        plans, boundary = await plan_incremental_shards(db, one, request, bound, last)
-        if boundary.note != last:
-            self.source_state[one.name] = msgspec.to_builtins(boundary.note)
+            return await plan_shards(db, table, request)
+        last = msgspec.convert(request.source_state.get(table.name, ()), BoundaryState)
+        plans, boundary = await plan_incremental_shards(db, table, request, bound, last)
+        if boundary.state != last:
+            self.source_state[table.name] = msgspec.to_builtins(boundary.state)
         if boundary.unidentified:
-            await self.context.alert(boundary.describe_loss(one.name, request.since.field), critical=True)
+            await self.context.alert(boundary.describe_loss(table.name, request.since.field), critical=True)
         return plans
 
     async def _find_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
         """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
-        db, latest = await self._connected(), find_future_limit(self.context.clock())
+        db, max_time = await self._ensure_connected(), find_future_limit(self.context.clock())
         values = []
-        for one in relations:
-            paged = not is_native(one.column(since.field))  # then the search pages through the rows by their key
-            adapted = one.adapt(irregular=paged and await inspect_key(db, one), index_order=True)
-            values.append(await find_max_value(db, adapted, request, since, latest))
+        for table in relations:
+            paged = not is_natively_ordered(
+                table.get_column(since.field)
+            )  # then the search pages through the rows by their key
+            adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
+            values.append(await find_max_value(db, adapted, request, since, max_time))
         top = functools.reduce(ordering.pick_higher, values)
         if top is None:
-            return UpperBound(since.value, latest)
-        pending = msgspec.convert(request.source_state.get(PENDING), PendingBound | None)
-        horizon = await find_horizon(db, [one.source for one in relations], top, pending)
+            return UpperBound(since.value, max_time)
+        pending = msgspec.convert(request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
+        horizon = await find_horizon(db, [table.source for table in relations], top, pending)
         if (still_pending := horizon and horizon.pending) != pending:
-            self.source_state[PENDING] = msgspec.to_builtins(still_pending)
+            self.source_state[PENDING_BOUND_KEY] = msgspec.to_builtins(still_pending)
         if horizon is None:
-            return UpperBound(top, latest)
+            return UpperBound(top, max_time)
         safe = ordering.pick_higher(since.value, horizon.value)
         if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
-            safe = LOWEST.get((ordering.to_sort_key(top) or [0])[0]) if safe is None else safe
+            safe = MIN_CURSORS.get((ordering.to_sort_key(top) or [0])[0]) if safe is None else safe
             if safe is not None:
-                return UpperBound(top, latest, horizon=safe)
+                return UpperBound(top, max_time, horizon=safe)
         if safe == since.value and ordering.build_cursor_filter(safe)(top):
             await self.context.alert(
-                f"{db.where}: new rows are not collected until open transactions end (process ids: "
+                f"{db.label}: new rows are not collected until open transactions end (process ids: "
                 f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}"
             )
-        return UpperBound(safe, latest)
+        return UpperBound(safe, max_time)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """If the shard selects rows, a batch may have no records and only move the position."""
         flags = context.shard.key.partition("-")[0]
-        one = (await self._relation_of(context.shard.key)).adapt(
+        table = (await self._describe_shard_relation(context.shard.key)).adapt_order(
             irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags
         )
-        rows, end, sift = scan(await self._connected(), one, context)
-        fields = {name: column.kind for name, column in one.columns.items() if column.kind}
+        rows, end, filter_rows = prepare_scan(await self._ensure_connected(), table, context)
+        fields = {name: column.kind for name, column in table.columns.items() if column.kind}
         position = context.resume
         low = context.shard.start if position is None else position
-        async for portion in rows.portions(low, end, context.batch_records):
-            sifted = sift(portion.records)
+        async for chunk in rows.read_chunks(low, end, context.batch_records):
+            filtered = filter_rows(chunk.records)
             yield Batch(
-                stream=self.options.stream or one.name,
-                records=sifted.records,
+                stream=self.options.stream or table.name,
+                records=filtered.records,
                 start=position,
-                end=portion.end,
-                bytes=_size(portion.records),
-                rejected=[*portion.rejected, *sifted.rejected],
-                dropped=sifted.dropped,
-                max_cursor=sifted.high,
+                end=chunk.end,
+                bytes=_estimate_bytes(chunk.records),
+                rejected=[*chunk.rejected, *filtered.rejected],
+                dropped=filtered.dropped,
+                max_cursor=filtered.max_cursor,
                 fields=fields,
             )
-            position = portion.end
+            position = chunk.end
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
-            fields = {name: column.kind for name, column in one.columns.items()}
-            yield Batch(self.options.stream or one.name, [], None, None, fields=fields)
+            fields = {name: column.kind for name, column in table.columns.items()}
+            yield Batch(self.options.stream or table.name, [], None, None, fields=fields)
 
     async def shutdown(self) -> None:
         if self._db is not None:
             await self._db.close()
             self._db = None
 
-    async def _connected(self) -> Database:
+    async def _ensure_connected(self) -> Database:
         if self._db is None:
-            self._db = await connected(self.context)
+            self._db = await connect_database(self.context)
         return self._db
 
-    async def _relations(self) -> list[Relation]:
-        """Everything that the options name."""
-        options, db = self.options, await self._connected()
+    async def _describe_relations(self) -> list[Relation]:
+        """Describe the query or the tables that the options name."""
+        options, db = self.options, await self._ensure_connected()
         if options.query is not None:
-            return [await relation.query(db, options.query, options.keys)]
+            return [await relation.describe_query(db, options.query, options.key_columns)]
         if options.table is not None:
-            return [await relation.table(db, options.schema, options.table, options.keys)]
-        names = [name for name in await db.tables(options.schema) if not _excluded(name, options.exclude)]
+            return [await relation.describe_table(db, options.schema, options.table, options.key_columns)]
+        names = [name for name in await db.list_tables(options.schema) if not _is_excluded(name, options.exclude)]
         if not names:
-            raise Permanent(f"{db.where}: the schema {options.schema!r} has no tables", code="source-missing")
-        return [await self._table_of_schema(name) for name in names]
+            raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
+        return [await self._describe_schema_table(name) for name in names]
 
-    async def _table_of_schema(self, name: str) -> Relation:
-        """Tables that inherit from this one are collected on their own, so their rows are left out here."""
+    async def _describe_schema_table(self, name: str) -> Relation:
+        """Describe a table without the rows of its child tables, which are collected on their own."""
         options = self.options
-        return await relation.table(await self._connected(), options.schema, name, options.keys, children=False)
+        return await relation.describe_table(
+            await self._ensure_connected(), options.schema, name, options.key_columns, children=False
+        )
 
-    async def _relation_of(self, shard: str) -> Relation:
-        """What the shard with this key reads."""
-        options, db = self.options, await self._connected()
-        if not options.several:
-            return (await self._relations())[0]
-        mark = shard.partition("-")[2]
-        for name in await db.tables(options.schema):
-            if _mark(name) == mark:
-                return await self._table_of_schema(name)
-        raise Permanent(f"{db.where}: the table of shard {shard} is gone", code="source-changed")
+    async def _describe_shard_relation(self, shard: str) -> Relation:
+        """Describe the table or query that the shard with this key reads."""
+        options, db = self.options, await self._ensure_connected()
+        if not options.is_whole_schema:
+            return (await self._describe_relations())[0]
+        label = shard.partition("-")[2]
+        for name in await db.list_tables(options.schema):
+            if _make_table_label(name) == label:
+                return await self._describe_schema_table(name)
+        raise Permanent(f"{db.label}: the table of shard {shard} is gone", code="source-changed")
 
 
-def _check_several(relations: list[Relation], request: CollectRequest) -> None:
-    """Raises Permanent if one cursor or range cannot stand for several tables."""
+def _check_multi_table(relations: list[Relation], request: CollectRequest) -> None:
+    """Raise Permanent if one cursor or range cannot stand for several tables."""
     if request.range is not None:
         raise Permanent("a range of several tables cannot be recorded; set table, in one task for each", code="range")
     if request.since is None:
         return
     field = request.since.field
-    for one in relations:
-        if one.column(field).kind not in INSTANTS:
+    for table in relations:
+        if table.get_column(field).kind not in TIME_KINDS:
             raise Permanent(
-                f"{one.name}: the field {field!r} is not a time, so one cursor cannot serve several tables; "
+                f"{table.name}: the field {field!r} is not a time, so one cursor cannot serve several tables; "
                 "exclude this table, or set table, in one task for each",
                 code="field",
             )
 
 
-def _excluded(name: str, patterns: Sequence[str]) -> bool:
+def _is_excluded(name: str, patterns: Sequence[str]) -> bool:
     return any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)
 
 
-def _mark(table: str) -> str:
-    """Names a table in the key of a shard."""
-    return table if _PLAIN.fullmatch(table) else hashlib.blake2b(table.encode(), digest_size=8).hexdigest()
+def _make_table_label(table: str) -> str:
+    """Return the text that names a table in the key of a shard."""
+    return table if _SAFE_NAME.fullmatch(table) else hashlib.blake2b(table.encode(), digest_size=8).hexdigest()
 
 
-def _size(records: list[Record]) -> int:
-    """About how many bytes the records have, from a few of them."""
+def _estimate_bytes(records: list[Record]) -> int:
+    """Estimate the size of the records as JSON, from a sample."""
     if not records:
         return 0
-    some = records[:: -(-len(records) // SAMPLED)]
-    return len(msgspec.json.encode(some)) * len(records) // len(some)
+    sample = records[:: -(-len(records) // SIZE_SAMPLE_RECORDS)]
+    return len(msgspec.json.encode(sample)) * len(records) // len(sample)

@@ -25,7 +25,7 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Position, SinkContext
 from plugins.positions import encode_position
 from plugins.runs import rank_run
-from plugins.sql.database import VALUE, Database, Row
+from plugins.sql.database import PLACEHOLDER, Database, Row
 
 TARGETS, POSITIONS, TABLES = "_collect_targets", "_collect_positions", "_collect_tables"
 COUNTS, IDENTITIES = "_collect_counts", "_collect_identities"
@@ -39,153 +39,160 @@ _COLUMNS = {
     COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
     IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
 }
-SHARD = "_collect_shard"
+SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
-HELD, MOVING, SHOWN = range(3)
+STAGED, MOVING, PUBLISHED = range(3)
 """Where the records of a shard are: in a staging table, on their way, or in the user's table."""
-TRIES = 5
+MAX_CREATE_ATTEMPTS = 5
 """Attempts to create the tables."""
-PORTION = 500
+SHARDS_PER_STATEMENT = 500
 """Shards that one statement names."""
 
 
-class Stored(NamedTuple):
-    """What a shard has stored. `position` None: nothing yet."""
+class ShardCheckpoint(NamedTuple):
+    """The checkpoint of a shard. `position` is None before its first commit."""
 
     position: Position = None
     records: int = 0
-    high: Any = None
+    max_cursor: Any = None
 
 
-class State:
-    """The state of one task at one target. Its methods need a transaction, except `prepare`."""
+class StateTables:
+    """The state of one task at one target. Its methods need a transaction, except `ensure_tables`."""
 
     def __init__(self, db: Database, schema: str | None, task: str, target: str) -> None:
         self._db = db
-        self._own = {"task": task, "target": target}
-        self.places = {name: db.quoted(*filter(None, [schema, name])) for name in _COLUMNS}
+        self._scope = {"task": task, "target": target}
+        self.quoted_names = {name: db.quote_name(*filter(None, [schema, name])) for name in _COLUMNS}
 
-    async def prepare(self) -> None:
+    async def ensure_tables(self) -> None:
         """Create the tables if they are missing. Other shards may do so at the same moment."""
-        for last in (*[False] * TRIES, True):
+        for last in (*[False] * MAX_CREATE_ATTEMPTS, True):
             try:
-                await self._db.rows(f"SELECT 1 FROM {self.places[IDENTITIES]} LIMIT 0")
+                await self._db.fetch_rows(f"SELECT 1 FROM {self.quoted_names[IDENTITIES]} LIMIT 0")
             except Permanent as error:
                 if error.code != "source-missing" or last:
                     raise
             else:
                 return
             with contextlib.suppress(CollectError):
-                await self._create()
+                await self._create_tables()
 
-    async def _create(self) -> None:
+    async def _create_tables(self) -> None:
         for name, columns in _COLUMNS.items():
             kinds = {kind: self._db.types[kind] for kind in ("name", "text", "integer")}
-            await self._db.define(f"CREATE TABLE IF NOT EXISTS {self.places[name]} ({columns.format(**kinds)})")
+            await self._db.execute_ddl(
+                f"CREATE TABLE IF NOT EXISTS {self.quoted_names[name]} ({columns.format(**kinds)})"
+            )
 
-    async def open(self, context: SinkContext) -> tuple[int, str] | None:
+    async def claim_target(self, context: SinkContext) -> tuple[int, str] | None:
         """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
-        await self.put(TARGETS, {}, "task", "target")  # so that there is a row to lock
-        [row] = await self.rows(TARGETS, "generation, run, published_generation, published", self._db.lock)
+        await self.upsert_row(TARGETS, {}, "task", "target")  # so that there is a row to lock
+        [row] = await self.select_rows(TARGETS, "generation, run, published_generation, published", self._db.for_update)
         if row[1] is not None and rank_run(*row[:2]) > rank_run(context.generation, context.run):
-            raise _superseded(context.run, row[1])
-        await self.put(TARGETS, {"generation": context.generation, "run": context.run}, "task", "target")
+            raise _build_superseded_error(context.run, row[1])
+        await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run}, "task", "target")
         return None if row[3] is None else (row[2], row[3])
 
-    async def claim(self, name: str) -> None:
-        """Raises Permanent if another task fills the table. Without a key, their rows could not be told apart."""
-        task = self._own["task"]
+    async def claim_table(self, name: str) -> None:
+        """Raise Permanent if another task fills the table. Without a key, their rows could not be told apart."""
+        task = self._scope["task"]
         if other := await self.find_other_writer(name):
             raise Permanent(
-                f"table {name!r} of {self._db.where} belongs to task {other}, so task {task} cannot write there; "
+                f"table {name!r} of {self._db.label} belongs to task {other}, so task {task} cannot write there; "
                 "choose another table, or use mode upsert with a key",
                 code="table-taken",
             )
 
     async def find_other_writer(self, name: str) -> str:
         """Return another task that fills the table, or "" if there is none."""
-        rows = await self._db.rows(
-            f"SELECT task FROM {self.places[TABLES]} WHERE name = {VALUE} AND task <> {VALUE} LIMIT 1",
+        rows = await self._db.fetch_rows(
+            f"SELECT task FROM {self.quoted_names[TABLES]} WHERE name = {PLACEHOLDER} AND task <> "
+            f"{PLACEHOLDER} LIMIT 1",
             name,
-            self._own["task"],
+            self._scope["task"],
         )
         return rows[0][0] if rows else ""
 
-    async def fence(self, context: SinkContext) -> None:
-        """Raises Permanent if a newer run has opened the target. None can do so before this transaction ends."""
-        rows = await self.rows(TARGETS, "generation, run", self._db.share)
+    async def check_fence(self, context: SinkContext) -> None:
+        """Raise Permanent if a newer run has opened the target. None can do so before this transaction ends."""
+        rows = await self.select_rows(TARGETS, "generation, run", self._db.for_share)
         if rows and rank_run(*rows[0]) > rank_run(context.generation, context.run):
-            raise _superseded(context.run, rows[0][1])
+            raise _build_superseded_error(context.run, rows[0][1])
 
-    async def published(self) -> tuple[int, str] | None:
-        """Generation and name of the run that was published last."""
-        rows = await self.rows(TARGETS, "published_generation, published", self._db.lock)
+    async def read_last_published(self) -> tuple[int, str] | None:
+        """Return generation and name of the run that was published last."""
+        rows = await self.select_rows(TARGETS, "published_generation, published", self._db.for_update)
         return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else None
 
-    async def stored(self, run: str, shard: str) -> Stored | None:
-        """None: the shard was never opened."""
-        rows = await self.rows(POSITIONS, "position, records, high", self._db.lock, run=run, shard=shard)
+    async def read_checkpoint(self, run: str, shard: str) -> ShardCheckpoint | None:
+        """Read the checkpoint of a shard, or return None if the shard was never opened."""
+        rows = await self.select_rows(POSITIONS, "position, records, high", self._db.for_update, run=run, shard=shard)
         if not rows:
             return None
-        position, records, high = rows[0]
+        position, records, max_cursor = rows[0]
         return (
-            Stored() if position is None else Stored(msgspec.json.decode(position), records, msgspec.json.decode(high))
+            ShardCheckpoint()
+            if position is None
+            else ShardCheckpoint(msgspec.json.decode(position), records, msgspec.json.decode(max_cursor))
         )
 
-    async def store(self, run: str, shard: str, stored: Stored, place: int) -> None:
+    async def write_checkpoint(self, run: str, shard: str, checkpoint: ShardCheckpoint, status: int) -> None:
         row = {
             "run": run,
             "shard": shard,
-            "position": encode_position(stored.position),
-            "records": stored.records,
-            "high": encode_position(stored.high),
-            "published": place,
+            "position": encode_position(checkpoint.position),
+            "records": checkpoint.records,
+            "high": encode_position(checkpoint.max_cursor),
+            "published": status,
         }
-        await self.put(POSITIONS, row, "task", "target", "run", "shard")
+        await self.upsert_row(POSITIONS, row, "task", "target", "run", "shard")
 
-    async def rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
-        """Rows of a state table that belong to this task and target."""
-        text, values = self.where(**where)
-        return await self._db.rows(f"SELECT {columns} FROM {self.places[table]} WHERE {text}{lock}", *values)
+    async def select_rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
+        """Select the rows of a state table that belong to this task and target."""
+        text, values = self.build_where(**where)
+        return await self._db.fetch_rows(
+            f"SELECT {columns} FROM {self.quoted_names[table]} WHERE {text}{lock}", *values
+        )
 
-    async def put(self, table: str, row: dict[str, Any], *key: str) -> None:
-        """Insert a row, or change the row with the same key."""
-        row = {**self._own, **row}
-        marks = ", ".join([VALUE] * len(row))
-        await self._db.run(
-            f"INSERT INTO {self.places[table]} ({', '.join(row)}) VALUES ({marks}) "
-            f"{self._db.on_conflict(list(row), key)}",
+    async def upsert_row(self, table: str, row: dict[str, Any], *key: str) -> None:
+        row = {**self._scope, **row}
+        placeholders = ", ".join([PLACEHOLDER] * len(row))
+        await self._db.execute(
+            f"INSERT INTO {self.quoted_names[table]} ({', '.join(row)}) VALUES ({placeholders}) "
+            f"{self._db.build_upsert_clause(list(row), key)}",
             *row.values(),
         )
 
-    async def change(self, table: str, action: str, **where: Any) -> None:
-        """`action`: a statement that ends in a condition, with {table} for the table."""
-        text, values = self.where(**where)
-        await self._db.run(f"{action.format(table=self.places[table])} AND {text}", *values)
+    async def modify_rows(self, table: str, action: str, **where: Any) -> None:
+        """Run an UPDATE or DELETE. `action` ends in a condition, and has {table} for the table."""
+        text, values = self.build_where(**where)
+        await self._db.execute(f"{action.format(table=self.quoted_names[table])} AND {text}", *values)
 
-    async def move(self, run: str, shards: Sequence[str], before: int, after: int) -> None:
-        """Record that the records of some shards have moved to another place."""
-        for start in range(0, len(shards), PORTION):
-            some = shards[start : start + PORTION]
-            text, values = self.where(run=run, published=before)
-            marks = ", ".join([VALUE] * len(some))
-            await self._db.run(
-                f"UPDATE {self.places[POSITIONS]} SET published = {after} WHERE {text} AND shard IN ({marks})",
+    async def update_status(self, run: str, shards: Sequence[str], before: int, after: int) -> None:
+        """Change the status of these shards from `before` to `after`, such as STAGED to MOVING."""
+        for start in range(0, len(shards), SHARDS_PER_STATEMENT):
+            chunk = shards[start : start + SHARDS_PER_STATEMENT]
+            text, values = self.build_where(run=run, published=before)
+            placeholders = ", ".join([PLACEHOLDER] * len(chunk))
+            await self._db.execute(
+                f"UPDATE {self.quoted_names[POSITIONS]} SET published = {after} WHERE {text} AND shard IN "
+                f"({placeholders})",
                 *values,
-                *some,
+                *chunk,
             )
 
-    async def note_deleted(self, name: str, rows: int) -> None:
+    async def record_deletions(self, name: str, rows: int) -> None:
         """Record that the sink deleted up to this many rows of a table, so that no task takes them for lost."""
-        await self._db.run(
-            f"UPDATE {self.places[COUNTS]} SET min_rows = min_rows - {rows:d} WHERE name = {VALUE}", name
+        await self._db.execute(
+            f"UPDATE {self.quoted_names[COUNTS]} SET min_rows = min_rows - {rows:d} WHERE name = {PLACEHOLDER}", name
         )
 
-    def where(self, **fields: Any) -> tuple[str, list[Any]]:
-        """A condition on columns that have these values."""
-        fields = {**self._own, **fields}
-        return " AND ".join(f"{name} = {VALUE}" for name in fields), [*fields.values()]
+    def build_where(self, **fields: Any) -> tuple[str, list[Any]]:
+        """Build a condition on columns that have these values."""
+        fields = {**self._scope, **fields}
+        return " AND ".join(f"{name} = {PLACEHOLDER}" for name in fields), [*fields.values()]
 
 
-def _superseded(run: str, by: str) -> Permanent:
-    return Permanent(f"run {run} was superseded by run {by}", code="superseded")
+def _build_superseded_error(run: str, newer_run: str) -> Permanent:
+    return Permanent(f"run {run} was superseded by run {newer_run}", code="superseded")

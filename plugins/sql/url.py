@@ -14,13 +14,13 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 
 from collect_node.plugin import CollectError, Retryable
-from plugins.net import certificate_error
+from plugins.net import explain_certificate_error
 from plugins.sql.database import ALIAS, Database
 
 ENTRY_POINTS = "collect_node.sql_dialects"
-AROUND = f") AS {ALIAS}"
+SUBQUERY_SUFFIX = f") AS {ALIAS}"
 """Follows a query, which is put in parentheses so that it can only be one statement that returns rows."""
-_UNTRUSTED = (
+_UNTRUSTED_REMEDY = (
     "let the system of the node trust the authority that has signed it; to encrypt without this check, set "
     'tls = "on" and remove the parameters of the URL'
 )
@@ -61,7 +61,7 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
 
     schemes: tuple[str, ...]
     """The schemes of its URLs, in lower case. Messages show the first one."""
-    create_database: Callable[["Access"], Database]
+    create_database: Callable[["ConnectionSettings"], Database]
     """Returns a connection that is not open yet."""
     port: int = 0
     """The default port of the server. 0: the database is a file, and its URL has the form `scheme:root:path`."""
@@ -100,7 +100,7 @@ def list_example_urls() -> list[str]:
     return [dialect.example_url for dialect in load_dialects()]
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class DatabaseUrl(msgspec.Struct, frozen=True, kw_only=True):
     """A database. `path`: its file, if it is one; the other fields are for servers.
 
     `tls`, `connect_timeout` and `application_name` come from the parameters of the URL.
@@ -121,12 +121,12 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
         return self.path or f"{self.host}:{self.port}" + (f"/{self.database}" if self.database else "")
 
 
-class OpenPassword(ValueError):
+class PasswordInUrl(ValueError):
     """The URL contains the password."""
 
 
-def parse(url: str) -> Place:
-    """Raises ValueError with a message for the user."""
+def parse_database_url(url: str) -> DatabaseUrl:
+    """Raise ValueError with a message for the user."""
     scheme, colon, rest = url.partition(":")
     dialect = next((dialect for dialect in load_dialects() if scheme.lower() in dialect.schemes), None)
     if not colon or dialect is None:
@@ -135,11 +135,11 @@ def parse(url: str) -> Place:
     if not dialect.port:
         if not rest or rest.startswith("/"):
             raise ValueError(f"must name a file below a root, as {dialect.example_url}")
-        return Place(dialect=dialect, path=rest)
+        return DatabaseUrl(dialect=dialect, path=rest)
     form = "must have the form scheme://user@host:port/database"
     parts = urlsplit(url)
     if parts.password is not None:
-        raise OpenPassword
+        raise PasswordInUrl
     try:
         port = parts.port or dialect.port
     except ValueError:
@@ -149,7 +149,7 @@ def parse(url: str) -> Place:
     if not parts.username:
         raise ValueError(f"must name the user, as in {dialect.example_url}")
     parameters, tls = _read_parameters(parts.query)
-    return Place(
+    return DatabaseUrl(
         dialect=dialect,
         host=parts.hostname,
         port=port,
@@ -167,7 +167,7 @@ def _read_parameters(query: str) -> tuple[dict[str, str], Tls]:
     tls: Tls = "auto"
     for name, value in pairs:
         if name == "password":
-            raise OpenPassword
+            raise PasswordInUrl
         if name in _TLS_PARAMETERS:
             if (wanted := _TLS_PARAMETERS[name].get(value.lower())) is None:
                 raise ValueError(f"allows only these values for {name}: {', '.join(_TLS_PARAMETERS[name])}")
@@ -185,14 +185,14 @@ def choose_tls(first: Tls, second: Tls) -> Tls:
     return max(first, second, key=_STRICTNESS.index)
 
 
-class Access(msgspec.Struct, frozen=True, kw_only=True):
+class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How to connect to a database. `timeout`: seconds that one statement may take.
 
     `address`: the host's address, if `[network]` has checked it. `file`: where `place.path` is on this machine.
     `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
     """
 
-    place: Place
+    url: DatabaseUrl
     address: str = ""
     file: Path = Path()
     password: str = ""
@@ -201,11 +201,11 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "tls", choose_tls(self.tls, self.place.tls))
+        msgspec.structs.force_setattr(self, "tls", choose_tls(self.tls, self.url.tls))
 
     def create_database(self) -> Database:
         """Create a connection that is not open yet."""
-        return self.place.dialect.create_database(self)
+        return self.url.dialect.create_database(self)
 
 
 class _NamedContext(ssl.SSLContext):
@@ -217,10 +217,10 @@ class _NamedContext(ssl.SSLContext):
         return super().wrap_bio(*given, **{**named, "server_hostname": self.name})
 
 
-def tls_context(access: Access) -> ssl.SSLContext:
+def tls_context(access: ConnectionSettings) -> ssl.SSLContext:
     """Only "verify" checks the certificate and the name of the server."""
     context = _NamedContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.name = access.place.host
+    context.name = access.url.host
     if access.tls == "verify":
         context.load_default_certs()
     else:
@@ -228,11 +228,11 @@ def tls_context(access: Access) -> ssl.SSLContext:
     return context
 
 
-def unreachable(access: Access, error: BaseException) -> CollectError:
-    """The error for a server that does not answer, or does not meet the `tls` setting."""
-    place, tls = access.place, access.tls
-    where = f"{place.host}:{place.port}"
-    if (untrusted := certificate_error(where, error, _UNTRUSTED)) is not None:
+def build_unreachable_error(access: ConnectionSettings, error: BaseException) -> CollectError:
+    """Build the error for a server that does not answer, or does not meet the `tls` setting."""
+    url, tls = access.url, access.tls
+    where = f"{url.host}:{url.port}"
+    if (untrusted := explain_certificate_error(where, error, _UNTRUSTED_REMEDY)) is not None:
         return untrusted
     if "SSL" in str(error) and tls in ("on", "verify"):
         reason, remedy = (
@@ -240,18 +240,18 @@ def unreachable(access: Access, error: BaseException) -> CollectError:
             f'the task asks for it with tls = "{tls}", or in its URL',
         )
     else:
-        system = _reason(error) if isinstance(error, OSError) else None
+        system = _describe_os_error(error) if isinstance(error, OSError) else None
         reason = system or str(error) or "no answer"
         remedy = "check the host and the port in the URL, and that the server runs"
     return Retryable(f"cannot connect to the server {where}: {reason}; {remedy}", code="unreachable")
 
 
-def _reason(error: OSError) -> str | None:
-    """The operating system's error text, without the wording that the event loop adds."""
+def _describe_os_error(error: OSError) -> str | None:
+    """Return the operating system's error text, without the wording that the event loop adds."""
     number = error.errno or 0
     return os.strerror(number) if number > 0 else error.strerror
 
 
-def shown(text: str) -> str:
-    """An error message of a server without the words that a source puts around the user's query."""
-    return text.partition(f"\n{AROUND}")[0]
+def strip_query_wrapper(text: str) -> str:
+    """Remove the SQL that the source wraps around the user's query from a server's error message."""
+    return text.partition(f"\n{SUBQUERY_SUFFIX}")[0]

@@ -16,31 +16,30 @@ from typing import Any
 from collect_node.plugin.exact_json import FLOAT_DIGITS, to_json
 from plugins.sql.database import Column
 
-EXACT_INTEGER = 18
+MAX_INTEGER_DIGITS = 18
 """Digits of integers that fit into 64 bits."""
 
 
-def decimal(precision: int, scale: int) -> tuple[str, Callable[[Any], Any] | None]:
-    """The kind of a decimal column, and how its text becomes a JSON value. `precision`: all digits; 0: unknown."""
+def describe_decimal(precision: int, scale: int) -> tuple[str, Callable[[Any], Any] | None]:
+    """Return the kind of a decimal column and the converter of its text to JSON. `precision` 0: unknown."""
     if not precision:
         return "decimal", None
-    if scale == 0 and precision <= EXACT_INTEGER:
+    if scale == 0 and precision <= MAX_INTEGER_DIGITS:
         return f"decimal({precision},0)", int
     return f"decimal({precision},{scale})", float if precision <= FLOAT_DIGITS else None
 
 
-def iso(text: str) -> str:
-    """A time without a time zone: `2013-01-01 10:00:00.500000` becomes `2013-01-01T10:00:00.5`."""
-    return trimmed(text).replace(" ", "T", 1)
+def format_datetime(text: str) -> str:
+    """Format a time without a time zone: `2013-01-01 10:00:00.500000` becomes `2013-01-01T10:00:00.5`."""
+    return trim_fraction(text).replace(" ", "T", 1)
 
 
-def iso_utc(text: str) -> str:
-    """A time in UTC."""
-    return f"{iso(text)}Z"
+def format_utc_datetime(text: str) -> str:
+    return f"{format_datetime(text)}Z"
 
 
-def trimmed(text: str) -> str:
-    """A time without zeros at the end of its fraction."""
+def trim_fraction(text: str) -> str:
+    """Remove the trailing zeros from the fractional seconds of a time."""
     return text.rstrip("0").rstrip(".") if "." in text else text
 
 
@@ -52,13 +51,13 @@ def from_base64(value: str) -> bytes:
     return base64.b64decode(value)
 
 
-def finite(value: float) -> float | str:
-    """JSON has no infinite numbers; their names stand for them."""
+def encode_float(value: float) -> float | str:
+    """Return the number, or its name if it is infinite or NaN, which JSON lacks."""
     return value if math.isfinite(value) else str(value)
 
 
-def single(value: float) -> float | str:
-    """A number of single precision, with the fewest digits that identify it: 1.1, not 1.10000002."""
+def shorten_float32(value: float) -> float | str:
+    """Return a single-precision number with the fewest digits that identify it: 1.1, not 1.10000002."""
     if not math.isfinite(value):
         return str(value)
     exact = struct.pack("f", value)
@@ -70,18 +69,18 @@ def from_bits(value: bytes) -> int:
     return int.from_bytes(value, "big")
 
 
-def as_text(column: Column, values: Sequence[Any], types: set[type]) -> Sequence[Any]:
-    """JSON values as the column takes them: lists and objects become JSON text. In a text column, so does every value
-    that is not a string or null.
+def serialize_values(column: Column, values: Sequence[Any], types: set[type]) -> Sequence[Any]:
+    """Convert values for a column: lists and objects become JSON text. In a text column, so does every value that is
+    not a string or null.
     """
     if column.kind == "json":
-        return [None if value is None else _json(value) for value in values]
+        return [None if value is None else _to_json_text(value) for value in values]
     if column.kind == "text" and types - {str, type(None)}:
-        return [value if value is None or isinstance(value, str) else _json(value) for value in values]
+        return [value if value is None or isinstance(value, str) else _to_json_text(value) for value in values]
     if types & {list, dict, Decimal}:
-        return [_json(value) if isinstance(value, list | dict | Decimal) else value for value in values]
+        return [_to_json_text(value) if isinstance(value, list | dict | Decimal) else value for value in values]
     return values
 
 
-def _json(value: Any) -> str:
+def _to_json_text(value: Any) -> str:
     return to_json(value).decode()

@@ -15,43 +15,53 @@ import msgspec
 
 from collect_node.plugin import Position, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from plugins.sql.columns import Fitter
-from plugins.sql.database import VALUE, Database
-from plugins.sql.state import COUNTS, HELD, IDENTITIES, POSITIONS, SHARD, SHOWN, TABLES, TARGETS, State
+from plugins.sql.columns import SchemaManager
+from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.state import (
+    COUNTS,
+    IDENTITIES,
+    POSITIONS,
+    PUBLISHED,
+    SHARD_COLUMN,
+    STAGED,
+    TABLES,
+    TARGETS,
+    StateTables,
+)
 
 
-class Verifier:
+class SqlVerifier:
     """Compares the state tables of one task with the tables that hold its records."""
 
-    def __init__(self, db: Database, state: State, fitter: Fitter) -> None:
+    def __init__(self, db: Database, state: StateTables, schemas: SchemaManager) -> None:
         self._db = db
         self._state = state
-        self._fitter = fitter
+        self._schemas = schemas
 
     async def read_history(self) -> SinkHistory:
-        identities = await self._state.rows(IDENTITIES, "identity")
-        targets = await self._state.rows(TARGETS, "published_generation, published")
+        identities = await self._state.select_rows(IDENTITIES, "identity")
+        targets = await self._state.select_rows(TARGETS, "published_generation, published")
         generation, run = targets[0] if targets else (None, None)
         return SinkHistory(identity=identities[0][0] if identities else "", generation=generation or 0, run=run or "")
 
     async def write_identity(self, identity: str) -> None:
         async with self._db.transaction():
-            await self._state.put(IDENTITIES, {"identity": identity}, "task", "target")
+            await self._state.upsert_row(IDENTITIES, {"identity": identity}, "task", "target")
 
     async def record_counts(self) -> None:
         """Record the present size of the task's tables. Needs a transaction."""
-        await self._state.rows(COUNTS, "name", self._db.lock)  # wait for an erasure that is deleting rows
-        for name in sorted({name for (name,) in await self._state.rows(TABLES, "name")}):
+        await self._state.select_rows(COUNTS, "name", self._db.for_update)  # wait for an erasure that is deleting rows
+        for name in sorted({name for (name,) in await self._state.select_rows(TABLES, "name")}):
             row = {"name": name, "min_rows": await self._count_rows(name)}
-            await self._state.put(COUNTS, row, "task", "target", "name")
+            await self._state.upsert_row(COUNTS, row, "task", "target", "name")
 
     @contextlib.asynccontextmanager
-    async def noting_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
+    async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
         """Note the rows that the block deletes from these tables, which other tasks may share. Needs a transaction."""
         before = {name: await self._count_rows(name) for name in names}
         yield
         for name, rows in before.items():
-            await self._state.note_deleted(name, max(0, rows - await self._count_rows(name)))
+            await self._state.record_deletions(name, max(0, rows - await self._count_rows(name)))
 
     async def verify_published(self, *, accept: bool) -> str:
         async with self._db.transaction():
@@ -59,29 +69,29 @@ class Verifier:
                 await self.record_counts()
                 return ""
             # The lock keeps the sink from deleting rows between the two reads.
-            counts = await self._state.rows(COUNTS, "name, min_rows", self._db.lock)
+            counts = await self._state.select_rows(COUNTS, "name, min_rows", self._db.for_update)
             for name, expected in counts:
                 if (rows := await self._count_rows(name)) < expected:
-                    return await self._describe(name, f"has {rows:,} rows, but had at least {expected:,}")
+                    return await self._describe_problem(name, f"has {rows:,} rows, but had at least {expected:,}")
             return "" if counts else await self._verify_uncounted()
 
     async def _verify_uncounted(self) -> str:
         """Version 1.0.0 recorded no counts. A table that it has filled must at least exist."""
-        names = {name for (name,) in await self._state.rows(TABLES, "name")}
-        shards = await self._state.rows(POSITIONS, "records", published=SHOWN)
+        names = {name for (name,) in await self._state.select_rows(TABLES, "name")}
+        shards = await self._state.select_rows(POSITIONS, "records", published=PUBLISHED)
         if len(names) == 1 and any(records for (records,) in shards):
-            return await self._describe(names.pop(), "")
+            return await self._describe_problem(names.pop(), "")
         return ""
 
-    async def _describe(self, name: str, problem: str) -> str:
-        problem = problem if await self._fitter.table(name) else "does not exist"
-        return problem and f"table {name!r} of {self._db.where} {problem}"
+    async def _describe_problem(self, name: str, problem: str) -> str:
+        problem = problem if await self._schemas.describe_table(name) else "does not exist"
+        return problem and f"table {name!r} of {self._db.label} {problem}"
 
     async def _count_rows(self, name: str) -> int:
-        if await self._fitter.table(name) is None:
+        if await self._schemas.describe_table(name) is None:
             return 0
-        first_rows = f"SELECT 1 AS one FROM {self._fitter.place(name)} LIMIT {MAX_VERIFIED_ROWS}"
-        [[count]] = await self._db.rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows")
+        first_rows = f"SELECT 1 AS one FROM {self._schemas.quote_table(name)} LIMIT {MAX_VERIFIED_ROWS}"
+        [[count]] = await self._db.fetch_rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows")
         return int(count)
 
     async def verify_shards(
@@ -89,17 +99,21 @@ class Verifier:
     ) -> Mapping[str, Position]:
         wanted = set(shards)
         async with self._db.transaction():
-            await self._state.published()  # locks out commits, and a publish that would drop the staging tables
-            rows = await self._state.rows(POSITIONS, "shard, position, records, published", run=context.run)
-            held = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == HELD}
+            await (
+                self._state.read_last_published()
+            )  # locks out commits, and a publish that would drop the staging tables
+            rows = await self._state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
+            staged_counts = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == STAGED}
             positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
-            if context.mode == "upsert" or not held:  # records with the same key share a row, so counts prove nothing
+            if (
+                context.mode == "upsert" or not staged_counts
+            ):  # records with the same key share a row, so counts prove nothing
                 return positions
-            staging = await self._find_filled(context.run)
+            staging = await self._list_written_tables(context.run)
             staged = await self._count_staged(staging)
-            damaged = {shard for shard, count in held.items() if shard in positions and staged[shard] != count}
+            damaged = {shard for shard, count in staged_counts.items() if shard in positions and staged[shard] != count}
             for shard in sorted(damaged) if discard else ():
-                await self._discard(context.run, shard, staging)
+                await self._discard_shard(context.run, shard, staging)
         return {shard: position for shard, position in positions.items() if shard not in damaged}
 
     async def restart_emptied_upsert(self, context: SinkContext, *, deletes: bool) -> None:
@@ -110,30 +124,32 @@ class Verifier:
         """
         if context.mode != "upsert" or context.consumed:
             return
-        run, values = self._state.where(run=context.run)
-        committed = f"FROM {self._state.places[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
-        if not await self._db.rows(f"SELECT 1 {committed} LIMIT 1", *values):
+        run, values = self._state.build_where(run=context.run)
+        committed = f"FROM {self._state.quoted_names[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
+        if not await self._db.fetch_rows(f"SELECT 1 {committed} LIMIT 1", *values):
             return
-        for table in await self._find_filled(context.run):
-            if deletes or await self._db.rows(f"SELECT 1 FROM {table} LIMIT 1"):
+        for table in await self._list_written_tables(context.run):
+            if deletes or await self._db.fetch_rows(f"SELECT 1 FROM {table} LIMIT 1"):
                 return
         async with self._db.transaction():
-            if await self._state.published() != (context.generation, context.run):
-                await self._db.run(f"DELETE {committed}", *values)
+            if await self._state.read_last_published() != (context.generation, context.run):
+                await self._db.execute(f"DELETE {committed}", *values)
 
-    async def _find_filled(self, run: str) -> list[str]:
+    async def _list_written_tables(self, run: str) -> list[str]:
         """Return the quoted names of the existing tables into which the run writes."""
-        names = [staging or name for name, staging in await self._state.rows(TABLES, "name, staging", run=run)]
-        return [self._fitter.place(name) for name in names if await self._fitter.table(name)]
+        names = [staging or name for name, staging in await self._state.select_rows(TABLES, "name, staging", run=run)]
+        return [self._schemas.quote_table(name) for name in names if await self._schemas.describe_table(name)]
 
     async def _count_staged(self, staging: Sequence[str]) -> Counter[str]:
-        column, counts = self._db.quoted(SHARD), Counter[str]()
+        column, counts = self._db.quote_name(SHARD_COLUMN), Counter[str]()
         for table in staging:
-            for shard, count in await self._db.rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
+            for shard, count in await self._db.fetch_rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
                 counts[shard] += count
         return counts
 
-    async def _discard(self, run: str, shard: str, staging: Sequence[str]) -> None:
+    async def _discard_shard(self, run: str, shard: str, staging: Sequence[str]) -> None:
         for table in staging:
-            await self._db.run(f"DELETE FROM {table} WHERE {self._db.quoted(SHARD)} = {VALUE}", shard)
-        await self._state.change(POSITIONS, "DELETE FROM {table} WHERE 1 = 1", run=run, shard=shard)
+            await self._db.execute(
+                f"DELETE FROM {table} WHERE {self._db.quote_name(SHARD_COLUMN)} = {PLACEHOLDER}", shard
+            )
+        await self._state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE 1 = 1", run=run, shard=shard)

@@ -18,53 +18,53 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Record, RecordError, SinkContext
-from plugins.sql.columns import BATCH, Fitter, Values, by_name, columnar
+from plugins.sql.columns import BATCH_COLUMN, ColumnValues, SchemaManager, index_columns, to_columns
 from plugins.sql.constraints import StagingCheck, delete_rows, plan_check
-from plugins.sql.database import Column, Database, ForeignKey, Table, matching
-from plugins.sql.ownership import Claim, Ownership
-from plugins.sql.state import SHARD, TABLES, State
+from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
+from plugins.sql.ownership import TableClaim, TableOwnership
+from plugins.sql.state import SHARD_COLUMN, TABLES, StateTables
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
-RUN, DELETED_AT = "_collect_run", "_deleted_at"
+RUN_COLUMN, DELETED_AT = "_collect_run", "_deleted_at"
 """Column names: the run, in the table of keys; the time of deletion, in the user's table."""
 CHANGE, DELETE = "_change", "delete"
 """The field in which sources of changes name the change, and its value for a deleted record."""
 CHANGED_AT = "_changed_at"
 MAX_REFUSALS = 1000
 """Refused rows that one transaction searches for. It bounds how long the transaction holds its locks."""
-PORTION = 500
+ROWS_PER_STATEMENT = 500
 """Rows that one statement names."""
 
 
-class Pending(msgspec.Struct):
+class PendingRecords(msgspec.Struct):
     """Records for one table that wait for the commit. `fields`: their types, as far as the source names them."""
 
     records: list[Record] = []
     fields: dict[str, str] = {}
 
 
-class Write(msgspec.Struct, frozen=True):
+class TableWrite(msgspec.Struct, frozen=True):
     """Rows for one statement. `values`: the `records` by field. `deleted`: they report deleted rows.
 
-    `notes_keys`: the keys also go into the table of keys.
+    `tracks_keys`: the keys also go into the key table.
     """
 
     name: str
     records: Sequence[Record]
-    values: Values
+    values: ColumnValues
     deleted: bool = False
-    notes_keys: bool = False
+    tracks_keys: bool = False
 
-    def select(self, indexes: Sequence[int]) -> "Write":
+    def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
         """Return the same write with some of its rows."""
         values = {field: [column[index] for index in indexes] for field, column in self.values.items()}
         return replace(self, records=[self.records[index] for index in indexes], values=values)
 
 
-class Refusal(NamedTuple):
+class RefusedWrite(NamedTuple):
     """A write, and the database's reason to refuse it."""
 
-    write: Write
+    write: TableWrite
     error: Permanent
 
 
@@ -80,111 +80,113 @@ class Destination(msgspec.Struct):
     references: Sequence[ForeignKey] = ()
 
 
-class Writer:
-    """Writes for one shard.
+class ShardWriter:
+    """Writes the records of one shard.
 
-    `staged`: into staging tables. `replaces`: their rows will replace the existing ones. `several`: each stream has its
-    own table.
+    `staged`: into staging tables. `replaces`: their rows will replace the existing ones. `table_per_stream`: each
+    stream has its own table.
     """
 
     def __init__(
         self,
         db: Database,
-        state: State,
-        fitter: Fitter,
-        ownership: Ownership,
+        state: StateTables,
+        schemas: SchemaManager,
+        ownership: TableOwnership,
         context: SinkContext,
         *,
         staged: bool,
         replaces: bool,
-        several: bool,
+        table_per_stream: bool,
         on_delete: OnDelete,
     ) -> None:
         self._db = db
         self._state = state
-        self._fitter = fitter
+        self._schemas = schemas
         self._ownership = ownership
         self._context = context
         self._staged = staged
         self._replaces = replaces
-        self._several = several
+        self._table_per_stream = table_per_stream
         self._on_delete = on_delete
         self._key = context.key if context.mode == "upsert" else ()
         self._destinations: dict[str, Destination] = {}
 
-    def check(self, records: Sequence[Record]) -> int:
-        """The size of the records as JSON. Raises RecordError if no table can hold one."""
+    def validate_records(self, records: Sequence[Record]) -> int:
+        """Return the size of the records as JSON. Raises RecordError if no table can hold one."""
         try:
             text = msgspec.json.encode(records)
         except (TypeError, ValueError, OverflowError):
             text = b""
         names = set[str]().union(*records)
         keys = {type(record.get(field)) for field in self._context.key for record in records}
-        wrong = keys & {list, dict, type(None)} or not all(map(_is_name, names))
-        if not text or wrong or self._db.may_refuse(records, text):
+        suspect = keys & {list, dict, type(None)} or not all(map(_is_column_name, names))
+        if not text or suspect or self._db.may_refuse(records, text):
             for record in records:
-                self._check(record)
+                self._validate_record(record)
         return len(text)
 
-    def _check(self, record: Record) -> None:
+    def _validate_record(self, record: Record) -> None:
         for field in self._context.key:
             if isinstance(record.get(field), list | dict | None):
                 reason = f"the key field {field!r} is missing, null, a list or an object"
                 raise RecordError(record, reason, code="key")
         for name, value in record.items():
-            if not _is_name(name):
+            if not _is_column_name(name):
                 raise RecordError(record, f"{name!r} is not a valid column name", code="column")
             try:
-                reason = self._db.refusal(value, msgspec.json.encode(value))
+                reason = self._db.explain_refusal(value, msgspec.json.encode(value))
             except (TypeError, ValueError, OverflowError) as error:
                 reason = f"cannot be stored: {error}"
             if reason:
                 raise RecordError(record, f"the value in {name!r} {reason}", code="value")
 
-    async def destination(self, name: str) -> Destination:
-        """The table that this run fills for a table of the user. Raises Permanent if it belongs to another task."""
+    async def open_destination(self, name: str) -> Destination:
+        """Return the table that this run fills for a table of the user. Raises Permanent if it belongs
+        to another task.
+        """
         if name not in self._destinations:
             task, run = self._context.task, self._context.run
             digest = hashlib.blake2b(f"{task}\0{run}\0{name}".encode(), digest_size=8).hexdigest()
             staging = f"_collect_{digest}" if self._staged else ""
-            self._fitter.check_names(name, ())
+            self._schemas.check_names(name, ())
             if self._key:
-                await self._ownership.note_existing_rows(name)
+                await self._ownership.record_existing_rows(name)
             async with self._db.transaction():
                 if not self._key:
-                    await self._state.claim(name)
-                await self._ownership.add(name, Claim.OPENED)
+                    await self._state.claim_table(name)
+                await self._ownership.add_claim(name, TableClaim.OPENED)
                 row = {"run": run, "name": name, "staging": staging}
-                await self._state.put(TABLES, row, "task", "target", "run", "name")
+                await self._state.upsert_row(TABLES, row, "task", "target", "run", "name")
             self._destinations[name] = Destination(staging or name)
         return self._destinations[name]
 
     async def create_empty(self, name: str, fields: Mapping[str, str]) -> None:
         """Give an empty stream its table. Without the types of the fields, the first record must choose them."""
-        await self.destination(name)
+        await self.open_destination(name)
         known = {*self._key} <= {*fields} and (all(fields.values()) or not self._db.typed)
-        if known and all(map(_is_name, fields)) and await self._fitter.table(name) is None:
-            await self._fit(name, {field: [] for field in fields}, fields)
+        if known and all(map(_is_column_name, fields)) and await self._schemas.describe_table(name) is None:
+            await self._evolve_schema(name, {field: [] for field in fields}, fields)
 
-    async def prepare(self, name: str, pending: Pending) -> list[Write]:
+    async def prepare_writes(self, name: str, pending: PendingRecords) -> list[TableWrite]:
         """Make the tables fit the records, and return the writes in their order. Call it outside of transactions."""
-        destination = await self.destination(name)
+        destination = await self.open_destination(name)
         earlier, deleted, current = _sort_changes(pending.records, self._key)
         if self._on_delete == "delete":
             earlier = []
         writes = await self._prepare_rows(name, earlier, pending.fields)
         if deleted:
-            values = columnar(deleted)
+            values = to_columns(deleted)
             if self._on_delete == "keep":  # the row shows that it was deleted
-                await self._fit(name, values, pending.fields)
+                await self._evolve_schema(name, values, pending.fields)
             elif self._on_delete == "soft_delete":
-                await self._fit(name, {field: values[field] for field in self._key}, pending.fields)
+                await self._evolve_schema(name, {field: values[field] for field in self._key}, pending.fields)
             elif not self._staged:
-                destination.references = await self._fitter.find_foreign_keys(name, incoming=True)
-            writes.append(Write(name, deleted, values, deleted=True))
+                destination.references = await self._schemas.find_foreign_keys(name, incoming=True)
+            writes.append(TableWrite(name, deleted, values, deleted=True))
         return writes + await self._prepare_rows(name, current, pending.fields)
 
-    async def write(self, writes: Sequence[Write], *, search: bool) -> list[Refusal]:
+    async def write(self, writes: Sequence[TableWrite], *, search: bool) -> list[RefusedWrite]:
         """Write all rows that the database accepts, and return the others. Needs a transaction.
 
         Without `search`, the first write that is refused is returned as a whole, and nothing more is written.
@@ -193,32 +195,32 @@ class Writer:
         may only have come too early, such as a child before its parent. So the refused rows are tried again for as long
         as one of them succeeds.
         """
-        refusals: list[Refusal] = []
+        refusals: list[RefusedWrite] = []
         for write in writes:
             if search:
-                await self._bisect(write, refusals)
-            elif error := await self._attempt(write):
-                return [Refusal(write, error)]
+                await self._bisect_write(write, refusals)
+            elif error := await self._try_write(write):
+                return [RefusedWrite(write, error)]
         while 0 < len(refusals) < MAX_REFUSALS:
             before, refusals = refusals, []
             for refusal in reversed(before):
-                await self._bisect(refusal.write, refusals)
+                await self._bisect_write(refusal.write, refusals)
             if len(refusals) == len(before):
                 break
         return refusals
 
-    async def widen(self, refusals: Sequence[Refusal]) -> bool:
+    async def widen_columns(self, refusals: Sequence[RefusedWrite]) -> bool:
         """Widen the sink's own columns for values that were refused. Returns whether another attempt may succeed."""
         changed = False
         for name, destination in self._destinations.items():
             writes = [write for write, error in refusals if write.name == name and error.code == "value"]
             if writes:
-                values = columnar([write.records[0] for write in writes])
+                values = to_columns([write.records[0] for write in writes])
                 fixed = await self._ownership.find_fixed_columns(name)
-                changed |= await self._fitter.widen(destination.table, values, fixed)
+                changed |= await self._schemas.widen_columns(destination.table, values, fixed)
         return changed
 
-    async def _prepare_rows(self, name: str, records: Sequence[Record], hints: Mapping[str, str]) -> list[Write]:
+    async def _prepare_rows(self, name: str, records: Sequence[Record], hints: Mapping[str, str]) -> list[TableWrite]:
         """Return the writes that insert or update these records.
 
         A field that the task has written before and that a record lacks becomes NULL. If its column is NOT NULL and has
@@ -226,120 +228,124 @@ class Writer:
         """
         if not records:
             return []
-        write = Write(name, records, columnar(records))
+        write = TableWrite(name, records, to_columns(records))
         if self._key:
             write = _keep_last_of_each(write, self._key)
-        table = await self._fit(name, write.values, hints)
-        if notes_keys := bool(self._key) and self._on_delete != "keep" and CHANGE not in write.values:
-            await self._fitter.keys(keys_of(self._context.task, name), self._destinations[name].table, self._key, RUN)
-        rules, columns = await self._fitter.read_rules(name), by_name(self._db, table)
-        given = {self._db.folded(field): field for field in write.values}
-        written = self._ownership.get_columns(name, Claim.WROTE)
+        table = await self._evolve_schema(name, write.values, hints)
+        if tracks_keys := bool(self._key) and self._on_delete != "keep" and CHANGE not in write.values:
+            await self._schemas.ensure_key_table(
+                name_key_table(self._context.task, name), self._destinations[name].table, self._key, RUN_COLUMN
+            )
+        rules, columns = await self._schemas.read_rules(name), index_columns(self._db, table)
+        given = {self._db.fold_case(field): field for field in write.values}
+        written = self._ownership.get_columns(name, TableClaim.WROTE)
         fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
         values = {field: write.values.get(field, [None] * len(write.records)) for field in fields}
-        write = Write(name, write.records, values, notes_keys=notes_keys)
+        write = TableWrite(name, write.records, values, tracks_keys=tracks_keys)
         optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
         return _group_by_fields(write, [field for field in optional if None in values[field]])
 
-    async def _fit(self, name: str, values: Values, hints: Mapping[str, str]) -> Table:
+    async def _evolve_schema(self, name: str, values: ColumnValues, hints: Mapping[str, str]) -> TableSchema:
         """Change the destination to hold the values, and return it."""
-        destination, known = await self.destination(name), await self._fitter.table(name)
-        computed = {*map(self._db.folded, (await self._fitter.read_rules(name)).generated)}
-        values = {field: column for field, column in values.items() if self._db.folded(field) not in computed}
-        hints = {**hints, DELETED_AT: "timestamp", SHARD: "text"}
+        destination, known = await self.open_destination(name), await self._schemas.describe_table(name)
+        computed = {*map(self._db.fold_case, (await self._schemas.read_rules(name)).generated)}
+        values = {field: column for field, column in values.items() if self._db.fold_case(field) not in computed}
+        hints = {**hints, DELETED_AT: "timestamp", SHARD_COLUMN: "text"}
         if self._on_delete == "soft_delete":
             values = {**values, DELETED_AT: []}
         await self._ownership.claim_fields(name, values)
         if self._staged:
-            values = {**values, SHARD: []}
+            values = {**values, SHARD_COLUMN: []}
         copied = known if self._staged and not destination.prepared else None
         if self._staged and known is not None:
             hints |= {field: column.kind for field, column in known.columns.items()}
         if copied is not None:
             await self._copy_table(name, copied)
         fixed = await self._ownership.find_fixed_columns(name)
-        table = await self._fitter.fit(destination.table, values, hints, self._key, fixed=fixed)
+        table = await self._schemas.ensure_table(destination.table, values, hints, self._key, fixed=fixed)
         if copied is not None:
             await self._choose_check(name, table)
         return table
 
-    def _find_unwritten(self, name: str, table: Table) -> set[str]:
-        written = self._ownership.get_columns(name, Claim.WROTE)
-        return {column for column in table.columns if self._db.folded(column) not in written}
+    def _find_unwritten(self, name: str, table: TableSchema) -> set[str]:
+        written = self._ownership.get_columns(name, TableClaim.WROTE)
+        return {column for column in table.columns if self._db.fold_case(column) not in written}
 
-    async def _copy_table(self, name: str, table: Table) -> None:
+    async def _copy_table(self, name: str, table: TableSchema) -> None:
         """Create the staging table as a copy of the user's table.
 
         The copy has no triggers. It must not refuse the rows that a trigger would complete or correct.
         """
-        rules, unwritten = await self._fitter.read_rules(name), self._find_unwritten(name, table)
+        rules, unwritten = await self._schemas.read_rules(name), self._find_unwritten(name, table)
         if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
             corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
-            await self._fitter.copy_definition(name, self._destinations[name].table, corrected)
+            await self._schemas.copy_definition(name, self._destinations[name].table, corrected)
 
-    async def _choose_check(self, name: str, staging: Table) -> None:
+    async def _choose_check(self, name: str, staging: TableSchema) -> None:
         """Choose the checks that the staging table cannot make itself."""
-        destination, rules = self._destinations[name], await self._fitter.read_rules(name)
+        destination, rules = self._destinations[name], await self._schemas.read_rules(name)
         final = {column for column in staging.columns if column.lower() not in rules.assigned}
         destination.check = await plan_check(
-            self._fitter,
+            self._schemas,
             name,
             destination.table,
             columns=final - (self._find_unwritten(name, staging) & rules.defaulted - rules.generated),
             appends=not self._replaces,
-            is_filled=self._is_filled,
+            is_filled=self._may_receive_rows,
         )
         if destination.check is not None:
-            await self._fitter.add_batch_column(destination.table)
+            await self._schemas.add_batch_column(destination.table)
         destination.prepared = True
 
-    async def _is_filled(self, place: str) -> bool:
+    async def _may_receive_rows(self, quoted_name: str) -> bool:
         """Tell whether the run may bring rows for this table too. They are not there before it is published."""
-        if not self._several:
+        if not self._table_per_stream:
             return False
-        if any(self._fitter.place(name) == place for (name,) in await self._state.rows(TABLES, "name")):
+        if any(
+            self._schemas.quote_table(name) == quoted_name for (name,) in await self._state.select_rows(TABLES, "name")
+        ):
             return True
-        return not await self._db.rows(f"SELECT 1 FROM {place} LIMIT 1")
+        return not await self._db.fetch_rows(f"SELECT 1 FROM {quoted_name} LIMIT 1")
 
-    async def _attempt(self, write: Write) -> Permanent | None:
+    async def _try_write(self, write: TableWrite) -> Permanent | None:
         """Apply a write completely, or return the database's reason to refuse it."""
         try:
             async with self._db.savepoint():
-                await (self._delete(write) if write.deleted else self._insert(write))
+                await (self._apply_delete(write) if write.deleted else self._apply_insert(write))
         except Permanent as error:
             if error.code not in ("value", "refused"):
                 raise
             return error
         return None
 
-    async def _bisect(self, write: Write, refusals: list[Refusal]) -> None:
-        if len(refusals) >= MAX_REFUSALS or (error := await self._attempt(write)) is None:
+    async def _bisect_write(self, write: TableWrite, refusals: list[RefusedWrite]) -> None:
+        if len(refusals) >= MAX_REFUSALS or (error := await self._try_write(write)) is None:
             return
         if (count := len(write.records)) == 1:
-            refusals.append(Refusal(write, error))
+            refusals.append(RefusedWrite(write, error))
         else:
-            await self._bisect(write.select(range(count // 2)), refusals)
-            await self._bisect(write.select(range(count // 2, count)), refusals)
+            await self._bisect_write(write.select_rows(range(count // 2)), refusals)
+            await self._bisect_write(write.select_rows(range(count // 2, count)), refusals)
 
-    async def _insert(self, write: Write) -> None:
+    async def _apply_insert(self, write: TableWrite) -> None:
         destination, count = self._destinations[write.name], len(write.records)
         values, batch = dict(write.values), random.getrandbits(63)
         if self._staged:
-            values[SHARD] = [self._context.shard] * count
+            values[SHARD_COLUMN] = [self._context.shard] * count
         if destination.check is not None:
-            values[BATCH] = [batch] * count
+            values[BATCH_COLUMN] = [batch] * count
         rules, written = (
-            await self._fitter.read_rules(write.name),
-            self._ownership.get_columns(write.name, Claim.WROTE),
+            await self._schemas.read_rules(write.name),
+            self._ownership.get_columns(write.name, TableClaim.WROTE),
         )
-        reset = [column for column in rules.not_null & rules.defaulted if self._db.folded(column) in written]
+        reset = [column for column in rules.not_null & rules.defaulted if self._db.fold_case(column) in written]
         names = await self._insert_values(destination.table, values, reset=reset, frozen=rules.frozen)
         if destination.check is not None:
-            await destination.check.verify(self._db, batch, await self._find_publishable(write.name, names))
-        if write.notes_keys:
+            await destination.check.verify_batch(self._db, batch, await self._find_publishable(write.name, names))
+        if write.tracks_keys:
             keys = {field: values[field] for field in self._key}
             await self._insert_values(
-                keys_of(self._context.task, write.name), {**keys, RUN: [self._context.run] * count}
+                name_key_table(self._context.task, write.name), {**keys, RUN_COLUMN: [self._context.run] * count}
             )
 
     async def _find_publishable(self, name: str, fields: Sequence[str]) -> list[str]:
@@ -349,81 +355,83 @@ class Writer:
         return [
             field
             for field, column in (await self._find_columns(name, fields)).items()
-            if self._db.folded(field) in fixed or column.kind == staged[field].kind
+            if self._db.fold_case(field) in fixed or column.kind == staged[field].kind
         ]
 
     async def _insert_values(
-        self, table: str, values: Values, *, reset: Sequence[str] = (), frozen: Container[str] = ()
+        self, table: str, values: ColumnValues, *, reset: Sequence[str] = (), frozen: Container[str] = ()
     ) -> list[str]:
         """Insert or update rows, and return the names of the columns that got values.
 
         An update also sets the columns `reset`, to their defaults if they have no values. It never sets those `frozen`.
         """
         columns = await self._find_columns(table, values)
-        encoded = {column.name: self._encode(column, values[field]) for field, column in columns.items()}
+        encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
         defaults = await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*encoded, *defaults]) if name not in frozen]
-        on_conflict = self._db.on_conflict(updated, self._key) if self._key else ""
-        await self._db.insert(self._fitter.schema, table, encoded, on_conflict)
+        on_conflict = self._db.build_upsert_clause(updated, self._key) if self._key else ""
+        await self._db.insert_rows(self._schemas.schema, table, encoded, on_conflict)
         return [*encoded]
 
-    async def _delete(self, write: Write) -> None:
+    async def _apply_delete(self, write: TableWrite) -> None:
         """Delete or mark rows. With `on_delete = "keep"`, set only the fields that the report of the deletion has."""
         db, destination = self._db, self._destinations[write.name]
-        place, columns = (
-            self._fitter.place(destination.table),
+        quoted_name, columns = (
+            self._schemas.quote_table(destination.table),
             await self._find_columns(destination.table, write.values),
         )
         if not {*self._key} <= {*columns}:
             return  # the table does not exist yet
         groups: dict[tuple[Any, ...], list[list[Any]]] = {}
         for record in write.records:
-            notes = [field for field in (CHANGE, CHANGED_AT) if field in columns and self._on_delete == "keep"]
-            changes = tuple((field, record[field]) for field in notes if record.get(field) is not None)
+            change_fields = [field for field in (CHANGE, CHANGED_AT) if field in columns and self._on_delete == "keep"]
+            changes = tuple((field, record[field]) for field in change_fields if record.get(field) is not None)
             groups.setdefault(changes, []).append([record[field] for field in self._key])
         for changes, keys in groups.items():
-            for start in range(0, len(keys), PORTION):
-                where = matching(db, [columns[field] for field in self._key], keys[start : start + PORTION])
+            for start in range(0, len(keys), ROWS_PER_STATEMENT):
+                where = match_keys(
+                    db, [columns[field] for field in self._key], keys[start : start + ROWS_PER_STATEMENT]
+                )
                 if self._on_delete == "delete":
-                    await delete_rows(db, place, destination.references, where)
-                    await self._state.note_deleted(destination.table, len(keys[start : start + PORTION]))
+                    await delete_rows(db, quoted_name, destination.references, where)
+                    await self._state.record_deletions(destination.table, len(keys[start : start + ROWS_PER_STATEMENT]))
                 elif self._on_delete == "soft_delete":
-                    await db.run(*marking(db, place, where.text), *where.values)
+                    await db.execute(*build_soft_delete(db, quoted_name, where.text), *where.values)
                 else:
-                    bound = {columns[field].quoted: db.bound(columns[field], value) for field, value in changes}
-                    listed = ", ".join(f"{column} = {mark}" for column, (mark, _) in bound.items())
+                    bound = {columns[field].quoted: db.bind_value(columns[field], value) for field, value in changes}
+                    listed = ", ".join(f"{column} = {placeholder}" for column, (placeholder, _) in bound.items())
                     values = [value for _, value in bound.values()]
-                    await db.run(f"UPDATE {place} SET {listed} WHERE {where.text}", *values, *where.values)
+                    await db.execute(f"UPDATE {quoted_name} SET {listed} WHERE {where.text}", *values, *where.values)
 
     async def _find_columns(self, table: str, fields: Iterable[str]) -> dict[str, Column]:
-        described = await self._fitter.table(table)
-        columns = {} if described is None else by_name(self._db, described)
-        return {field: column for field in fields if (column := columns.get(self._db.folded(field)))}
+        described = await self._schemas.describe_table(table)
+        columns = {} if described is None else index_columns(self._db, described)
+        return {field: column for field in fields if (column := columns.get(self._db.fold_case(field)))}
 
-    def _encode(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
-        """Raises Permanent (code "value") for values that the driver would fail on, or the database would round."""
+    def _encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
+        """Raise Permanent (code "value") for values that the driver would fail on, or the database would round."""
         try:
             if column.kind == "integer" and not {float, Decimal}.isdisjoint(map(type, values)):
                 values = [*map(_to_integer, values)]
-            return self._db.encode(column, values)
+            return self._db.encode_column(column, values)
         except (TypeError, ValueError, OverflowError) as error:
             raise Permanent(f"the column {column.name!r} holds {column.kind} values: {error}", code="value") from None
 
 
-def keys_of(task: str, table: str) -> str:
-    """The table that notes which run wrote each key last."""
+def name_key_table(task: str, table: str) -> str:
+    """Return the name of the table that records which run wrote each key last."""
     digest = hashlib.blake2b(f"{task}\0{table}".encode(), digest_size=8).hexdigest()
     return f"_collect_{digest}"
 
 
-def marking(db: Database, place: str, where: str) -> tuple[str, Any]:
-    """The statement that marks rows as deleted, and its first value."""
-    column = Column(name=DELETED_AT, quoted=db.quoted(DELETED_AT), select="", kind="timestamp", type="timestamptz")
-    mark, now = db.bound(column, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
-    return f"UPDATE {place} SET {column.quoted} = {mark} WHERE {column.quoted} IS NULL AND ({where})", now
+def build_soft_delete(db: Database, quoted_name: str, where: str) -> tuple[str, Any]:
+    """Build the UPDATE that marks rows as deleted, and its first parameter."""
+    column = Column(name=DELETED_AT, quoted=db.quote_name(DELETED_AT), select="", kind="timestamp", type="timestamptz")
+    placeholder, now = db.bind_value(column, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
+    return f"UPDATE {quoted_name} SET {column.quoted} = {placeholder} WHERE {column.quoted} IS NULL AND ({where})", now
 
 
-def _is_name(name: str) -> bool:
+def _is_column_name(name: str) -> bool:
     return bool(name) and name.isprintable() and not name.lower().startswith("_collect_")
 
 
@@ -452,7 +460,7 @@ def _sort_changes(records: list[Record], key: Sequence[str]) -> tuple[list[Recor
     return earlier, [*deleted.values()], [*rows.values()]
 
 
-def _group_by_fields(write: Write, optional: Sequence[str]) -> list[Write]:
+def _group_by_fields(write: TableWrite, optional: Sequence[str]) -> list[TableWrite]:
     """Divide a write so that each part leaves out the optional fields that its records lack."""
     if not optional:
         return [write]
@@ -462,11 +470,11 @@ def _group_by_fields(write: Write, optional: Sequence[str]) -> list[Write]:
     parts = []
     for missing, indexes in groups.items():
         values = {field: column for field, column in write.values.items() if field not in missing}
-        parts.append(replace(write, values=values).select(indexes))
+        parts.append(replace(write, values=values).select_rows(indexes))
     return parts
 
 
-def _keep_last_of_each(write: Write, key: Sequence[str]) -> Write:
+def _keep_last_of_each(write: TableWrite, key: Sequence[str]) -> TableWrite:
     """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
     first = write.values[key[0]]
     with contextlib.suppress(TypeError):
@@ -475,6 +483,6 @@ def _keep_last_of_each(write: Write, key: Sequence[str]) -> Write:
     identities = zip(*(write.values[field] for field in key), strict=True)
     last = {identity: index for index, identity in enumerate(identities)}
     try:
-        return write.select([last[identity] for identity in sorted(last)])
+        return write.select_rows([last[identity] for identity in sorted(last)])
     except TypeError:  # values of different types
-        return write.select([last[identity] for identity in sorted(last, key=repr)])
+        return write.select_rows([last[identity] for identity in sorted(last, key=repr)])

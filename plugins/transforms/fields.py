@@ -23,10 +23,17 @@ from collect_node.plugin.options import (
     report_ignored,
 )
 from plugins import formats
-from plugins.files.reading.casts import Type
-from plugins.transforms.operations import KINDS, Mask, condition, conversion, flat, mask
+from plugins.files.reading.casts import ColumnType
+from plugins.transforms.operations import (
+    KINDS,
+    MaskKind,
+    build_converter,
+    build_masker,
+    compile_condition,
+    flatten_record,
+)
 
-Change = Callable[[Sequence[Any]], Sequence[Any]]
+ColumnTransform = Callable[[Sequence[Any]], Sequence[Any]]
 """The new values of a column. A ValueError stands for a value that cannot be changed."""
 
 
@@ -53,7 +60,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         dict[str, str], about("The new names of fields, by their old names.", {"dep_time": "departure"})
     ] = {}
     types: Annotated[
-        dict[str, Type],
+        dict[str, ColumnType],
         about(
             "The types of fields: `integer`, `number` (with all its digits), `boolean`, `date`, `timestamp`, "
             "`json` or `text`. An empty text becomes null.",
@@ -70,7 +77,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
     ] = {}
     null: Annotated[list[str], about("Texts that mean null, in the fields of `types`.", ["NA", "-"])] = []
     mask: Annotated[
-        dict[str, Mask],
+        dict[str, MaskKind],
         about(
             "Fields whose values must not be readable. `hash`: the HMAC-SHA256 of the value with `mask_key`, so that "
             "equal values stay equal. `last4`: only the last four characters. `redact`: `***`.",
@@ -89,15 +96,15 @@ class FieldsOptions(PluginOptions, kw_only=True):
         for option in ("keep", "rename", "types", "mask"):
             for name in getattr(self, option):
                 self._check_old_name(option, name)
-        if strange := [name for name in self.formats if self.types.get(name) not in KINDS]:
-            remedy = f'types = {{ {strange[0]} = "date" }}, or another type'
-            raise InvalidOption("formats", f"{strange[0]!r} has no type with a format", remedy=remedy)
+        if untyped := [name for name in self.formats if self.types.get(name) not in KINDS]:
+            remedy = f'types = {{ {untyped[0]} = "date" }}, or another type'
+            raise InvalidOption("formats", f"{untyped[0]!r} has no type with a format", remedy=remedy)
         if ("hash" in self.mask.values()) != bool(self.mask_key):
-            wrong = "has no meaning without hash" if self.mask_key else "is missing, and hash needs it"
-            raise InvalidOption("mask_key", wrong, remedy='use both hash and mask_key = { secret = "NAME" }')
+            problem = "has no meaning without hash" if self.mask_key else "is missing, and hash needs it"
+            raise InvalidOption("mask_key", problem, remedy='use both hash and mask_key = { secret = "NAME" }')
         for text in self.conditions:
             try:
-                condition(text)
+                compile_condition(text)
             except ValueError as error:
                 raise InvalidOption("where", f"{text!r}: {error}", allowed='such as "price >= 10"') from None
 
@@ -109,8 +116,8 @@ class FieldsOptions(PluginOptions, kw_only=True):
     def conditions(self) -> list[str]:
         return [self.where] if isinstance(self.where, str) else self.where
 
-    def renamed(self, name: str) -> str | None:
-        """The new name of a field. None: it is dropped."""
+    def get_new_name(self, name: str) -> str | None:
+        """Return the new name of a field, or None if it is dropped."""
         if name in self.drop or (self.keep and name not in self.keep):
             return None
         return self.rename.get(name, name)
@@ -122,7 +129,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         for old, new in self.rename.items():
             if new == name:
                 return old
-        now = self.renamed(name)
+        now = self.get_new_name(name)
         if now != name:
             raise LookupError(f"a transform renames to {now!r}" if now else "a transform drops")
         return name
@@ -139,9 +146,9 @@ class FieldsOptions(PluginOptions, kw_only=True):
         old = next((old for old, new in self.rename.items() if new == name), name)
         if old != name and name not in self.rename:
             raise InvalidOption(option, f"{name!r} is still called {old!r} here", remedy=f"write {old!r}")
-        if option in ("types", "mask") and self.renamed(name) in self.set:
+        if option in ("types", "mask") and self.get_new_name(name) in self.set:
             raise InvalidOption(option, f"{name!r} has a value from set", remedy="remove it here, or from set")
-        if self.renamed(name) is None:
+        if self.get_new_name(name) is None:
             remedy = "add it to keep" if self.keep else "remove it from drop"
             raise InvalidOption(option, f"{name!r} is dropped", remedy=f"{remedy}, or remove it here")
 
@@ -154,68 +161,69 @@ class FieldsTransform(Transform[FieldsOptions]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         options = self.options
-        self._conditions = [condition(text) for text in options.conditions]
-        self._changes: list[tuple[str, Change]] = [
-            (name, conversion(kind, options.formats.get(name), options.null)) for name, kind in options.types.items()
+        self._conditions = [compile_condition(text) for text in options.conditions]
+        self._changes: list[tuple[str, ColumnTransform]] = [
+            (name, build_converter(kind, options.formats.get(name), options.null))
+            for name, kind in options.types.items()
         ]
         for name, kind in options.mask.items():
-            self._changes.append((name, functools.partial(_each, mask(kind, options.mask_key))))
-        self._names = functools.lru_cache(maxsize=1024)(self._named)
+            self._changes.append((name, functools.partial(_map_values, build_masker(kind, options.mask_key))))
+        self._names = functools.lru_cache(maxsize=1024)(self._map_names)
         named = {*options.keep, *options.drop, *options.rename, *options.types, *options.mask}
-        self._inner = [] if options.flatten else [name for name in sorted(named) if "." in name]
+        self._nested_names = [] if options.flatten else [name for name in sorted(named) if "." in name]
 
     def apply(self, batch: Batch) -> Batch:
         options = self.options
         if options.stream not in ("", batch.stream):
             return batch
-        records, faults = batch.records, dict[int, str]()
-        if self._inner:
+        records, errors = batch.records, dict[int, str]()
+        if self._nested_names:
             self._check_objects(records)
-        given = [flat(record, options.flatten) for record in records] if options.flatten else records
+        inputs = [flatten_record(record, options.flatten) for record in records] if options.flatten else records
         if self._conditions:
-            kept = [all(test(record) for test in self._conditions) for record in given]
-            records, given = list(compress(records, kept)), list(compress(given, kept))
-        made = [self._shaped(number, record, faults) for number, record in enumerate(given)]
+            kept = [all(test(record) for test in self._conditions) for record in inputs]
+            records, inputs = list(compress(records, kept)), list(compress(inputs, kept))
+        output = [self._reshape_record(number, record, errors) for number, record in enumerate(inputs)]
         for name, change in self._changes:
-            _change(made, name, options.rename.get(name, name), change, faults)
-        if faults:
-            made = [record for number, record in enumerate(made) if number not in faults]
-        rejected = [Rejected(records[number], reason, "field") for number, reason in sorted(faults.items())]
-        return msgspec.structs.replace(batch, records=made, rejected=rejected, fields=self._kinds(batch.fields))
+            _transform_field(output, name, options.rename.get(name, name), change, errors)
+        if errors:
+            output = [record for number, record in enumerate(output) if number not in errors]
+        rejected = [Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())]
+        return msgspec.structs.replace(batch, records=output, rejected=rejected, fields=self._map_kinds(batch.fields))
 
     def _check_objects(self, records: Iterable[Record]) -> None:
-        """Raises Permanent if a name leads into an object: a mask must never miss its field."""
-        for record, name in product(records, self._inner):
+        """Raise Permanent if a name leads into an object: a mask must never miss its field."""
+        for record, name in product(records, self._nested_names):
             outer = name.partition(".")[0]
             if name not in record and isinstance(record.get(outer), dict):
                 raise Permanent(f'{name!r} lies in the object {outer!r}; add flatten = "."', code="options")
 
-    def _shaped(self, number: int, record: Record, faults: dict[int, str]) -> Record:
-        """The record with its new fields, and still with the old values."""
+    def _reshape_record(self, number: int, record: Record, errors: dict[int, str]) -> Record:
+        """Return the record with its new fields, and still with the old values."""
         names, fault = self._names(tuple(record))
         if fault:
-            faults[number] = fault
+            errors[number] = fault
         return {new: record[old] for old, new in names} | self.options.set
 
-    def _named(self, fields: Iterable[str]) -> tuple[list[tuple[str, str]], str]:
-        """The old and new names of the fields that stay, and the error if two names collide."""
-        names = [(old, new) for old in fields if (new := self.options.renamed(old)) is not None]
+    def _map_names(self, fields: Iterable[str]) -> tuple[list[tuple[str, str]], str]:
+        """Return the old and new names of the fields that stay, and the error if two names collide."""
+        names = [(old, new) for old in fields if (new := self.options.get_new_name(old)) is not None]
         origins: dict[str, str] = {}
         for old, new in names:
             if new in origins:
-                one, other = sorted((old, origins[new]), key=lambda name: name == new)
-                return names, f"cannot rename {one!r}: there is a field {other!r} already; drop it"
+                source_name, other = sorted((old, origins[new]), key=lambda name: name == new)
+                return names, f"cannot rename {source_name!r}: there is a field {other!r} already; drop it"
             origins[new] = old
         return names, ""
 
-    def _kinds(self, fields: Mapping[str, str]) -> dict[str, str]:
-        """The types that the JSON values do not show."""
+    def _map_kinds(self, fields: Mapping[str, str]) -> dict[str, str]:
+        """Return the types that the JSON values do not show."""
         options = self.options
         changed = options.types.keys() | options.mask
         stay = {
             new: kind
             for old, kind in fields.items()
-            if old not in changed and (new := options.renamed(old)) is not None and new not in options.set
+            if old not in changed and (new := options.get_new_name(old)) is not None and new not in options.set
         }
         return stay | {
             options.rename.get(name, name): KINDS[kind]
@@ -224,15 +232,17 @@ class FieldsTransform(Transform[FieldsOptions]):
         }
 
 
-def _each(change: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
+def _map_values(change: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
     return [change(value) for value in values]
 
 
-def _change(records: Sequence[Record], old: str, new: str, change: Change, faults: dict[int, str]) -> None:
+def _transform_field(
+    records: Sequence[Record], old: str, new: str, change: ColumnTransform, errors: dict[int, str]
+) -> None:
     """Change the values of one field in all records that have it."""
     having = [number for number, record in enumerate(records) if new in record]
     values = change([records[number][new] for number in having])
     for number, value in zip(having, values, strict=True):
         if isinstance(value, ValueError):
-            faults.setdefault(number, f"{old}: {value}")
+            errors.setdefault(number, f"{old}: {value}")
         records[number][new] = value

@@ -1,4 +1,4 @@
-"""Notices when the source has new fields, and lets them through, leaves them out or stops the run."""
+"""Detects schema drift: if the source has new fields, it passes them on, drops them or stops the run."""
 
 from collections.abc import Sequence
 from itertools import chain
@@ -10,7 +10,7 @@ from collect_node.plugin import Batch, Dropped, Permanent, PluginContext, Plugin
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 
-MOST = 1000
+MAX_NEW_FIELDS = 1000
 """The most new fields that a shard reports per stream. Objects keyed by id would otherwise add fields without end."""
 
 
@@ -56,24 +56,24 @@ class SchemaTransform(Transform[SchemaOptions]):
             return batch
         shapes = set(map(tuple, batch.records))
         if not all(map(set(options.required).issubset, shapes)):
-            batch = _complete(batch, options.required)
+            batch = _reject_incomplete(batch, options.required)
         known = options.fields or self._known.get(stream, ())
         new = [name for name in dict.fromkeys(chain.from_iterable(shapes)) if name not in known]
         if new and known and options.new_fields == "freeze":
-            raise Permanent(self._refusal(_label(stream, new[0])), code="schema")
+            raise Permanent(self._explain_freeze(_qualify_field(stream, new[0])), code="schema")
         if new and known and options.new_fields == "discard":
-            return _without(batch, new)
-        self._note(stream, new)
+            return _drop_fields(batch, new)
+        self._record_new_fields(stream, new)
         return batch
 
-    def _note(self, stream: str, new: Sequence[str]) -> None:
+    def _record_new_fields(self, stream: str, new: Sequence[str]) -> None:
         """Add to `new_fields`. Replaces the dict, because the node may still hold the old one."""
         before = self.new_fields.get(stream, [])
         more = [name for name in new if name not in before]
-        if more and len(before) < MOST:
-            self.new_fields = {**self.new_fields, stream: [*before, *more][:MOST]}
+        if more and len(before) < MAX_NEW_FIELDS:
+            self.new_fields = {**self.new_fields, stream: [*before, *more][:MAX_NEW_FIELDS]}
 
-    def _refusal(self, field: str) -> str:
+    def _explain_freeze(self, field: str) -> str:
         add = "add it to fields, or " if self.options.fields else ""
         return (
             f"the source has a new field {field!r}; {add}set new_fields to evolve to accept it, or to discard to leave "
@@ -81,12 +81,12 @@ class SchemaTransform(Transform[SchemaOptions]):
         )
 
 
-def _label(stream: str, field: str) -> str:
+def _qualify_field(stream: str, field: str) -> str:
     return f"{stream}.{field}" if stream else field
 
 
-def _complete(batch: Batch, required: Sequence[str]) -> Batch:
-    """The batch without the records that lack a required field."""
+def _reject_incomplete(batch: Batch, required: Sequence[str]) -> Batch:
+    """Return the batch without the records that lack a required field."""
     records, rejected = [], []
     for record in batch.records:
         absent = next((name for name in required if name not in record), None)
@@ -97,13 +97,13 @@ def _complete(batch: Batch, required: Sequence[str]) -> Batch:
     return msgspec.structs.replace(batch, records=records, rejected=rejected)
 
 
-def _without(batch: Batch, new: Sequence[str]) -> Batch:
-    """The batch without the new fields, and with the number of values that this leaves out."""
+def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:
+    """Return the batch without the new fields, and with the number of values that this leaves out."""
     dropped = []
     for name in new:
         values = [record[name] for record in batch.records if name in record]
         if values:
-            reason = f"values of the new field {_label(batch.stream, name)!r}"
+            reason = f"values of the new field {_qualify_field(batch.stream, name)!r}"
             dropped.append(Dropped(reason, len(values), to_text(values[0]), expected=True))
     records = [{name: value for name, value in record.items() if name not in new} for record in batch.records]
     return msgspec.structs.replace(batch, records=records, dropped=dropped)

@@ -19,15 +19,15 @@ import msgspec
 from collect_node.plugin import Position, Retryable
 from collect_node.plugin.context import Cache
 
-KEPT = 90 * 86_400.0
+SEGMENT_TTL = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""
-SEGMENT = 700
+SEGMENT_ENTRIES = 700
 """Entries of a segment. This many pairs of URLs of maximum length fit into one cache value."""
-RECORDED = ("page", "login")
+RECORDED_KINDS = ("page", "login")
 """The kinds of results that have a record."""
 
 
-class Result(msgspec.Struct, frozen=True, array_like=True):
+class CrawlResult(msgspec.Struct, frozen=True, array_like=True):
     """What a crawl found at a URL. `sitemap`: a sitemap index names the URL. `detail` depends on `kind`:
 
     page, login       a digest of the title, a colon, and a digest of the other fields. A login has a password field
@@ -42,7 +42,7 @@ class Result(msgspec.Struct, frozen=True, array_like=True):
     sitemap: bool = False
 
 
-Entry = tuple[str, int | Result | None]
+FrontierEntry = tuple[str, int | CrawlResult | None]
 """A URL to visit and its depth, or a URL and its result. Version 1.0.0 wrote None for a URL that has a record."""
 
 
@@ -54,8 +54,8 @@ class Frontier:
         self.known: set[str] = set()
         self.waiting: deque[tuple[str, int]] = deque()
         self.visited = 0
-        self.results: dict[str, Result] = {}
-        self._unsaved: list[Entry] = []
+        self.results: dict[str, CrawlResult] = {}
+        self._unsaved: list[FrontierEntry] = []
         self._head = ""
 
     def add(self, url: str, depth: int) -> None:
@@ -64,7 +64,7 @@ class Frontier:
             self.waiting.append((url, depth))
             self._unsaved.append((url, depth))
 
-    def set_result(self, url: str, result: Result) -> None:
+    def set_result(self, url: str, result: CrawlResult) -> None:
         if self.is_sitemap(url):
             result = msgspec.structs.replace(result, sitemap=True)
         self.results[url] = result
@@ -74,39 +74,39 @@ class Frontier:
         return url in self.results and self.results[url].sitemap
 
     def has_record(self, url: str) -> bool:
-        return url in self.results and self.results[url].kind in RECORDED
+        return url in self.results and self.results[url].kind in RECORDED_KINDS
 
-    async def save(self) -> Position:
+    async def save_position(self) -> Position:
         segments = {}
-        for first in range(0, len(self._unsaved), SEGMENT):
-            data = msgspec.json.encode([self._head, self._unsaved[first : first + SEGMENT]])
+        for first in range(0, len(self._unsaved), SEGMENT_ENTRIES):
+            data = msgspec.json.encode([self._head, self._unsaved[first : first + SEGMENT_ENTRIES]])
             self._head = hashlib.blake2b(data, digest_size=16).hexdigest()
             segments[self._head] = zlib.compress(data, 1)
         self._unsaved = []
-        await self._cache.put("frontier", segments, ttl=KEPT, durable=True)
+        await self._cache.put("frontier", segments, ttl=SEGMENT_TTL, durable=True)
         return [self.visited, self._head]
 
-    async def restore(self, position: Position) -> None:
+    async def restore_position(self, position: Position) -> None:
         self.visited, self._head = position
         name, segments = self._head, []
         while name:
-            name, entries = await self._segment(name)
+            name, entries = await self._load_segment(name)
             segments.append(entries)
         for url, entry in itertools.chain.from_iterable(reversed(segments)):
             if isinstance(entry, int):
                 self.waiting.append((url, entry))
             else:
-                self.results[url] = entry or Result("page")
+                self.results[url] = entry or CrawlResult("page")
         self.known = {url for url, _ in self.waiting}
         for _ in range(self.visited):
             self.waiting.popleft()
 
-    async def _segment(self, name: str) -> tuple[str, list[Entry]]:
-        found = await self._cache.get("frontier", [name], durable=True)
-        if not found:
+    async def _load_segment(self, name: str) -> tuple[str, list[FrontierEntry]]:
+        hits = await self._cache.get("frontier", [name], durable=True)
+        if not hits:
             raise Retryable(
                 "no live node has the frontier of this crawl; start the missing nodes, "
                 "or crawl anew with `collect run`",
                 code="frontier",
             )
-        return msgspec.json.decode(zlib.decompress(found[name]), type=tuple[str, list[Entry]])
+        return msgspec.json.decode(zlib.decompress(hits[name]), type=tuple[str, list[FrontierEntry]])

@@ -12,14 +12,14 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from plugins.http.session import MAX_REDIRECTS
-from plugins.web.frontier import RECORDED, Result
+from plugins.web.frontier import RECORDED_KINDS, CrawlResult
 from plugins.web.urls import is_login_url
 
-Results = Mapping[str, Result]
+CrawlResults = Mapping[str, CrawlResult]
 """URL -> what a crawl found there."""
 
 
-class Losses(msgspec.Struct):
+class CrawlLosses(msgspec.Struct):
     """What a crawl lacks.
 
     `reasons`: URL -> why it is lost. `missing`: earlier pages that have no record now, and did not answer 404 or 410.
@@ -33,8 +33,8 @@ class Losses(msgspec.Struct):
     halved: bool = False
 
 
-def _resolve_url(results: Results, url: str) -> Result | None:
-    """The result of the URL to which redirects and canonical links lead. None: it was not visited."""
+def _resolve_url(results: CrawlResults, url: str) -> CrawlResult | None:
+    """Return the result of the URL to which redirects and canonical links lead, or None if it was not visited."""
     result = results.get(url)
     for _ in range(4 * MAX_REDIRECTS):
         if result is None or result.kind not in ("moved", "redirect", "duplicate"):
@@ -43,39 +43,39 @@ def _resolve_url(results: Results, url: str) -> Result | None:
     return result
 
 
-def _resolve_kind(results: Results, url: str) -> str | None:
+def _resolve_kind(results: CrawlResults, url: str) -> str | None:
     result = _resolve_url(results, url)
     return None if result is None else result.kind
 
 
-def was_read(results: Results, url: str) -> bool:
-    """Whether the URL led to a record or to a sitemap."""
-    return _resolve_kind(results, url) in (*RECORDED, "sitemap")
+def was_read(results: CrawlResults, url: str) -> bool:
+    """Check whether the URL led to a record or to a sitemap."""
+    return _resolve_kind(results, url) in (*RECORDED_KINDS, "sitemap")
 
 
-def list_failures(now: Results) -> Losses:
-    """The losses of a crawl that cannot be compared with the last one: every URL that failed may be lost."""
+def list_failures(now: CrawlResults) -> CrawlLosses:
+    """List the losses of a crawl that cannot be compared with the last one: every URL that failed may be lost."""
     reasons = {
         url: result.detail
         for url, result in now.items()
         if result.kind == "failed" or (result.kind == "gone" and result.sitemap)
     }
-    return Losses(reasons, [], len(reasons))
+    return CrawlLosses(reasons, [], len(reasons))
 
 
-def compare_crawls(before: Results, now: Results) -> Losses:
-    pages = [url for url, old in before.items() if old.kind in RECORDED and _resolve_kind(now, url) != "gone"]
-    missing = [url for url in pages if url not in now or now[url].kind not in RECORDED]
+def compare_crawls(before: CrawlResults, now: CrawlResults) -> CrawlLosses:
+    pages = [url for url, old in before.items() if old.kind in RECORDED_KINDS and _resolve_kind(now, url) != "gone"]
+    missing = [url for url in pages if url not in now or now[url].kind not in RECORDED_KINDS]
     reasons = {url: reason for url in before if (reason := _explain_loss(before, now, url))}
     reasons |= _find_replaced_pages(before, now)
-    read = sum(result.kind in RECORDED for result in now.values())
+    read = sum(result.kind in RECORDED_KINDS for result in now.values())
     count = max(len(reasons), len(pages) - read) if reasons else 0
     if missing and (broken := _find_broken_sitemaps(before, now)):
         reasons, count = broken | reasons, max(count, len(missing))
-    return Losses(reasons, missing, count, halved=2 * read < len(pages))
+    return CrawlLosses(reasons, missing, count, halved=2 * read < len(pages))
 
 
-def compare_after_edit(before: Results, now: Results, seeds: Iterable[str]) -> Losses:
+def compare_after_edit(before: CrawlResults, now: CrawlResults, seeds: Iterable[str]) -> CrawlLosses:
     """Compare with a crawl that may have had other options, or that version 1.0.0 has made.
 
     The fields may be different ones, so only titles are compared. The new options may reach fewer pages on purpose, so
@@ -83,23 +83,23 @@ def compare_after_edit(before: Results, now: Results, seeds: Iterable[str]) -> L
     """
     before, now = _keep_titles(before), _keep_titles(now)
     losses = compare_crawls(before, now)
-    if all(result.detail for result in before.values() if result.kind in RECORDED):
+    if all(result.detail for result in before.values() if result.kind in RECORDED_KINDS):
         starts = ((_resolve_url(before, url), _resolve_url(now, url)) for url in seeds)
         losses.halved &= any(old is not None and old != new for old, new in starts)
     return losses
 
 
-def _keep_titles(results: Results) -> Results:
+def _keep_titles(results: CrawlResults) -> CrawlResults:
     return {
-        url: Result(result.kind, result.detail.partition(":")[0]) if result.kind in RECORDED else result
+        url: CrawlResult(result.kind, result.detail.partition(":")[0]) if result.kind in RECORDED_KINDS else result
         for url, result in results.items()
     }
 
 
-def _explain_loss(before: Results, now: Results, url: str) -> str:
-    """Why the page to which this URL led is lost; "" if it is not."""
+def _explain_loss(before: CrawlResults, now: CrawlResults, url: str) -> str:
+    """Return why the page to which this URL led is lost; "" if it is not."""
     old, new = _resolve_url(before, url), _resolve_url(now, url)
-    if old is None or old.kind not in RECORDED or url not in now:
+    if old is None or old.kind not in RECORDED_KINDS or url not in now:
         return ""
     if new is not None and new.kind == "failed":
         return new.detail
@@ -107,17 +107,22 @@ def _explain_loss(before: Results, now: Results, url: str) -> str:
         return ""
     if new is not None and new.kind == "login" and old.kind != "login" and old.detail:
         return "it now asks for a password"
-    if now[url].kind == "redirect" and before[url].kind in RECORDED:
+    if now[url].kind == "redirect" and before[url].kind in RECORDED_KINDS:
         return f"it now redirects temporarily to {now[url].detail.partition('?')[0]}"
     return ""
 
 
-def _find_replaced_pages(before: Results, now: Results) -> dict[str, str]:
-    """Pages that were different and now have the same new content, such as a captcha or a maintenance notice."""
-    known = {result.detail for result in before.values() if result.kind in RECORDED}
+def _find_replaced_pages(before: CrawlResults, now: CrawlResults) -> dict[str, str]:
+    """Find pages that were different and now have the same new content, such as a captcha or a maintenance notice."""
+    known = {result.detail for result in before.values() if result.kind in RECORDED_KINDS}
     changed = defaultdict(list)
     for url, result in now.items():
-        if result.kind in RECORDED and result.detail not in known and url in before and before[url].kind in RECORDED:
+        if (
+            result.kind in RECORDED_KINDS
+            and result.detail not in known
+            and url in before
+            and before[url].kind in RECORDED_KINDS
+        ):
             changed[result.detail].append(url)
     return {
         url: f"it is one of {len(urls)} pages that now have the same title and fields"
@@ -127,13 +132,13 @@ def _find_replaced_pages(before: Results, now: Results) -> dict[str, str]:
     }
 
 
-def _guess_content(url: str, now: Result) -> str:
+def _guess_content(url: str, now: CrawlResult) -> str:
     """Stands in for the digest that version 1.0.0 did not store: ordinary URLs did not all have one login form."""
     return url if now.kind == "login" and not is_login_url(url) else ""
 
 
-def _find_broken_sitemaps(before: Results, now: Results) -> dict[str, str]:
-    """The sitemaps that cannot be read, except those that could not be read in the last crawl either."""
+def _find_broken_sitemaps(before: CrawlResults, now: CrawlResults) -> dict[str, str]:
+    """Find the sitemaps that cannot be read, except those that could not be read in the last crawl either."""
     return {
         url: result.detail if result.kind in ("gone", "failed") else "it does not lead to a sitemap"
         for url, result in now.items()
@@ -141,5 +146,5 @@ def _find_broken_sitemaps(before: Results, now: Results) -> dict[str, str]:
     }
 
 
-def _is_sitemap(results: Results, url: str) -> bool:
+def _is_sitemap(results: CrawlResults, url: str) -> bool:
     return _resolve_kind(results, url) == "sitemap"

@@ -6,10 +6,10 @@ import msgspec
 
 from collect_node.plugin import PluginOptions
 from collect_node.plugin.options import InvalidOption, MaybeSecret, about, check_headers, require_package
-from plugins.http.options import LARGEST
+from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.web.page import Selectors, selector_fault
-from plugins.web.urls import check_address
+from plugins.web.page import Selectors, find_selector_error
+from plugins.web.urls import check_web_url
 
 
 class CrawlOptions(PluginOptions, kw_only=True):
@@ -53,7 +53,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
         about("Headers. Only the servers of `urls` get them.", {"Accept-Language": "de"}),
     ] = {}
     timeout: Annotated[float, about("Seconds for one request.", 60, gt=0)] = 30.0
-    max_bytes: Annotated[int, about("The largest page or sitemap.", 52_428_800, ge=1, le=LARGEST)] = 16 << 20
+    max_bytes: Annotated[int, about("The largest page or sitemap.", 52_428_800, ge=1, le=MAX_RESPONSE_BYTES)] = 16 << 20
     stream: Annotated[str, about("A label for the records.", "pages")] = ""
 
     def __post_init__(self) -> None:
@@ -62,7 +62,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
         require_package("urls", "webencodings", "web")
         check_headers({**self.headers, "User-Agent": self.user_agent})
         for url in self.urls:
-            check_address("urls", url)
+            check_web_url("urls", url)
         if any("/" in host for host in self.hosts):
             raise InvalidOption("hosts", "must be names, not URLs", remedy='hosts = ["docs.example.org"]')
         for field, patterns in (("include", self.include), ("exclude", self.exclude)):
@@ -71,5 +71,5 @@ class CrawlOptions(PluginOptions, kw_only=True):
         for name, selector in self.fields.items():
             if name in ("url", "depth"):
                 raise InvalidOption("fields", f"every record has {name!r} already", remedy="choose another name")
-            if fault := selector_fault(selector):
+            if fault := find_selector_error(selector):
                 raise InvalidOption("fields", f"{name}: {fault}", allowed='"h1", "a.next@href" or ["li"]')

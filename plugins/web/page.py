@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from collect_node.plugin import Record
-from plugins.http.body import decoded, read
-from plugins.web.urls import absolute, normal
+from plugins.http.body import decode_text, parse_body
+from plugins.web.urls import normalize_url, resolve_links
 
 if TYPE_CHECKING:
     from selectolax.lexbor import LexborHTMLParser, LexborNode
@@ -30,7 +30,7 @@ _ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+))?", re.DOTALL)
 _RELATED = frozenset({"next", "prev", "index", "search", "author", "help", "license", "copyright"})
 """Values of `rel` with which a link element leads to a page."""
 _BLOCKS = "p, div, br, li, td, th, dt, dd, h1, h2, h3, h4, h5, h6"
-_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16le", codecs.BOM_UTF16_BE: "utf-16be"}
+_BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16le", codecs.BOM_UTF16_BE: "utf-16be"}
 _IN_CONTENT = re.compile(r"""charset\s*=\s*["']?([^\s"';]+)""", re.IGNORECASE)
 _IN_XML = re.compile(rb"""<\?xml[^>]*?encoding\s*=\s*["']([\w-]+)""")
 _IN_PAGE = {"utf-16le": "utf-8", "utf-16be": "utf-8", "x-user-defined": "windows-1252"}
@@ -39,7 +39,7 @@ _SUPERSETS = {"gbk": "gb18030", "euc-jp": "euc_jis_2004"}
 """Python's codecs of these names lack characters that browsers decode."""
 
 
-class Page(msgspec.Struct, array_like=True):
+class WebPage(msgspec.Struct, array_like=True):
     """What a URL holds. `kind` "index": a sitemap of sitemaps. `validators`: the headers that ask for changes.
 
     `login`: the page has a password field. `temporary`: the redirect is not a permanent one.
@@ -56,9 +56,9 @@ class Page(msgspec.Struct, array_like=True):
     temporary: bool = False
 
 
-def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) -> Page:
+def extract_html_page(url: str, body: bytes, charset: str | None, selectors: Selectors) -> WebPage:
     tree = parse_html(body, charset)
-    page, base, canonical = Page("html", fields={"title": None}), None, ""
+    page, base, canonical = WebPage("html", fields={"title": None}), None, ""
     links = [node.attrs.get("href") or "" for node in tree.tags("a")]
     for node in tree.css("title, link, meta, base, area, frame, iframe"):
         tag, attributes = node.tag, node.attributes
@@ -68,25 +68,25 @@ def read_html(url: str, body: bytes, charset: str | None, selectors: Selectors) 
             page.fields["title"] = page.fields["title"] or " ".join(node.text().split())
         elif tag == "meta":
             if (attributes.get("name") or "").lower() == "robots":
-                restrict(page, attributes.get("content") or "")
+                apply_robots_rules(page, attributes.get("content") or "")
             elif (attributes.get("http-equiv") or "").lower() == "refresh":
                 links += _REFRESH.findall(attributes.get("content") or "")
         elif tag == "base":
-            base = base or normal(target, url)
+            base = base or normalize_url(target, url)
         elif "canonical" in relations:
             canonical = target
         elif tag != "link" or _RELATED.intersection(relations):
             links.append(target)
     base = base or url
-    page.links = absolute(links, base)
+    page.links = resolve_links(links, base)
     page.login = tree.css_first('input[type="password" i]') is not None
-    page.canonical = normal(canonical, base) if canonical else None
-    page.fields |= {name: _field(tree, selector, base) for name, selector in selectors.items()}
+    page.canonical = normalize_url(canonical, base) if canonical else None
+    page.fields |= {name: _extract_field(tree, selector, base) for name, selector in selectors.items()}
     return page
 
 
-def rules_for(agent: str, headers: Iterable[str]) -> str:
-    """The X-Robots-Tag headers, without those that name another crawler."""
+def filter_robots_headers(agent: str, headers: Iterable[str]) -> str:
+    """Return the X-Robots-Tag headers, without those that name another crawler."""
     named = ((_CRAWLER.match(header), header) for header in headers)
     own = agent.partition("/")[0].lower()
     return ",".join(
@@ -94,63 +94,65 @@ def rules_for(agent: str, headers: Iterable[str]) -> str:
     )
 
 
-def restrict(page: Page, rules: str) -> None:
+def apply_robots_rules(page: WebPage, rules: str) -> None:
     """Note the rules of a robots meta tag, or of the header X-Robots-Tag."""
     words = set(rules.lower().replace(",", " ").split())
     page.noindex |= bool(words & {"noindex", "none"})
     page.nofollow |= bool(words & {"nofollow", "none"})
 
 
-def read_sitemap(url: str, body: bytes) -> Page | None:
-    """None: the body is not a sitemap. Raises Unreadable if it is a damaged one."""
+def parse_sitemap(url: str, body: bytes) -> WebPage | None:
+    """Parse a sitemap, or return None if the body is not one. Raises UnreadableBody if it is damaged."""
     if url.partition("?")[0].endswith((".txt", ".txt.gz")) and re.match(rb"\W*https?://", body):
-        return Page("sitemap", absolute(decoded(body, None).splitlines(), url))
+        return WebPage("sitemap", resolve_links(decode_text(body, None).splitlines(), url))
     if not re.search(rb"<(\w+:)?(urlset|sitemapindex)\b", body[:4096]):
         return None
-    ((root, content),) = read(body.lstrip(), "xml", None).items()
+    ((root, content),) = parse_body(body.lstrip(), "xml", None).items()
     items = (content.get("url") or content.get("sitemap")) if isinstance(content, dict) else None
-    places = (item.get("loc") for item in (items if isinstance(items, list) else [items]) if isinstance(item, dict))
-    links = absolute((place for place in places if isinstance(place, str)), url)
-    return Page("sitemap" if root == "urlset" else "index", links)
+    locations = (item.get("loc") for item in (items if isinstance(items, list) else [items]) if isinstance(item, dict))
+    links = resolve_links((location for location in locations if isinstance(location, str)), url)
+    return WebPage("sitemap" if root == "urlset" else "index", links)
 
 
-def selector_fault(selector: str | list[str]) -> str | None:
+def find_selector_error(selector: str | list[str]) -> str | None:
     from selectolax.lexbor import LexborHTMLParser, SelectolaxError
 
     # The library cannot parse a selector without applying it. This runs in the node, so the page is empty.
     if str(selector).count("(") > MAX_PARENTHESES:
         return f"the selector has more than {MAX_PARENTHESES} parentheses"
     try:
-        _field(LexborHTMLParser(""), selector, "")
+        _extract_field(LexborHTMLParser(""), selector, "")
     except SelectolaxError:
         return f"{selector!r} is no CSS selector"
     return None
 
 
-def _field(tree: "LexborHTMLParser", selector: str | list[str], base: str) -> Any:
+def _extract_field(tree: "LexborHTMLParser", selector: str | list[str], base: str) -> Any:
     if isinstance(selector, list):
-        return [_value(node, name, base) for css, name in map(_split, selector) for node in tree.css(css)]
-    css, name = _split(selector)
+        return [
+            _extract_value(node, name, base) for css, name in map(_split_selector, selector) for node in tree.css(css)
+        ]
+    css, name = _split_selector(selector)
     node = tree.css_first(css)
-    return None if node is None else _value(node, name, base)
+    return None if node is None else _extract_value(node, name, base)
 
 
-def _split(selector: str) -> tuple[str, str | None]:
-    """The CSS selector, and the attribute after it."""
+def _split_selector(selector: str) -> tuple[str, str | None]:
+    """Return the CSS selector, and the attribute after it."""
     match = _ATTRIBUTE.fullmatch(selector)
     assert match is not None
     return match[1], match[2]
 
 
-def _value(node: "LexborNode", attribute: str | None, base: str) -> str | None:
+def _extract_value(node: "LexborNode", attribute: str | None, base: str) -> str | None:
     if attribute is None:
-        return _text(node)
+        return _extract_text(node)
     value = node.html if attribute == "html" else node.attributes.get(attribute)
-    return next(iter(absolute([value], base)), value) if value and attribute in ("href", "src") else value
+    return next(iter(resolve_links([value], base)), value) if value and attribute in ("href", "src") else value
 
 
-def _text(node: "LexborNode") -> str:
-    """The text as a reader sees it, on one line."""
+def _extract_text(node: "LexborNode") -> str:
+    """Return the text as a reader sees it, on one line."""
     if node.tag not in ("script", "style") and node.css_first(f"script, style, {_BLOCKS}") is not None:
         node = node.clone()
         node.strip_tags(["script", "style"])
@@ -162,23 +164,23 @@ def _text(node: "LexborNode") -> str:
 
 
 def parse_html(body: bytes, declared: str | None) -> "LexborHTMLParser":
-    """The tree of a page. `declared`: the charset in its header Content-Type."""
+    """Parse a page into a tree. `declared`: the charset in its header Content-Type."""
     import webencodings
     from selectolax.lexbor import LexborHTMLParser
 
-    for mark, name in _MARKS.items():
+    for mark, name in _BYTE_ORDER_MARKS.items():
         if body.startswith(mark):
             return LexborHTMLParser(body[len(mark) :].decode(name, "replace"))
     if encoding := webencodings.lookup(declared or ""):
-        return LexborHTMLParser(_decode(body, encoding.name))
-    tree = LexborHTMLParser(_decode(body, "utf-8"))
+        return LexborHTMLParser(_decode_page(body, encoding.name))
+    tree = LexborHTMLParser(_decode_page(body, "utf-8"))
     encoding = next(filter(None, map(webencodings.lookup, _find_labels(tree, body))), None)
     name = _IN_PAGE.get(encoding.name, encoding.name) if encoding else "utf-8"
-    return tree if name == "utf-8" else LexborHTMLParser(_decode(body, name))
+    return tree if name == "utf-8" else LexborHTMLParser(_decode_page(body, name))
 
 
 def _find_labels(tree: "LexborHTMLParser", body: bytes) -> Iterator[str]:
-    """The encodings that a page names. The parser has already left out those in comments and scripts."""
+    """Yield the encodings that a page names. The parser has already left out those in comments and scripts."""
     for attributes in (node.attributes for node in tree.tags("meta")):
         yield attributes.get("charset") or ""
         if (attributes.get("http-equiv") or "").lower() == "content-type":
@@ -187,8 +189,8 @@ def _find_labels(tree: "LexborHTMLParser", body: bytes) -> Iterator[str]:
         yield declaration[1].decode()
 
 
-def _decode(body: bytes, name: str) -> str:
-    """The text. Many servers say UTF-8 by default, so a page that is mostly invalid as UTF-8 is Windows-1252."""
+def _decode_page(body: bytes, name: str) -> str:
+    """Decode a page. Many servers say UTF-8 by default, so a page that is mostly invalid as UTF-8 is Windows-1252."""
     import webencodings
 
     if name in _SUPERSETS:

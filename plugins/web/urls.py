@@ -1,4 +1,4 @@
-"""Gives each URL one spelling, and decides which URLs belong to a crawl."""
+"""Normalizes URLs, and decides which URLs belong to a crawl."""
 
 import fnmatch
 import functools
@@ -10,10 +10,10 @@ from yarl import URL
 from collect_node.plugin.hosts import normalize_host
 from collect_node.plugin.options import InvalidOption, check_hosts
 
-LONGEST = 2048
+MAX_URL_LENGTH = 2048
 """Characters of a URL, as in the sitemap protocol."""
 _TRACKING = ("utm_", "gclid=", "fbclid=")
-_PLAIN = re.compile(r"/?[\w~-][\w.~-]*+(?:/[\w~-][\w.~-]*+)*+/?", re.ASCII).fullmatch
+_match_plain_path = re.compile(r"/?[\w~-][\w.~-]*+(?:/[\w~-][\w.~-]*+)*+/?", re.ASCII).fullmatch
 """A path that has only one spelling. Most links are such paths, and parsing them would take most of a crawl's time."""
 _LOGIN = re.compile(
     r"https?://(?:accounts?|auth|login|signin|sso)\.[^/]*/"
@@ -23,8 +23,8 @@ _LOGIN = re.compile(
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def normal(link: str, base: str = "") -> str | None:
-    """The absolute URL as RFC 3986 normalizes it, without fragment and tracking. None: it cannot be visited."""
+def normalize_url(link: str, base: str = "") -> str | None:
+    """Return the absolute URL in RFC 3986 normal form, without fragment and tracking; None if it cannot be visited."""
     try:
         url = URL(base, encoded=True).join(URL(link)) if base else URL(link)
         if url.scheme not in ("http", "https") or not url.raw_host or "@" in url.raw_authority:
@@ -34,32 +34,32 @@ def normal(link: str, base: str = "") -> str | None:
         text = f"{url.scheme}://{url.host_port_subcomponent}{url.raw_path}{'?' if query else ''}{query}"
     except ValueError:
         return None
-    return text if len(text) <= LONGEST else None
+    return text if len(text) <= MAX_URL_LENGTH else None
 
 
-def absolute(links: Iterable[str], base: str) -> list[str]:
-    """The links of a page as normal URLs, each once. `base`: a normal URL."""
-    origin, folder = origin_of(base), base.partition("?")[0].rpartition("/")[0] + "/"
-    room = LONGEST - len(folder)
-    found: dict[str, None] = {}
-    for written in links:
-        link = written.partition("#")[0].strip()
-        if not 0 < len(link) <= LONGEST:
+def resolve_links(links: Iterable[str], base: str) -> list[str]:
+    """Return the links of a page as distinct normalized URLs. `base`: a normalized URL."""
+    origin, folder = get_origin(base), base.partition("?")[0].rpartition("/")[0] + "/"
+    max_length = MAX_URL_LENGTH - len(folder)
+    urls: dict[str, None] = {}
+    for href in links:
+        link = href.partition("#")[0].strip()
+        if not 0 < len(link) <= MAX_URL_LENGTH:
             continue
-        if _PLAIN(link) and len(link) <= room:
-            found[(origin if link[0] == "/" else folder) + link] = None
-        elif url := normal(link, base if link[0] == "?" else folder):
-            found[url] = None
-    return list(found)
+        if _match_plain_path(link) and len(link) <= max_length:
+            urls[(origin if link[0] == "/" else folder) + link] = None
+        elif url := normalize_url(link, base if link[0] == "?" else folder):
+            urls[url] = None
+    return list(urls)
 
 
-def origin_of(url: str) -> str:
-    """Scheme, host and port of a normal URL."""
+def get_origin(url: str) -> str:
+    """Return scheme, host and port of a normalized URL."""
     return url[: url.index("/", len("https://"))]
 
 
-def site_of(url: str) -> str:
-    """Host and port of a normal URL. With and without www it is the same site."""
+def get_site(url: str) -> str:
+    """Return host and port of a normalized URL. With and without www it is the same site."""
     return url.split("/", 3)[2].removeprefix("www.")
 
 
@@ -67,32 +67,32 @@ def is_login_url(url: str) -> bool:
     return _LOGIN.match(url) is not None
 
 
-def leads_to_login(url: str, target: str) -> bool:
-    """Whether a redirect leads from an ordinary URL to one that looks like a login page."""
+def is_login_redirect(url: str, target: str) -> bool:
+    """Check whether a redirect leads from an ordinary URL to one that looks like a login page."""
     return is_login_url(target) and not is_login_url(url)
 
 
-def check_address(field: str, url: str) -> None:
+def check_web_url(field: str, url: str) -> None:
     check_hosts(field, url)  # first, because `URL` takes minutes to encode a very long host
-    if normal(url) is None:
+    if normalize_url(url) is None:
         raise InvalidOption(field, "must be http or https, without a user", allowed="https://example.org/…")
 
 
-class Scope:
+class CrawlScope:
     """`sites`, `include`, `exclude`: patterns, in which * matches any text."""
 
     def __init__(self, sites: Iterable[str], include: Iterable[str], exclude: Iterable[str]) -> None:
-        self._sites = _any_of(site.lower().removeprefix("www.") for site in sites)
-        self._include, self._exclude = _any_of(list(include) or ["*"]), _any_of(exclude)
+        self._sites = _compile_globs(site.lower().removeprefix("www.") for site in sites)
+        self._include, self._exclude = _compile_globs(list(include) or ["*"]), _compile_globs(exclude)
 
     def has_site(self, url: str) -> bool:
-        return self._sites.match(site_of(url)) is not None
+        return self._sites.match(get_site(url)) is not None
 
-    def has(self, url: str) -> bool:
-        path = url[len(origin_of(url)) :]
+    def has_url(self, url: str) -> bool:
+        path = url[len(get_origin(url)) :]
         return self.has_site(url) and bool(self._include.match(path)) and not self._exclude.match(path)
 
 
-def _any_of(patterns: Iterable[str]) -> re.Pattern[str]:
+def _compile_globs(patterns: Iterable[str]) -> re.Pattern[str]:
     literal = (re.sub(r"[?\[]", r"[\g<0>]", pattern) for pattern in patterns)
     return re.compile("|".join(map(fnmatch.translate, literal)) or "(?!)")

@@ -9,7 +9,7 @@ Near peers (same region) are compared twice a second, so that replicas are equal
 restart a far peer is compared as often as a near one, until a comparison shows that nothing is missing here.
 
 The copy of a slot in another region is compared with several replicas, but it asks only one of them for missing
-data (`SyncSchedule.asks`). So each envelope crosses the wide area once. If that replica does not deliver, the
+data (`SyncSchedule.should_request`). So each envelope crosses the wide area once. If that replica does not deliver, the
 next comparison asks another. The same rule applies to a replica that this node considers dead. After a partition its
 delayed digests arrive all at once, before the news that it is alive, and each would request everything again.
 """
@@ -27,13 +27,13 @@ NEAR_INTERVAL = 0.5
 """Seconds between digests to each near peer; replicas should be equal within a second."""
 FAR_INTERVAL = 5.0
 """Seconds between digests to each far peer. Longer: larger batches that compress better, but an older copy."""
-NEAR_BASE = 3.0
+NEAR_SNAPSHOT_INTERVAL = 3.0
 """Seconds between two offers of one slot's snapshot to a near peer. It takes a while to arrive."""
-FAR_BASE = 15.0
+FAR_SNAPSHOT_INTERVAL = 15.0
 """The same for a far peer, where it takes longer. Messages arrive in order, so repeating an offer too early
 only costs traffic. Repeating it late delays a transfer that was cut off.
 """
-PATIENCE = 3.0
+FAR_REPLY_TIMEOUT = 3.0
 """Seconds to wait for a far peer's answer about a slot before another peer is asked."""
 
 
@@ -47,57 +47,59 @@ class SyncSchedule:
         self._interval = far_interval
         self._next_near = 0.0
         self._next_far: dict[NodeId, float] = {}
-        self._asked: dict[int, tuple[NodeId, float]] = {}
+        self._pending_requests: dict[int, tuple[NodeId, float]] = {}
 
-    def members(self, live: frozenset[NodeId], far: frozenset[NodeId], now: float) -> None:
-        """The live nodes changed. New nodes are compared at once."""
-        fresh = live - self.near - self.far
+    def update_members(self, live: frozenset[NodeId], far: frozenset[NodeId], now: float) -> None:
+        """Record the live nodes. New nodes are compared at once."""
+        joined = live - self.near - self.far
         self.near, self.far = live - far, far
-        self._next_far = {node: at for node, at in self._next_far.items() if node in far - fresh}
-        self._asked = {slot: (node, at) for slot, (node, at) in self._asked.items() if node in far}
-        if fresh - far:
+        self._next_far = {node: at for node, at in self._next_far.items() if node in far - joined}
+        self._pending_requests = {
+            slot: (node, at) for slot, (node, at) in self._pending_requests.items() if node in far
+        }
+        if joined - far:
             self._next_near = min(self._next_near, now)
 
-    def due(self, live: Iterable[NodeId], synced: Container[NodeId], now: float) -> list[NodeId]:
-        """The peers that should get a digest now. synced: peers that this node has been in sync with."""
+    def take_due_peers(self, live: Iterable[NodeId], synced: Container[NodeId], now: float) -> list[NodeId]:
+        """Return the peers that should get a digest now. synced: peers that this node has been in sync with."""
         near = now >= self._next_near
         if near:
             self._next_near = now + NEAR_INTERVAL
-        found = []
+        peers = []
         for peer in sorted(live):
             if peer == self.me:
                 continue
             if peer not in self.far:
                 if near:
-                    found.append(peer)
+                    peers.append(peer)
             elif now >= self._next_far.get(peer, now):
                 self._next_far[peer] = now + (self._interval if peer in synced else NEAR_INTERVAL)
-                found.append(peer)
-        return found
+                peers.append(peer)
+        return peers
 
-    def asks(self, peer: NodeId, slot: int, now: float) -> bool:
-        """Returns True if this peer should be asked for missing data of the slot.
+    def should_request(self, peer: NodeId, slot: int, now: float) -> bool:
+        """Return True if this peer should be asked for missing data of the slot.
 
         A near peer is always asked. Other peers are not asked while an answer about this slot is outstanding.
         """
         if peer in self.near:
             return True
-        if now < self._asked.get(slot, (peer, 0.0))[1]:
+        if now < self._pending_requests.get(slot, (peer, 0.0))[1]:
             return False
-        self._asked[slot] = (peer, now + PATIENCE)
+        self._pending_requests[slot] = (peer, now + FAR_REPLY_TIMEOUT)
         return True
 
-    def answered(self, peer: NodeId, slot: int) -> None:
-        """The peer has sent envelopes of the slot."""
-        if self._asked.get(slot, ("", 0.0))[0] == peer:
-            del self._asked[slot]
+    def on_response(self, peer: NodeId, slot: int) -> None:
+        """Record that the peer has sent envelopes of the slot."""
+        if self._pending_requests.get(slot, ("", 0.0))[0] == peer:
+            del self._pending_requests[slot]
 
-    def base_interval(self, peer: NodeId) -> float:
-        """Seconds between two offers of a snapshot to this peer."""
-        return FAR_BASE if peer in self.far else NEAR_BASE
+    def get_snapshot_interval(self, peer: NodeId) -> float:
+        """Return the seconds between two offers of a snapshot to this peer."""
+        return FAR_SNAPSHOT_INTERVAL if peer in self.far else NEAR_SNAPSHOT_INTERVAL
 
 
-class Slots(NamedTuple):
+class SharedSlots(NamedTuple):
     """both: slots that this node and the peer should hold. strays: slots that the peer replicates and this node
     still holds.
     """
@@ -106,51 +108,55 @@ class Slots(NamedTuple):
     strays: list[int]
 
 
-class _Held(Iterable[int], Sized, Protocol):
+class _LocalSlots(Iterable[int], Sized, Protocol):
     """The slots held here. Their number only grows."""
 
 
-class Overlap:
+class SharedSlotCache:
     """Finds the slots that this node and a peer both hold. Each digest needs them, but they change only with
     the placement or when this node gets a new slot. So the result is cached.
     """
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
-        self._of: tuple[Placement | None, int] = (None, 0)
-        self._found: dict[NodeId, Slots] = {}
+        self._cache_key: tuple[Placement | None, int] = (None, 0)
+        self._by_peer: dict[NodeId, SharedSlots] = {}
 
-    def of(self, peer: NodeId, placement: Placement, held: _Held) -> Slots:
-        if self._of[0] is not placement or self._of[1] != len(held):
-            self._of = placement, len(held)
-            self._found.clear()
-        if peer not in self._found:
-            holders, owners, me = placement.holders, placement.owners, self._me
-            self._found[peer] = Slots(
-                [slot for slot in held if me in holders(slot) and peer in holders(slot)],
-                [slot for slot in held if me not in holders(slot) and peer in owners(slot)],
+    def get(self, peer: NodeId, placement: Placement, local_slots: _LocalSlots) -> SharedSlots:
+        if self._cache_key[0] is not placement or self._cache_key[1] != len(local_slots):
+            self._cache_key = placement, len(local_slots)
+            self._by_peer.clear()
+        if peer not in self._by_peer:
+            holders, owners, me = placement.get_holders, placement.get_replicas, self._me
+            self._by_peer[peer] = SharedSlots(
+                [slot for slot in local_slots if me in holders(slot) and peer in holders(slot)],
+                [slot for slot in local_slots if me not in holders(slot) and peer in owners(slot)],
             )
-        return self._found[peer]
+        return self._by_peer[peer]
 
 
-def digests(ledgers: Mapping[int, Ledger], slots: Iterable[int]) -> dict[int, bytes]:
-    """Slot -> 8-byte hash, for the slots that have data."""
+def collect_digests(ledgers: Mapping[int, Ledger], slots: Iterable[int]) -> dict[int, bytes]:
+    """Return the 8-byte hash of each slot that has data."""
     return {slot: ledger.hash for slot in slots if (ledger := ledgers.get(slot)) is not None and ledger.heads}
 
 
-def root(slot_digests: Mapping[int, bytes]) -> bytes:
-    """16 bytes over the digests of all given slots."""
+def hash_digests(slot_digests: Mapping[int, bytes]) -> bytes:
+    """Hash the digests of all given slots to one root of 16 bytes."""
     parts = [slot.to_bytes(2 if slot < 1 << 16 else 8) + slot_digests[slot] for slot in sorted(slot_digests)]
     return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
 
 
-def missing(mine: Mapping[Writer, int], theirs: Mapping[Writer, int]) -> list[tuple[Writer, int, int]]:
-    """`(author, first, last)`: the envelopes that I have and they lack, by author."""
+def find_missing_ranges(
+    local_heads: Mapping[Writer, int], peer_heads: Mapping[Writer, int]
+) -> list[tuple[Writer, int, int]]:
+    """Return `(author, first, last)` for the envelopes that this node has and the peer lacks."""
     return sorted(
-        (author, theirs.get(author, 0) + 1, head) for author, head in mine.items() if head > theirs.get(author, 0)
+        (author, peer_heads.get(author, 0) + 1, head)
+        for author, head in local_heads.items()
+        if head > peer_heads.get(author, 0)
     )
 
 
-def lacks(mine: Mapping[Writer, int], theirs: Mapping[Writer, int]) -> bool:
-    """Returns True if they have an envelope that I lack."""
-    return any(head > mine.get(author, 0) for author, head in theirs.items())
+def is_behind(local_heads: Mapping[Writer, int], peer_heads: Mapping[Writer, int]) -> bool:
+    """Check whether the peer has an envelope that this node lacks."""
+    return any(head > local_heads.get(author, 0) for author, head in peer_heads.items())

@@ -1,7 +1,7 @@
 """Tracks which nodes hold a durable copy of the slots that this node holds.
 
 Draining, handing over slots and the warning about missing replicas depend on it. A node sends the heads of its
-slots (`Hold`). The other node answers (`Held`) with the slots for which it has all that data on disk.
+slots (`CopyQuery`). The other node answers (`CopyReply`) with the slots for which it has all that data on disk.
 
 - A node that holds a slot without being a replica asks all replicas until they have its present data. Only then
   may it stop.
@@ -19,20 +19,20 @@ import msgspec
 from gossip.identity import NodeId
 from sharding.ownership import Ownership
 from sharding.placement import Placement
-from sharding.slots import region_of
+from sharding.slots import get_region
 from state.envelope import Writer
 from state.replication import messages
 from state.replication.messages import Effect, Send
 from state.replication.replicator import Replicator
 
-ASK_INTERVAL = 0.5
-"""Seconds between two questions to one node. Shorter: a drain shows its progress in smaller steps."""
-MAX_PAUSE = 30.0
-"""Longest pause, in seconds, between two questions to a node that does not answer. It may run an earlier version."""
-MAX_ASKED = 512
-"""Slots in one question; about 64 KiB."""
+QUERY_INTERVAL = 0.5
+"""Seconds between two queries to one node. Shorter: a drain shows its progress in smaller steps."""
+MAX_QUERY_BACKOFF = 30.0
+"""Longest pause, in seconds, between two queries to a node that does not answer. It may run an earlier version."""
+MAX_QUERY_SLOTS = 512
+"""Slots in one query; about 64 KiB."""
 
-Heads = Mapping[Writer, int]
+HeadMap = Mapping[Writer, int]
 
 
 class MissingCopies(msgspec.Struct, frozen=True):
@@ -55,145 +55,149 @@ class CopyTracker:
         self.draining = False
         self._replicator, self._ownership, self._stewarded = replicator, ownership, stewarded
         self._me = replicator.me
-        self._confirmed: dict[int, dict[NodeId, Heads]] = {}
+        self._confirmed: dict[int, dict[NodeId, HeadMap]] = {}
         self._unconfirmed: dict[int, set[NodeId]] = {}
-        self._asked: dict[NodeId, tuple[int, dict[int, Heads]]] = {}
+        self._pending_queries: dict[NodeId, tuple[int, dict[int, HeadMap]]] = {}
         self._unanswered: dict[NodeId, int] = {}
-        self._next_question: dict[NodeId, float] = {}
-        self._answers: list[tuple[int, NodeId, messages.Held]] = []
+        self._next_query_at: dict[NodeId, float] = {}
+        self._pending_replies: list[tuple[int, NodeId, messages.CopyReply]] = []
         self._effects: list[Effect] = []
-        self._number = 0
-        self._next_ask = 0.0
+        self._query_number = 0
+        self._next_round_at = 0.0
         self._placement = Placement((), slots=1)
-        self._own: set[int] = set()
+        self._replica_slots: set[int] = set()
         """Slots of which this node is known to be a replica under this placement."""
         self._live: frozenset[NodeId] = frozenset()
-        self._wanted: dict[str, int] = {}
+        self._target_copies: dict[str, int] = {}
 
     # ---- state
 
-    def holds(self, slot: int, node: NodeId) -> bool:
-        """Returns True if the replica has confirmed all data that this node, a former replica, held when it asked."""
+    def has_confirmed(self, slot: int, node: NodeId) -> bool:
+        """Return True if the replica has confirmed all data that this node, a former replica, held when it asked."""
         return node in self._confirmed.get(slot, {})
 
-    def unsafe(self) -> list[int]:
-        """Slots that this node holds without being responsible for them, and that do not have enough copies
-        elsewhere.
+    def list_unsafe_slots(self) -> list[int]:
+        """Return the slots that this node stores without being responsible for them, and that do not have enough
+        copies elsewhere.
         """
-        holders = self._placement.holders
-        return [slot for slot in self._strays() if self._me not in holders(slot) and not self._safe(slot)]
+        holders = self._placement.get_holders
+        return [
+            slot for slot in self._list_stray_slots() if self._me not in holders(slot) and not self._is_replicated(slot)
+        ]
 
-    def short(self) -> MissingCopies:
-        """The missing copies of slots of which this node is the first live replica."""
+    def count_missing_copies(self) -> MissingCopies:
+        """Count the missing copies of slots of which this node is the first live replica."""
         slots, dead, copying = 0, dict[NodeId, int](), dict[NodeId, int]()
         for slot, ledger in self._replicator.ledgers.items():
-            owners = self._placement.owners(slot)
+            owners = self._placement.get_replicas(slot)
             live = [node for node in owners if node in self._live]
             if not ledger.heads or live[:1] != [self._me]:
                 continue
             lagging = self._unconfirmed.get(slot, set()).intersection(live)
-            if len(live) - len(lagging) >= self.wanted(slot):
+            if len(live) - len(lagging) >= self.get_target_copies(slot):
                 continue
             slots += 1
-            _count(dead, (node for node in owners if node not in self._live))
-            _count(copying, lagging)
+            _increment_counts(dead, (node for node in owners if node not in self._live))
+            _increment_counts(copying, lagging)
         return MissingCopies(slots, dead, copying)
 
-    def wanted(self, slot: int) -> int:
-        """Copies that the slot should have: R, or the number of live nodes in its region that can keep one, if
+    def get_target_copies(self, slot: int) -> int:
+        """Return how many copies the slot should have: R, or the number of eligible live nodes in its region, if
         that is smaller.
         """
-        region = region_of(slot)
-        if region not in self._wanted:
-            able = sum(node in self._live for node in self._placement.keepers(slot))
-            self._wanted[region] = min(self._placement.replicas, able)
-        return self._wanted[region]
+        region = get_region(slot)
+        if region not in self._target_copies:
+            eligible = sum(node in self._live for node in self._placement.list_eligible(slot))
+            self._target_copies[region] = min(self._placement.replicas, eligible)
+        return self._target_copies[region]
 
-    def fetched(self, slot: int) -> bool:
-        """Returns True if this node still fetches new data of the slot. A draining node does not, once the slot
+    def should_fetch(self, slot: int) -> bool:
+        """Return True if this node still fetches new data of the slot. A draining node does not, once the slot
         has moved away.
         """
-        return not self.draining or self._me in self._placement.holders(slot) or self._stewarded(slot)
+        return not self.draining or self._me in self._placement.get_holders(slot) or self._stewarded(slot)
 
     # ---- events
 
-    def placed(self, placement: Placement, live: frozenset[NodeId]) -> None:
-        """The placement or the live nodes changed. New and returning replicas must confirm that they hold the
-        slot's data.
+    def update_placement(self, placement: Placement, live: frozenset[NodeId]) -> None:
+        """Record a change of the placement or the live nodes. New and returning replicas must confirm that they hold
+        the slot's data.
         """
         old_placement, old_live, self._placement, self._live = self._placement, self._live, placement, live
-        self._wanted, self._own = {}, set()
+        self._target_copies, self._replica_slots = {}, set()
         for slot, ledger in self._replicator.ledgers.items():
-            owners = placement.owners(slot)
+            owners = placement.get_replicas(slot)
             if not ledger.heads:
                 continue
             if self._me not in owners:
                 self._unconfirmed.pop(slot, None)
                 continue
             self._confirmed.pop(slot, None)
-            old_owners = old_placement.owners(slot) if old_placement.valid(slot) else ()
+            old_owners = old_placement.get_replicas(slot) if old_placement.is_valid_slot(slot) else ()
             new = {n for n in owners if n != self._me and n in live and not (n in old_owners and n in old_live)}
             if new:
                 self._unconfirmed.setdefault(slot, set()).update(new)
 
     def tick(self, now: float) -> None:
-        if now < self._next_ask:
+        if now < self._next_round_at:
             return
-        self._next_ask = now + ASK_INTERVAL
-        questions: dict[NodeId, list[int]] = {}
-        for slot, node in self._questions():
-            questions.setdefault(node, []).append(slot)
-        for node, slots in questions.items():
-            if now >= self._next_question.get(node, 0.0):
-                self._ask(node, slots, now)
+        self._next_round_at = now + QUERY_INTERVAL
+        queries: dict[NodeId, list[int]] = {}
+        for slot, node in self._iter_due_queries():
+            queries.setdefault(node, []).append(slot)
+        for node, slots in queries.items():
+            if now >= self._next_query_at.get(node, 0.0):
+                self._send_query(node, slots, now)
 
-    def _ask(self, node: NodeId, slots: list[int], now: float) -> None:
-        """Asks about up to MAX_ASKED slots, starting at a different slot each time. The pause doubles while the node
+    def _send_query(self, node: NodeId, slots: list[int], now: float) -> None:
+        """Ask about up to MAX_ASKED slots, starting at a different slot each time. The pause doubles while the node
         does not answer.
         """
-        self._number += 1
-        first = self._number * MAX_ASKED % len(slots) if len(slots) > MAX_ASKED else 0
-        asked_slots = (slots[first:] + slots[:first])[:MAX_ASKED]
-        heads: dict[int, Heads] = {slot: dict(self._replicator.ledgers[slot].heads) for slot in asked_slots}
-        self._asked[node] = (self._number, heads)
+        self._query_number += 1
+        first = self._query_number * MAX_QUERY_SLOTS % len(slots) if len(slots) > MAX_QUERY_SLOTS else 0
+        queried_slots = (slots[first:] + slots[:first])[:MAX_QUERY_SLOTS]
+        heads: dict[int, HeadMap] = {slot: dict(self._replicator.ledgers[slot].heads) for slot in queried_slots}
+        self._pending_queries[node] = (self._query_number, heads)
         self._unanswered[node] = self._unanswered.get(node, -1) + 1
-        self._next_question[node] = now + min(MAX_PAUSE, ASK_INTERVAL * 2 ** min(self._unanswered[node], 16))
-        plain = {slot: {str(author): seq for author, seq in one.items()} for slot, one in heads.items()}
-        self._effects.append(Send(node, messages.Hold(self._number, plain)))
+        self._next_query_at[node] = now + min(MAX_QUERY_BACKOFF, QUERY_INTERVAL * 2 ** min(self._unanswered[node], 16))
+        plain = {slot: {str(author): seq for author, seq in slot_heads.items()} for slot, slot_heads in heads.items()}
+        self._effects.append(Send(node, messages.CopyQuery(self._query_number, plain)))
 
-    def _questions(self) -> Iterable[tuple[int, NodeId]]:
-        """The (slot, node) pairs that are still to be asked."""
-        for slot in self._strays():
+    def _iter_due_queries(self) -> Iterable[tuple[int, NodeId]]:
+        """Yield the (slot, node) pairs that are still to be asked."""
+        for slot in self._list_stray_slots():
             if self.draining or self._stewarded(slot):
-                yield from ((slot, node) for node in self._replicas(slot) if not self._covers(slot, node))
+                yield from (
+                    (slot, node) for node in self._list_live_replicas(slot) if not self._is_up_to_date(slot, node)
+                )
         for slot, nodes in sorted(self._unconfirmed.items()):
-            live = [node for node in self._placement.owners(slot) if node in self._live]
+            live = [node for node in self._placement.get_replicas(slot) if node in self._live]
             if live[:1] == [self._me]:
                 yield from ((slot, node) for node in sorted(nodes) if node in live)
 
-    def asked(self, sender: NodeId, question: messages.Hold) -> None:
-        """Answers a question once everything applied here until now is durable."""
-        slots = [slot for slot, heads in question.slots.items() if self._has(slot, heads)]
-        answer = messages.Held(question.number, slots)
-        self._answers.append((self._replicator.barrier(), sender, answer))
+    def handle_query(self, sender: NodeId, query: messages.CopyQuery) -> None:
+        """Answer a query once everything that was applied here until now is durable."""
+        slots = [slot for slot, heads in query.slots.items() if self._has_heads(slot, heads)]
+        answer = messages.CopyReply(query.number, slots)
+        self._pending_replies.append((self._replicator.add_barrier(), sender, answer))
 
-    def appended(self, batch: int) -> None:
-        if not self._answers:
+    def on_appended(self, batch: int) -> None:
+        if not self._pending_replies:
             return
-        ready = [item for item in self._answers if item[0] <= batch]
-        self._answers = [item for item in self._answers if item[0] > batch]
+        ready = [item for item in self._pending_replies if item[0] <= batch]
+        self._pending_replies = [item for item in self._pending_replies if item[0] > batch]
         self._effects.extend(Send(sender, answer) for _, sender, answer in ready)
 
-    def answered(self, sender: NodeId, answer: messages.Held) -> None:
-        number, slots = self._asked.get(sender, (0, {}))
+    def handle_reply(self, sender: NodeId, answer: messages.CopyReply) -> None:
+        number, slots = self._pending_queries.get(sender, (0, {}))
         if answer.number != number:
             return
         self._unanswered.pop(sender, None)
-        self._next_question.pop(sender, None)
+        self._next_query_at.pop(sender, None)
         for slot in answer.slots:
             if slot not in slots:
                 continue
-            if self._me not in self._placement.owners(slot):
+            if self._me not in self._placement.get_replicas(slot):
                 self._confirmed.setdefault(slot, {})[sender] = slots[slot]
             elif (unconfirmed := self._unconfirmed.get(slot)) is not None:
                 unconfirmed.discard(sender)
@@ -206,35 +210,37 @@ class CopyTracker:
 
     # ---- helpers
 
-    def _strays(self) -> list[int]:
-        """Slots that have data here although this node is not one of their replicas."""
-        ledgers, owners = self._replicator.ledgers, self._placement.owners
-        others = [slot for slot in ledgers if slot not in self._own]
-        self._own.update(slot for slot in others if self._me in owners(slot))
-        return [slot for slot in others if slot not in self._own and ledgers[slot].heads]
+    def _list_stray_slots(self) -> list[int]:
+        """Return the slots that have data here although this node is not one of their replicas."""
+        ledgers, owners = self._replicator.ledgers, self._placement.get_replicas
+        others = [slot for slot in ledgers if slot not in self._replica_slots]
+        self._replica_slots.update(slot for slot in others if self._me in owners(slot))
+        return [slot for slot in others if slot not in self._replica_slots and ledgers[slot].heads]
 
-    def _replicas(self, slot: int) -> list[NodeId]:
-        """The live replicas. If there are none, the node that keeps the copy in another region."""
-        live = [node for node in self._placement.owners(slot) if node in self._live]
-        copy = self._placement.copy(slot)
+    def _list_live_replicas(self, slot: int) -> list[NodeId]:
+        """Return the live replicas. If there are none, the node that keeps the copy in another region."""
+        live = [node for node in self._placement.get_replicas(slot) if node in self._live]
+        copy = self._placement.get_remote_copy(slot)
         return live or [node for node in (copy,) if node is not None and node in self._live]
 
-    def _safe(self, slot: int) -> bool:
-        """Returns True if enough replicas have all data that is here."""
-        return sum(self._covers(slot, node) for node in self._replicas(slot)) >= max(1, self.wanted(slot))
-
-    def _covers(self, slot: int, node: NodeId) -> bool:
-        held = self._confirmed.get(slot, {}).get(node)
-        return held is not None and all(
-            held.get(author, 0) >= seq for author, seq in self._replicator.ledgers[slot].heads.items()
+    def _is_replicated(self, slot: int) -> bool:
+        """Return True if enough replicas have all data that is here."""
+        return sum(self._is_up_to_date(slot, node) for node in self._list_live_replicas(slot)) >= max(
+            1, self.get_target_copies(slot)
         )
 
-    def _has(self, slot: int, heads: Mapping[str, int]) -> bool:
+    def _is_up_to_date(self, slot: int, node: NodeId) -> bool:
+        confirmed_heads = self._confirmed.get(slot, {}).get(node)
+        return confirmed_heads is not None and all(
+            confirmed_heads.get(author, 0) >= seq for author, seq in self._replicator.ledgers[slot].heads.items()
+        )
+
+    def _has_heads(self, slot: int, heads: Mapping[str, int]) -> bool:
         ledger = self._replicator.ledgers.get(slot)
-        mine = ledger.heads if ledger is not None else {}
-        return all(mine.get(Writer(author), 0) >= seq for author, seq in heads.items())
+        local_heads = ledger.heads if ledger is not None else {}
+        return all(local_heads.get(Writer(author), 0) >= seq for author, seq in heads.items())
 
 
-def _count(found: dict[NodeId, int], nodes: Iterable[NodeId]) -> None:
+def _increment_counts(counts: dict[NodeId, int], nodes: Iterable[NodeId]) -> None:
     for node in nodes:
-        found[node] = found.get(node, 0) + 1
+        counts[node] = counts.get(node, 0) + 1

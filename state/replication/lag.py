@@ -1,11 +1,11 @@
 """Tracks how far this node lags behind the other replicas, and whether it has caught up after losing contact.
 
-`ReplicationLag` counts the envelopes that other replicas have and this node lacks. `CatchUp` tracks whether this
+`ReplicationLag` counts the envelopes that other replicas have and this node lacks. `CatchUpTracker` tracks whether this
 node has received what another replica wrote while the two had no contact.
 
 Contact is lost with a node while gossip considers it dead, and with all nodes while this process is frozen: it
 wakes up with its old list of members. Messages that were in flight may then claim that both sides are equal. So
-such claims do not count for the first `SETTLE` seconds.
+such claims do not count for the first `SETTLE_TIME` seconds.
 """
 
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ from gossip.identity import NodeId
 from state.envelope import Writer
 from state.replication.replicator import Replicator
 
-FRESH = 3.0
+REPORT_TTL = 3.0
 """Seconds for which another node's report of its heads counts. Replicas that are equal send none."""
 
 
@@ -25,38 +25,38 @@ class ReplicationLag:
         self._replicator = replicator
         self._reports: dict[NodeId, tuple[float, int]] = {}
 
-    def heard(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], now: float) -> None:
-        """Counts what this node lacks, from another replica's heads."""
+    def record_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], now: float) -> None:
+        """Count what this node lacks, from another replica's heads."""
         ledgers, placement = self._replicator.ledgers, self._replicator.placement
         missing = 0
-        for slot, theirs in slots.items():
-            if not placement.valid(slot) or self._replicator.me not in placement.owners(slot):
+        for slot, peer_heads in slots.items():
+            if not placement.is_valid_slot(slot) or self._replicator.me not in placement.get_replicas(slot):
                 continue
-            mine: Mapping[Writer, int] = ledgers[slot].heads if slot in ledgers else {}
-            for author, seq in theirs.items() - mine.items():
-                missing += max(0, seq - mine.get(Writer(author), 0))
+            local_heads: Mapping[Writer, int] = ledgers[slot].heads if slot in ledgers else {}
+            for author, seq in peer_heads.items() - local_heads.items():
+                missing += max(0, seq - local_heads.get(Writer(author), 0))
         self._reports[sender] = (now, missing)
 
-    def behind(self, now: float) -> int:
-        """The number of envelopes that this node lacks, by the largest recent report of one replica."""
-        return max((count for at, count in self._reports.values() if now - at < FRESH), default=0)
+    def count_missing(self, now: float) -> int:
+        """Return the number of envelopes that this node lacks, by the largest recent report of one replica."""
+        return max((count for at, count in self._reports.values() if now - at < REPORT_TTL), default=0)
 
 
-STALL = 1.2
+STALL_THRESHOLD = 1.2
 """Seconds without an event after which others may have declared this node dead. This spans several ticks."""
-SETTLE = 0.5
+SETTLE_TIME = 0.5
 """Seconds in which messages that were in flight arrive."""
-HEARD_AFTER = 10.0
+CATCH_UP_TIMEOUT = 10.0
 """Seconds after which a replica is no longer waited for. A replica that writes all the time may never be quite
 equal.
 """
-AWAKE_AFTER = 30.0
+CATCH_UP_AWAKE_TIMEOUT = 30.0
 """Seconds of running time after which a replica is no longer waited for either. A process that stalls again and
 again is slow, not frozen, and would otherwise wait for ever.
 """
 
 
-class CatchUp:
+class CatchUpTracker:
     """synced: the nodes that this node has synced with since they appeared. The replicator maintains the set."""
 
     def __init__(self, synced: set[NodeId]) -> None:
@@ -64,43 +64,43 @@ class CatchUp:
         self._since: dict[NodeId, float] = {}
         """When each live node appeared, or when this process woke up."""
         self._known: set[NodeId] = set()
-        self._last: float | None = None
-        self._settled = 0.0
-        self._awake = 0.0
+        self._last_event_at: float | None = None
+        self._settles_at = 0.0
+        self._awake_seconds = 0.0
         """Seconds that this process has been running, without stalls."""
         self._waiting_since: dict[NodeId, float] = {}
-        """The value of `_awake` when the wait for a node began."""
+        """The value of `_awake_seconds` when the wait for a node began."""
 
-    def members(self, live: frozenset[NodeId], now: float) -> None:
-        fresh = live - self._since.keys()
+    def update_members(self, live: frozenset[NodeId], now: float) -> None:
+        joined = live - self._since.keys()
         self._since = {node: self._since.get(node, now) for node in live}
-        if fresh & self._known:
-            self._settled = now + SETTLE
-        self._wait_for(fresh)
+        if joined & self._known:
+            self._settles_at = now + SETTLE_TIME
+        self._wait_for(joined)
         self._known |= live
 
-    def clock(self, now: float) -> None:
+    def advance_clock(self, now: float) -> None:
         """Call this before each event. Detects that the process was frozen."""
-        passed = 0.0 if self._last is None else now - self._last
-        self._last = now
-        self._awake += min(passed, STALL)
-        if passed > STALL:
+        elapsed = 0.0 if self._last_event_at is None else now - self._last_event_at
+        self._last_event_at = now
+        self._awake_seconds += min(elapsed, STALL_THRESHOLD)
+        if elapsed > STALL_THRESHOLD:
             self._since = dict.fromkeys(self._since, now)
-            self._settled = now + SETTLE
+            self._settles_at = now + SETTLE_TIME
             self._wait_for(frozenset(self._since))
-        if now < self._settled:
-            self._synced -= {node for node, since in self._since.items() if now < since + SETTLE}
+        if now < self._settles_at:
+            self._synced -= {node for node, since in self._since.items() if now < since + SETTLE_TIME}
         if not self._synced.isdisjoint(self._waiting_since):
             self._waiting_since = {node: at for node, at in self._waiting_since.items() if node not in self._synced}
 
-    def heard(self, node: NodeId, now: float) -> bool:
-        """Returns True if this node has caught up with the other one, or has waited long enough."""
+    def is_caught_up(self, node: NodeId, now: float) -> bool:
+        """Return True if this node has caught up with the other one, or has waited long enough."""
         return (
             node in self._synced
-            or now >= self._since.get(node, now) + HEARD_AFTER
-            or self._awake >= self._waiting_since.get(node, self._awake) + AWAKE_AFTER
+            or now >= self._since.get(node, now) + CATCH_UP_TIMEOUT
+            or self._awake_seconds >= self._waiting_since.get(node, self._awake_seconds) + CATCH_UP_AWAKE_TIMEOUT
         )
 
     def _wait_for(self, nodes: frozenset[NodeId]) -> None:
         for node in nodes:
-            self._waiting_since.setdefault(node, self._awake)
+            self._waiting_since.setdefault(node, self._awake_seconds)

@@ -5,18 +5,18 @@ from typing import ClassVar
 import msgspec
 
 from gossip.identity import NodeId
-from gossip.versions import OLDEST
+from gossip.versions import OLDEST_PROTOCOL
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
+class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Base of the messages. since: the protocol that introduced the message. Nodes that speak an older one do
     not get it.
     """
 
-    since: ClassVar[int] = OLDEST
+    since: ClassVar[int] = OLDEST_PROTOCOL
 
 
-class Envelopes(Message, frozen=True, array_like=True):
+class Envelopes(ReplicaMessage, frozen=True, array_like=True):
     """The author of new facts sends these to the other replicas at once. Any replica sends them as a resend.
     The receiver answers Stored when they are durable there.
 
@@ -27,13 +27,13 @@ class Envelopes(Message, frozen=True, array_like=True):
     more: bool = False
 
 
-class Stored(Message, frozen=True, array_like=True):
+class StoredAck(ReplicaMessage, frozen=True, array_like=True, tag="Stored"):
     """A replica tells the sender that these `(slot, author, seq)` are durable there."""
 
     items: list[tuple[int, str, int]]
 
 
-class Digest(Message, frozen=True, array_like=True):
+class Digest(ReplicaMessage, frozen=True, array_like=True):
     """A node sends this to each peer every half second, and to other regions less often: 16 bytes over all
     slots that both hold. If the receiver's digest differs, it answers SlotDigests.
     """
@@ -41,7 +41,7 @@ class Digest(Message, frozen=True, array_like=True):
     root: bytes
 
 
-class SlotDigests(Message, frozen=True, array_like=True):
+class SlotDigests(ReplicaMessage, frozen=True, array_like=True):
     """slot -> 8 bytes, for the slots that the sender holds and the receiver should hold. The receiver answers
     Heads for those that differ.
     """
@@ -49,7 +49,7 @@ class SlotDigests(Message, frozen=True, array_like=True):
     slots: dict[int, bytes]
 
 
-class Heads(Message, frozen=True, array_like=True):
+class Heads(ReplicaMessage, frozen=True, array_like=True):
     """slot -> author -> last sequence that the sender has. The receiver sends the envelopes that the sender
     lacks. If `answer` is set and the receiver lacks something itself, it replies with its own Heads.
     """
@@ -58,7 +58,7 @@ class Heads(Message, frozen=True, array_like=True):
     answer: bool = True
 
 
-class Archived(Message, frozen=True, array_like=True):
+class ArchivedRows(ReplicaMessage, frozen=True, array_like=True, tag="Archived"):
     """Finished batches of a slot, `(name, row)`. A replica sends these before the pieces of snapshot `serial`
     to a replica that lacks them. The receiver uses the snapshot only if all rows arrived.
     """
@@ -68,7 +68,7 @@ class Archived(Message, frozen=True, array_like=True):
     rows: list[tuple[str, bytes]]
 
 
-class BasePiece(Message, frozen=True, array_like=True):
+class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece"):
     """A part of an encoded snapshot: the bytes from `offset` on, of `size` in total. A replica sends this to
     another that needs envelopes which are no longer in the log. The receiver answers Heads, to get what the
     snapshot does not cover.
@@ -81,7 +81,7 @@ class BasePiece(Message, frozen=True, array_like=True):
     data: bytes
 
 
-class Hold(Message, frozen=True, array_like=True):
+class CopyQuery(ReplicaMessage, frozen=True, array_like=True, tag="Hold"):
     """A node that holds slots asks a replica whether it has the same data: slot -> author -> last sequence. The
     answer is Held.
     """
@@ -90,8 +90,8 @@ class Hold(Message, frozen=True, array_like=True):
     slots: dict[int, dict[str, int]]
 
 
-class Held(Message, frozen=True, array_like=True):
-    """Answers the Hold with the same number: the sender has all the data of these slots on its disk."""
+class CopyReply(ReplicaMessage, frozen=True, array_like=True, tag="Held"):
+    """Answers the CopyQuery with the same number: the sender has all the data of these slots on its disk."""
 
     number: int
     slots: list[int]
@@ -111,7 +111,7 @@ class Send(msgspec.Struct, frozen=True):
     """Send this message. It may get lost; the order is kept while the connection lasts."""
 
     to: NodeId
-    message: Message
+    message: ReplicaMessage
 
 
 class Resend(msgspec.Struct, frozen=True):
@@ -121,7 +121,7 @@ class Resend(msgspec.Struct, frozen=True):
     ranges: list[tuple[int, str, int, int]]
 
 
-class SendBase(msgspec.Struct, frozen=True):
+class SendSnapshot(msgspec.Struct, frozen=True):
     """Compact the slot and send its archived batches and its snapshot. The receiver lacks envelopes that are no
     longer in the log.
     """
@@ -130,11 +130,11 @@ class SendBase(msgspec.Struct, frozen=True):
     slot: int
 
 
-class Settled(msgspec.Struct, frozen=True):
+class WriteSettled(msgspec.Struct, frozen=True):
     """The write `write_id` is durable on `level` disks. 0: it could not be made durable in time."""
 
     write_id: int
     level: int
 
 
-Effect = Append | Send | Resend | SendBase | Settled
+Effect = Append | Send | Resend | SendSnapshot | WriteSettled

@@ -3,17 +3,17 @@
 A write is applied here, appended to the log and sent to the slot's other live replicas in one step. It is
 *settled* when it is durable here and on the fastest other replica. After `ACK_TIMEOUT` it settles at the level that it
 has reached. If the log is only slow, not stalled, the write waits up to `DISK_TIMEOUT` longer. An envelope that arrives
-is acknowledged (`Stored`) only once it is durable here.
+is acknowledged (`StoredAck`) only once it is durable here.
 
 Lost messages show up as gaps or as different digests. From time to time (`SyncSchedule`) each peer gets a
 digest. If it differs, the peers compare digests by slot, then heads, and a replica that has the missing
 envelopes sends them from its log. The copy of a slot in another region is updated only in this way. A node that
 is no longer a replica of a slot offers it to the replicas in the same way, so no accepted write is lost.
 
-Compaction (`compact`) moves finished batches to the archive and allows the old log to be deleted. A replica
-that lacks envelopes from before that gets the snapshot and the archive instead (`SendBase`, `adopt`).
+Compaction (`compact_slot`) moves finished batches to the archive and allows the old log to be deleted. A replica
+that lacks envelopes from before that gets the snapshot and the archive instead (`SendSnapshot`, `merge_snapshot`).
 
-Invariant (I1): `Settled(level=n)` is never reported before n disks hold the write.
+Invariant (I1): `WriteSettled(level=n)` is never reported before n disks hold the write.
 """
 
 from collections import deque
@@ -22,15 +22,15 @@ from typing import cast
 
 from gossip.identity import NodeId
 from sharding.placement import Placement
-from sharding.slots import valid
+from sharding.slots import is_valid_slot
 from state import envelope as envelopes
 from state.envelope import BadEnvelope, Envelope, Writer, chunk_by_size
-from state.facts import Fact, author_in
-from state.ledger import Change, Gap, Ledger
+from state.facts import Fact, parse_author
+from state.ledger import FactChange, Ledger, SequenceGap
 from state.replication import antientropy, messages
-from state.replication.antientropy import Overlap, SyncSchedule
-from state.replication.messages import Append, Effect, Resend, Send, SendBase, Settled
-from state.snapshot import Base, Kept
+from state.replication.antientropy import SharedSlotCache, SyncSchedule
+from state.replication.messages import Append, Effect, Resend, Send, SendSnapshot, WriteSettled
+from state.snapshot import Snapshot, StoredFact
 
 ACK_TIMEOUT = 1.0
 """Seconds that a write waits for a second disk. Longer: fewer answers with durability 1 while a replica is slow."""
@@ -45,73 +45,73 @@ class PendingWrite:
     sequence).
     """
 
-    __slots__ = ("deadline", "local", "peers", "want")
+    __slots__ = ("deadline", "locally_durable", "peers", "required_disks")
 
-    def __init__(self, want: int, deadline: float) -> None:
-        self.want = want
-        self.local = False
+    def __init__(self, required_disks: int, deadline: float) -> None:
+        self.required_disks = required_disks
+        self.locally_durable = False
         self.peers: dict[NodeId, set[tuple[int, int]]] = {}
         self.deadline = deadline
 
     @property
     def level(self) -> int:
         """The number of disks that hold the write; at most 2 are counted."""
-        return (1 + (set() in self.peers.values())) if self.local else 0
+        return (1 + (set() in self.peers.values())) if self.locally_durable else 0
 
-    def late(self, now: float, *, stalled: bool) -> bool:
-        """Returns True if the write has waited long enough. stalled: this node's log cannot be written, so
+    def is_overdue(self, now: float, *, stalled: bool) -> bool:
+        """Return True if the write has waited long enough. stalled: this node's log cannot be written, so
         waiting for it is useless.
         """
-        return now >= self.deadline + (0.0 if self.local or stalled else DISK_TIMEOUT)
+        return now >= self.deadline + (0.0 if self.locally_durable or stalled else DISK_TIMEOUT)
 
 
-EVERY = 0.01
+LATENCY_SAMPLE_INTERVAL = 0.01
 """Seconds between two measured writes. Sampling by time lets slow periods count by their length."""
-KEPT = 6_000
+MAX_LATENCY_SAMPLES = 6_000
 """Number of latencies that are remembered: about a minute of a busy node with one peer."""
-MAX_OPEN = 1_000
+MAX_UNACKED_SAMPLES = 1_000
 """Writes that one peer has not confirmed yet. The limit matters for a peer that died or was cut off."""
 
-Place = tuple[int, int]
+WritePosition = tuple[int, int]
 """Slot, and sequence of this node's envelope."""
 
 
 class AckLatency:
-    """Measures how long other replicas take to confirm a write. Call `sent` for each write to a peer, and
-    `stored` when the peer confirms it.
+    """Measures how long other replicas take to confirm a write. Call `record_send` for each write to a peer, and
+    `record_ack` when the peer confirms it.
     """
 
     def __init__(self) -> None:
-        self._open: dict[NodeId, dict[Place, float]] = {}
-        self._next: dict[NodeId, float] = {}
-        self._lags: deque[float] = deque(maxlen=KEPT)
+        self._unacked: dict[NodeId, dict[WritePosition, float]] = {}
+        self._next_sample_at: dict[NodeId, float] = {}
+        self._latencies: deque[float] = deque(maxlen=MAX_LATENCY_SAMPLES)
 
-    def sent(self, peer: NodeId, place: Place, now: float) -> None:
-        if now < self._next.get(peer, 0.0):
+    def record_send(self, peer: NodeId, position: WritePosition, now: float) -> None:
+        if now < self._next_sample_at.get(peer, 0.0):
             return
-        self._next[peer] = now + EVERY
-        waiting = self._open.setdefault(peer, {})
-        if len(waiting) < MAX_OPEN:
-            waiting[place] = now
+        self._next_sample_at[peer] = now + LATENCY_SAMPLE_INTERVAL
+        waiting = self._unacked.setdefault(peer, {})
+        if len(waiting) < MAX_UNACKED_SAMPLES:
+            waiting[position] = now
 
-    def stored(self, peer: NodeId, places: Iterable[Place], now: float) -> None:
-        waiting = self._open.get(peer)
+    def record_ack(self, peer: NodeId, positions: Iterable[WritePosition], now: float) -> None:
+        waiting = self._unacked.get(peer)
         if not waiting:
             return
-        for place in places:
-            since = waiting.pop(place, None)
+        for position in positions:
+            since = waiting.pop(position, None)
             if since is not None:
-                self._lags.append(now - since)
+                self._latencies.append(now - since)
 
-    def members(self, live: Iterable[NodeId]) -> None:
-        """Drops the open measurements of nodes that are gone."""
+    def update_members(self, live: Iterable[NodeId]) -> None:
+        """Drop the open measurements of nodes that are gone."""
         kept = set(live)
-        self._open = {peer: waiting for peer, waiting in self._open.items() if peer in kept}
+        self._unacked = {peer: waiting for peer, waiting in self._unacked.items() if peer in kept}
 
-    def p99(self) -> float:
-        """The 99th percentile in seconds. 0 if nothing was measured."""
-        lags = sorted(self._lags)
-        return lags[(len(lags) * 99 - 1) // 100] if lags else 0.0
+    def compute_p99(self) -> float:
+        """Return the 99th percentile in seconds. 0 if nothing was measured."""
+        latencies = sorted(self._latencies)
+        return latencies[(len(latencies) * 99 - 1) // 100] if latencies else 0.0
 
 
 class Replicator:
@@ -126,7 +126,7 @@ class Replicator:
         me: NodeId,
         writer: Writer,
         client_id: Callable[[], int],
-        on_change: Callable[[int, list[Change], Writer], set[str]],
+        on_change: Callable[[int, list[FactChange], Writer], set[str]],
         on_gone: Callable[[int, list[str]], None] = lambda _slot, _names: None,
         sync_schedule: SyncSchedule | None = None,
         check: Callable[[Fact], None] = lambda _fact: None,
@@ -158,93 +158,95 @@ class Replicator:
         self._writes: dict[int, PendingWrite] = {}
         self._by_envelope: dict[tuple[int, int], int] = {}
         self._last_write_id = 0
-        self._overlap = Overlap(me)
-        self._asked: dict[tuple[NodeId, int], float] = {}
-        self._offered: dict[tuple[NodeId, int], float] = {}
+        self._shared_slots = SharedSlotCache(me)
+        self._heads_sent_at: dict[tuple[NodeId, int], float] = {}
+        self._snapshot_offered_at: dict[tuple[NodeId, int], float] = {}
         self._now = 0.0
 
     # ---- writing
 
-    def ledger(self, slot: int) -> Ledger:
-        found = self.ledgers.get(slot)
-        if found is None:
-            found = self.ledgers[slot] = Ledger(slot, self._client_id, self._check)
-        return found
+    def ensure_ledger(self, slot: int) -> Ledger:
+        ledger = self.ledgers.get(slot)
+        if ledger is None:
+            ledger = self.ledgers[slot] = Ledger(slot, self._client_id, self._check)
+        return ledger
 
-    def peers(self, slot: int) -> list[NodeId]:
-        """The other live replicas of the slot."""
-        return [node for node in self.placement.owners(slot) if node != self.me and node in self.live]
+    def list_peers(self, slot: int) -> list[NodeId]:
+        """Return the other live replicas of the slot."""
+        return [node for node in self.placement.get_replicas(slot) if node != self.me and node in self.live]
 
     def write(self, slot: int, facts: Iterable[tuple[str | None, str, Fact]], now: float, *, disks: int = 2) -> int:
-        """Writes facts of one slot. Returns the id that `Settled` will name. disks: how many to wait for, 1 or 2."""
+        """Write facts of one slot. Returns the id that `WriteSettled` will name. disks: how many to
+        wait for, 1 or 2.
+        """
         self._last_write_id += 1
         write_id = self._last_write_id
-        produced, changes = self.ledger(slot).write(self.writer, facts)
+        produced, changes = self.ensure_ledger(slot).write(self.writer, facts)
         write = self._writes[write_id] = PendingWrite(disks, now + ACK_TIMEOUT)
         names = [(slot, str(item.author), item.seq) for item in produced]
-        encoded = [envelopes.encode(item) for item in produced]
+        encoded = [envelopes.encode_envelope(item) for item in produced]
         self._pending.extend((*name, data) for name, data in zip(names, encoded, strict=True))
-        for peer in self.peers(slot):
+        for peer in self.list_peers(slot):
             self._outbox.setdefault(peer, []).extend(encoded)
             write.peers[peer] = {(slot, seq) for _, _, seq in names}
             if names:
-                self.ack_latency.sent(peer, (slot, names[-1][2]), now)
+                self.ack_latency.record_send(peer, (slot, names[-1][2]), now)
         for _, _, seq in names:
             self._by_envelope[slot, seq] = write_id
         self._waiting.append((write_id, None, names))
         self._on_change(slot, changes, self.writer)
         return write_id
 
-    def load(self, data: bytes) -> Envelope | None:
-        """Applies an envelope from this node's log at start. Returns None if the ledger cannot take it, for
+    def load_envelope(self, data: bytes) -> Envelope | None:
+        """Apply an envelope from this node's log at start. Returns None if the ledger cannot take it, for
         example because damage left a gap.
         """
-        item = envelopes.decode(data)
+        item = envelopes.decode_envelope(data)
         try:
-            self.ledger(item.slot).apply(item)
-        except (Gap, BadEnvelope):
+            self.ensure_ledger(item.slot).apply_envelope(item)
+        except (SequenceGap, BadEnvelope):
             return None
         return item
 
     # ---- compaction
 
-    def restore(self, base: Base) -> None:
-        """Loads a snapshot from this node's disk at start, before the log is read."""
-        self.ledger(base.slot).adopt(base)
+    def load_snapshot(self, snapshot: Snapshot) -> None:
+        """Load a snapshot from this node's disk at start, before the log is read."""
+        self.ensure_ledger(snapshot.slot).merge_snapshot(snapshot)
 
-    def compact(self, slot: int, over: Iterable[str], gone: Iterable[str]) -> dict[str, list[Kept]]:
-        """Compacts a slot and returns the facts of the batches `over`; see `Ledger.compact`."""
-        over, gone = list(over), list(gone)
-        rows = self.ledger(slot).compact(over, gone)
-        if over or gone:
-            self._on_gone(slot, [*over, *gone])
+    def compact_slot(self, slot: int, finished: Iterable[str], expired: Iterable[str]) -> dict[str, list[StoredFact]]:
+        """Compacts a slot and returns the facts of the batches `finished`; see `Ledger.compact`."""
+        finished, expired = list(finished), list(expired)
+        rows = self.ensure_ledger(slot).compact(finished, expired)
+        if finished or expired:
+            self._on_gone(slot, [*finished, *expired])
         return rows
 
-    def adopt(self, base: Base, rows: Mapping[str, Sequence[Kept]]) -> None:
-        """Merges another replica's snapshot. rows: see `Ledger.adopt`."""
-        changes, dropped = self.ledger(base.slot).adopt(base, rows)
+    def merge_snapshot(self, snapshot: Snapshot, rows: Mapping[str, Sequence[StoredFact]]) -> None:
+        """Merge another replica's snapshot. rows: see `Ledger.merge_snapshot`."""
+        changes, dropped = self.ensure_ledger(snapshot.slot).merge_snapshot(snapshot, rows)
         if dropped:
-            self._on_gone(base.slot, dropped)
-        self._report_changes(base.slot, changes)
+            self._on_gone(snapshot.slot, dropped)
+        self._report_changes(snapshot.slot, changes)
 
-    def unarchive(self, slot: int, facts: Iterable[Kept]) -> set[str]:
-        """Puts an archived batch back into its ledger. Returns the keys that changed."""
-        changes = self.ledger(slot).unarchive(facts)
+    def restore_batch(self, slot: int, facts: Iterable[StoredFact]) -> set[str]:
+        """Put an archived batch back into its ledger. Returns the keys that changed."""
+        changes = self.ensure_ledger(slot).restore_batch(facts)
         self._report_changes(slot, changes)
         return {key for key, _ in changes}
 
-    def _report_changes(self, slot: int, changes: list[Change]) -> None:
-        by_author: dict[Writer, list[Change]] = {}
+    def _report_changes(self, slot: int, changes: list[FactChange]) -> None:
+        by_author: dict[Writer, list[FactChange]] = {}
         for key, fact in changes:
-            author = author_in(key)
+            author = parse_author(key)
             assert author is not None
             by_author.setdefault(author, []).append((key, fact))
         newer: set[str] = set()
-        for author, some in by_author.items():
-            newer |= self._on_change(slot, [one for one in some if one[0] not in newer], author)
+        for author, authored in by_author.items():
+            newer |= self._on_change(slot, [change for change in authored if change[0] not in newer], author)
 
     def flush(self) -> list[Effect]:
-        """Returns the effects since the last flush, merged into as few as possible."""
+        """Return the effects since the last flush, merged into as few as possible."""
         if not (self._pending or self._waiting or self._outbox or self._effects):
             return []
         if self._pending or self._waiting:
@@ -260,57 +262,61 @@ class Replicator:
         return effects
 
     @property
-    def unsettled(self) -> bool:
-        """Returns True if a write of this node may not be on any disk yet."""
+    def has_pending_writes(self) -> bool:
+        """Return True if a write of this node may not be on any disk yet."""
         return bool(self._writes)
 
-    def barrier(self) -> int:
-        """Returns a batch number. When `appended` is called with it, everything applied here until now is durable."""
+    def add_barrier(self) -> int:
+        """Return a batch number. When `on_appended` is called with it, everything applied here until
+        now is durable.
+        """
         if not self._waiting:
             self._waiting.append((0, None, []))
         return self._batch + 1
 
     # ---- events
 
-    def appended(self, batch: int) -> None:
-        """The log has made a batch durable. Settles this node's writes and acknowledges those of others."""
+    def on_appended(self, batch: int) -> None:
+        """Settle this node's writes and acknowledge those of others, now that the log has made a batch durable."""
         stored: dict[NodeId, list[tuple[int, str, int]]] = {}
         for write_id, sender, names in self._appending.pop(batch, []):
             if sender is not None:
                 stored.setdefault(sender, []).extend(names)
             elif (write := self._writes.get(write_id)) is not None:
-                write.local = True
-                self._settle(write_id, write)
+                write.locally_durable = True
+                self._try_settle(write_id, write)
         for sender, names in stored.items():
-            self._effects.append(Send(sender, messages.Stored(names)))
+            self._effects.append(Send(sender, messages.StoredAck(names)))
 
-    def _settle(self, write_id: int, write: PendingWrite, *, late: bool = False) -> None:
+    def _try_settle(self, write_id: int, write: PendingWrite, *, late: bool = False) -> None:
         alone = self.live.isdisjoint(write.peers)
-        if late or write.level >= write.want or (write.local and alone):
+        if late or write.level >= write.required_disks or (write.locally_durable and alone):
             del self._writes[write_id]
-            self._effects.append(Settled(write_id, write.level))
+            self._effects.append(WriteSettled(write_id, write.level))
 
     def tick(self, now: float) -> None:
         self._now = now
-        late = [(i, one) for i, one in self._writes.items() if one.late(now, stalled=self.stalled)]
+        late = [(i, pending) for i, pending in self._writes.items() if pending.is_overdue(now, stalled=self.stalled)]
         for write_id, write in late:
-            self._settle(write_id, write, late=True)
+            self._try_settle(write_id, write, late=True)
         if late or len(self._by_envelope) > 4 * len(self._writes) + 1000:
             self._by_envelope = {k: i for k, i in self._by_envelope.items() if i in self._writes}
-        for peer in self.sync_schedule.due(self.live, self.synced, now):
-            self._effects.append(Send(peer, messages.Digest(antientropy.root(self._common(peer)))))
+        for peer in self.sync_schedule.take_due_peers(self.live, self.synced, now):
+            self._effects.append(
+                Send(peer, messages.Digest(antientropy.hash_digests(self._collect_shared_digests(peer))))
+            )
             self._offer_strays(peer)
 
-    def receive(self, sender: NodeId, message: messages.Message, now: float) -> None:
+    def handle_message(self, sender: NodeId, message: messages.ReplicaMessage, now: float) -> None:
         self._now = now
         match message:
             case messages.Envelopes(items, more):
-                self._take(sender, items, now)
+                self._apply_envelopes(sender, items, now)
                 if more:
                     self._effects.append(Send(sender, messages.Digest(b"")))
-            case messages.Stored(items):
-                self._stored(sender, items)
-                self.ack_latency.stored(
+            case messages.StoredAck(items):
+                self._handle_ack(sender, items)
+                self.ack_latency.record_ack(
                     sender, ((slot, seq) for slot, author, seq in items if author == self.writer), now
                 )
             case messages.Digest(root):
@@ -322,45 +328,45 @@ class Replicator:
             case _:
                 raise AssertionError(message)
 
-    def members(
+    def update_members(
         self,
         placement: Placement,
         live: frozenset[NodeId],
         now: float,
         far: frozenset[NodeId] = frozenset(),
     ) -> None:
-        """The placement or the live members changed. New members get a digest at once, and writes that waited
-        only for dead replicas settle.
+        """Record a change of the placement or the live members. New members get a digest at once, and writes that
+        waited only for dead replicas settle.
         """
         self.synced &= live
-        self.ack_latency.members(live)
-        self.sync_schedule.members(live, far, now)
+        self.ack_latency.update_members(live)
+        self.sync_schedule.update_members(live, far, now)
         self.placement, self.live = placement, live
         for write_id, write in list(self._writes.items()):
-            self._settle(write_id, write)
+            self._try_settle(write_id, write)
 
     # ---- receiving
 
-    def _take(self, sender: NodeId, items: list[bytes], now: float) -> None:
+    def _apply_envelopes(self, sender: NodeId, items: list[bytes], now: float) -> None:
         names: list[tuple[int, str, int]] = []
         for data in items:
             try:
-                item = envelopes.decode(data)
-                if not valid(item.slot):
+                item = envelopes.decode_envelope(data)
+                if not is_valid_slot(item.slot):
                     raise BadEnvelope(f"there is no slot {item.slot}")
                 if item.author == self.writer:
-                    self.boot_reused |= item.seq > self.ledger(item.slot).heads.get(item.author, 0)
+                    self.boot_reused |= item.seq > self.ensure_ledger(item.slot).heads.get(item.author, 0)
                     continue
-                changes = self.ledger(item.slot).apply(item)
-                self.sync_schedule.answered(sender, item.slot)
-            except Gap:
-                self._ask(sender, item.slot, now)
+                changes = self.ensure_ledger(item.slot).apply_envelope(item)
+                self.sync_schedule.on_response(sender, item.slot)
+            except SequenceGap:
+                self._request_missing(sender, item.slot, now)
                 continue
             except BadEnvelope:
                 self.rejected += 1
                 continue
             name = (item.slot, str(item.author), item.seq)
-            if self.placement.copy(item.slot) != self.me:  # no write waits for the copy in another region
+            if self.placement.get_remote_copy(item.slot) != self.me:  # no write waits for the copy in another region
                 names.append(name)
             if changes is not None:
                 self._pending.append((*name, data))
@@ -368,15 +374,15 @@ class Replicator:
         if names:
             self._waiting.append((0, sender, names))
 
-    def _ask(self, sender: NodeId, slot: int, now: float) -> None:
-        """Sends this node's heads for a slot in which something is missing, at most five times a second."""
-        if self._asked.get((sender, slot), -1.0) + 0.2 > now:
+    def _request_missing(self, sender: NodeId, slot: int, now: float) -> None:
+        """Send this node's heads for a slot in which something is missing, at most five times a second."""
+        if self._heads_sent_at.get((sender, slot), -1.0) + 0.2 > now:
             return
-        self._asked[sender, slot] = now
-        heads = dict(self.ledger(slot).heads)
-        self._effects.append(Send(sender, messages.Heads({slot: _plain(heads)}, answer=False)))
+        self._heads_sent_at[sender, slot] = now
+        heads = dict(self.ensure_ledger(slot).heads)
+        self._effects.append(Send(sender, messages.Heads({slot: _copy_heads(heads)}, answer=False)))
 
-    def _stored(self, sender: NodeId, items: list[tuple[int, str, int]]) -> None:
+    def _handle_ack(self, sender: NodeId, items: list[tuple[int, str, int]]) -> None:
         for slot, author, seq in items:
             if author != self.writer:
                 continue
@@ -384,46 +390,50 @@ class Replicator:
             write = self._writes.get(write_id) if write_id is not None else None
             if write_id is None or write is None:
                 continue
-            left = write.peers.get(sender)
-            if left is None:
+            unacked = write.peers.get(sender)
+            if unacked is None:
                 continue
-            left.discard((slot, seq))
-            if not left:
-                self._settle(write_id, write)
+            unacked.discard((slot, seq))
+            if not unacked:
+                self._try_settle(write_id, write)
 
     # ---- anti-entropy
 
-    def _common(self, peer: NodeId) -> dict[int, bytes]:
-        """Digests of the slots that both this node and the peer should hold."""
-        return antientropy.digests(self.ledgers, self._overlap.of(peer, self.placement, self.ledgers).both)
+    def _collect_shared_digests(self, peer: NodeId) -> dict[int, bytes]:
+        """Return the digests of the slots that both this node and the peer should hold."""
+        return antientropy.collect_digests(
+            self.ledgers, self._shared_slots.get(peer, self.placement, self.ledgers).both
+        )
 
     def _offer_strays(self, peer: NodeId) -> None:
-        """Offers the peer the slots that it replicates and that this node still holds without being responsible
+        """Offer the peer the slots that it replicates and that this node still holds without being responsible
         for them.
         """
-        found = antientropy.digests(self.ledgers, self._overlap.of(peer, self.placement, self.ledgers).strays)
-        if found:
-            self._effects.append(Send(peer, messages.SlotDigests(found)))
+        digests = antientropy.collect_digests(
+            self.ledgers, self._shared_slots.get(peer, self.placement, self.ledgers).strays
+        )
+        if digests:
+            self._effects.append(Send(peer, messages.SlotDigests(digests)))
 
     def _compare_root(self, sender: NodeId, root: bytes) -> None:
-        mine = self._common(sender)
-        if antientropy.root(mine) == root:
+        local_digests = self._collect_shared_digests(sender)
+        if antientropy.hash_digests(local_digests) == root:
             self.synced.add(sender)
             return
-        self._effects.append(Send(sender, messages.SlotDigests(mine)))
+        self._effects.append(Send(sender, messages.SlotDigests(local_digests)))
 
     def _compare_slots(self, sender: NodeId, slots: Mapping[int, bytes]) -> None:
-        holders = self.placement.holders
+        holders = self.placement.get_holders
         differing = {
-            slot: _plain(self.ledger(slot).heads)
+            slot: _copy_heads(self.ensure_ledger(slot).heads)
             for slot, digest in slots.items()
-            if self.placement.valid(slot)
+            if self.placement.is_valid_slot(slot)
             and (slot not in self.ledgers or self.ledgers[slot].hash != digest)
-            and self.sync_schedule.asks(sender, slot, self._now)
+            and self.sync_schedule.should_request(sender, slot, self._now)
         }
         for slot, ledger in self.ledgers.items():
             if slot not in slots and ledger.heads and self.me in (h := holders(slot)) and sender in h:
-                differing[slot] = _plain(ledger.heads)
+                differing[slot] = _copy_heads(ledger.heads)
         if differing:
             self._effects.append(Send(sender, messages.Heads(differing)))
 
@@ -431,22 +441,22 @@ class Replicator:
         ranges: list[tuple[int, str, int, int]] = []
         wanted: dict[int, dict[str, int]] = {}
         behind = False
-        for slot, theirs in slots.items():
-            if not self.placement.valid(slot):
+        for slot, raw_heads in slots.items():
+            if not self.placement.is_valid_slot(slot):
                 continue
-            known = cast("Mapping[Writer, int]", theirs)
-            ledger = self.ledger(slot)
-            mine = ledger.heads
-            self.boot_reused |= known.get(self.writer, 0) > mine.get(self.writer, 0)
-            lacking = antientropy.missing(mine, known)
+            peer_heads = cast("Mapping[Writer, int]", raw_heads)
+            ledger = self.ensure_ledger(slot)
+            local_heads = ledger.heads
+            self.boot_reused |= peer_heads.get(self.writer, 0) > local_heads.get(self.writer, 0)
+            lacking = antientropy.find_missing_ranges(local_heads, peer_heads)
             if any(first <= ledger.floors.get(author, 0) for author, first, _ in lacking):
-                self._offer_base(sender, slot)
+                self._offer_snapshot(sender, slot)
             else:
                 ranges.extend((slot, str(a), first, last) for a, first, last in lacking)
-            if answer and antientropy.lacks(mine, known):
+            if answer and antientropy.is_behind(local_heads, peer_heads):
                 behind = True
-                if self.sync_schedule.asks(sender, slot, self._now):
-                    wanted[slot] = _plain(mine)
+                if self.sync_schedule.should_request(sender, slot, self._now):
+                    wanted[slot] = _copy_heads(local_heads)
         if answer and not behind:  # a far peer that writes all the time is never quite equal
             self.synced |= {sender} & self.sync_schedule.far
         if ranges:
@@ -454,12 +464,12 @@ class Replicator:
         if wanted:
             self._effects.append(Send(sender, messages.Heads(wanted, answer=False)))
 
-    def _offer_base(self, to: NodeId, slot: int) -> None:
-        interval = self.sync_schedule.base_interval(to)
-        if self._offered.get((to, slot), -interval) + interval <= self._now:
-            self._offered[to, slot] = self._now
-            self._effects.append(SendBase(to, slot))
+    def _offer_snapshot(self, to: NodeId, slot: int) -> None:
+        interval = self.sync_schedule.get_snapshot_interval(to)
+        if self._snapshot_offered_at.get((to, slot), -interval) + interval <= self._now:
+            self._snapshot_offered_at[to, slot] = self._now
+            self._effects.append(SendSnapshot(to, slot))
 
 
-def _plain(heads: Mapping[Writer, int]) -> dict[str, int]:
+def _copy_heads(heads: Mapping[Writer, int]) -> dict[str, int]:
     return cast("dict[str, int]", dict(heads))

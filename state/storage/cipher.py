@@ -31,15 +31,15 @@ class Cipher:
 
     def __init__(self, keys: Sequence[bytes] = (), *, plain: bool = False) -> None:
         self.keys, self.plain = tuple(keys), plain or not keys
-        self._by_id = {_id_of(key): key for key in keys}
-        self._prefix = b"" if self.plain else MAGIC + _id_of(keys[-1]) + os.urandom(16)
+        self._by_id = {_derive_key_id(key): key for key in keys}
+        self._prefix = b"" if self.plain else MAGIC + _derive_key_id(keys[-1]) + os.urandom(16)
         self._counter = itertools.count()
 
     def encrypt(self, data: bytes) -> bytes:
         if self.plain:
             return data
         head = self._prefix + next(self._counter).to_bytes(8)
-        return head + _derived(self.keys[-1], head[_SALT]).encrypt(head[_NONCE], data, head)
+        return head + _derive_aead(self.keys[-1], head[_SALT]).encrypt(head[_NONCE], data, head)
 
     def decrypt(self, data: bytes) -> bytes:
         """A plain value is returned as it is. Raises Undecryptable."""
@@ -50,12 +50,12 @@ class Cipher:
         if (key := self._by_id.get(data[_ID])) is None:
             raise Undecryptable("it is encrypted with another key")
         try:
-            return _derived(key, data[_SALT]).decrypt(data[_NONCE], data[_HEAD:], data[:_HEAD])
+            return _derive_aead(key, data[_SALT]).decrypt(data[_NONCE], data[_HEAD:], data[:_HEAD])
         except (InvalidTag, ValueError):
             raise Undecryptable("it was changed after it was encrypted") from None
 
-    def renewed(self, data: bytes) -> bytes:
-        """The value as this cipher would write it. If it cannot be decrypted, it stays as it is."""
+    def reencrypt(self, data: bytes) -> bytes:
+        """Return the value as this cipher would write it. If it cannot be decrypted, it stays as it is."""
         try:
             return self.encrypt(self.decrypt(data))
         except Undecryptable:
@@ -66,12 +66,12 @@ def is_encrypted(data: bytes) -> bool:
     return data[: len(MAGIC)] == MAGIC
 
 
-def _id_of(key: bytes) -> bytes:
+def _derive_key_id(key: bytes) -> bytes:
     return hmac.digest(key, b"id", "sha256")[:4]
 
 
 @lru_cache(maxsize=64)
-def _derived(key: bytes, salt: bytes) -> "AESGCM":
+def _derive_aead(key: bytes, salt: bytes) -> "AESGCM":
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
     from cryptography.hazmat.primitives.hashes import SHA256
     from cryptography.hazmat.primitives.kdf.hkdf import HKDF

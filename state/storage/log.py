@@ -4,12 +4,12 @@ Format. A file is named `NNNNNNNN.log`. It starts with a header (magic, version,
 `<length u32><kind u8><checksum u64> payload`, where the checksum is XXH3 over kind and payload. A clean close
 writes a record of kind CLOSED.
 
-The XXH3 of the 16 header bytes follows them. `Unreadable` is raised only if that checksum is right, so a damaged
+The XXH3 of the 16 header bytes follows them. `UnreadableStorage` is raised only if that checksum is right, so a damaged
 header never looks like a later version.
 
 Recovery. A crash can interrupt the last write. That shows as a record cut short at the end of the *last* file,
 or as zero bytes only. Nothing in it was acknowledged, and it is cut off. Any other mismatch is damage:
-`Damaged` names the file and the offset, and nothing is changed.
+`LogDamaged` names the file and the offset, and nothing is changed.
 
 With `salvage` the intact records before and after the damage are copied to a new file of the same number. The
 damaged file is kept as `*.damaged`. This can leave a gap in an author's sequence; anti-entropy fetches the
@@ -28,7 +28,7 @@ import xxhash
 
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file, sync_folder
-from state.storage.log_files import missing_files, numbered, shrink_manifest, write_manifest
+from state.storage.log_files import find_missing_files, list_log_files, shrink_manifest, write_manifest
 
 MAGIC = b"CMLOG\x00"
 VERSION = 1
@@ -40,31 +40,31 @@ _RECORD = struct.Struct("<IBQ")
 ENVELOPE = 1
 CLOSED = 2
 
-FILE_BYTES = 64 << 20
+MAX_FILE_BYTES = 64 << 20
 """A file that is larger than this is closed, and a new one begins."""
-MAX_RECORD = 2 << 20
+MAX_RECORD_BYTES = 2 << 20
 
 
-class Location(NamedTuple):
+class LogLocation(NamedTuple):
     """Where a record is stored: file number and byte offset."""
 
     file: int
     offset: int
 
 
-class Damaged(Exception):
-    """The log is damaged. path, offset: where. sound: number of intact records before that place."""
+class LogDamaged(Exception):
+    """The log is damaged at `offset` of `path`. intact_records: the number of intact records before it."""
 
-    def __init__(self, path: Path, offset: int, reason: str, sound: int) -> None:
-        super().__init__(f"{path} is damaged at byte {offset} ({reason}); {sound} intact records precede it")
-        self.path, self.offset, self.reason, self.sound = path, offset, reason, sound
+    def __init__(self, path: Path, offset: int, reason: str, intact_records: int) -> None:
+        super().__init__(f"{path} is damaged at byte {offset} ({reason}); {intact_records} intact records precede it")
+        self.path, self.offset, self.reason, self.intact_records = path, offset, reason, intact_records
 
 
-class Unreadable(Exception):
+class UnreadableStorage(Exception):
     """A later version of the program wrote the log."""
 
 
-class Torn(NamedTuple):
+class TornWrite(NamedTuple):
     """An interrupted write that recovery cut off."""
 
     path: Path
@@ -72,11 +72,11 @@ class Torn(NamedTuple):
     bytes: int
 
 
-def frame(payload: bytes, kind: int = ENVELOPE) -> bytes:
-    return _RECORD.pack(len(payload), kind, _checksum(kind, payload)) + payload
+def frame_record(payload: bytes, kind: int = ENVELOPE) -> bytes:
+    return _RECORD.pack(len(payload), kind, _compute_checksum(kind, payload)) + payload
 
 
-def _checksum(kind: int, payload: bytes) -> int:
+def _compute_checksum(kind: int, payload: bytes) -> int:
     return xxhash.xxh3_64_intdigest(payload, seed=kind)
 
 
@@ -86,13 +86,13 @@ def _write_all(fd: int, data: bytes) -> None:
         done += os.write(fd, data[done:])
 
 
-def header(version: int, number: int) -> bytes:
-    """The first `HEADER_SIZE` bytes of a file."""
+def encode_header(version: int, number: int) -> bytes:
+    """Return the first `HEADER_SIZE` bytes of a file."""
     plain = _FILE_HEADER.pack(MAGIC, version, number)
     return plain + _HEADER_CHECKSUM.pack(xxhash.xxh3_64_intdigest(plain))
 
 
-class _Scan:
+class _FileScanner:
     """Reads one file record by record. After the loop `end` is the offset of the first byte that is not part of
     an intact record.
     """
@@ -100,45 +100,45 @@ class _Scan:
     def __init__(self, number: int, path: Path) -> None:
         self.number, self.path = number, path
         self.data = path.read_bytes()
-        self.end = self._header()
+        self.end = self._parse_header()
 
-    def _header(self) -> int:
+    def _parse_header(self) -> int:
         if len(self.data) < HEADER_SIZE:
             return 0
         _, version, number = _FILE_HEADER.unpack_from(self.data)
-        if not self.data.startswith(header(version, number)):
+        if not self.data.startswith(encode_header(version, number)):
             return 0
         if version > VERSION:
-            raise Unreadable(
+            raise UnreadableStorage(
                 f"{self.path} has log version {version}; this program reads up to {VERSION}. Start the version "
                 "that wrote it, or restore a backup from before the upgrade"
             )
         return HEADER_SIZE if (version, number) == (VERSION, self.number) else 0
 
-    def records(self) -> Iterator[tuple[int, int, bytes]]:
-        """`(offset, kind, payload)` of the intact records from `end` on, up to the first damaged one."""
-        while self.end and (found := self.at(self.end)) is not None:
-            kind, payload = found
+    def iter_records(self) -> Iterator[tuple[int, int, bytes]]:
+        """Yield `(offset, kind, payload)` of the intact records from `end` on, up to the first damaged one."""
+        while self.end and (record := self.read_at(self.end)) is not None:
+            kind, payload = record
             yield self.end, kind, payload
             self.end += _RECORD.size + len(payload)
 
-    def at(self, offset: int) -> tuple[int, bytes] | None:
-        """The intact record at this offset, if there is one."""
+    def read_at(self, offset: int) -> tuple[int, bytes] | None:
+        """Return the intact record at this offset, if there is one."""
         start = offset + _RECORD.size
         if start > len(self.data):
             return None
         length, kind, checksum = _RECORD.unpack_from(self.data, offset)
-        if length > MAX_RECORD or kind not in (ENVELOPE, CLOSED) or start + length > len(self.data):
+        if length > MAX_RECORD_BYTES or kind not in (ENVELOPE, CLOSED) or start + length > len(self.data):
             return None
         payload = self.data[start : start + length]
-        return (kind, payload) if _checksum(kind, payload) == checksum else None
+        return (kind, payload) if _compute_checksum(kind, payload) == checksum else None
 
-    def complete(self) -> bool:
-        """Returns True if the whole file is intact."""
+    def is_intact(self) -> bool:
+        """Return True if the whole file is intact."""
         return 0 < self.end == len(self.data)
 
-    def torn(self) -> bool:
-        """Returns True if the rest is an interrupted write: cut short by the end of the file, or all zeros."""
+    def has_torn_tail(self) -> bool:
+        """Return True if the rest is an interrupted write: cut short by the end of the file, or all zeros."""
         rest = self.data[self.end :]
         if not rest.strip(b"\x00"):
             return True
@@ -147,29 +147,29 @@ class _Scan:
         if len(rest) < _RECORD.size:
             return True
         length, kind, checksum = _RECORD.unpack_from(rest)
-        if _checksum(kind, rest[_RECORD.size :]) == checksum:
+        if _compute_checksum(kind, rest[_RECORD.size :]) == checksum:
             return False  # the record is complete, so its length field is damaged
-        return length <= MAX_RECORD and kind in (ENVELOPE, CLOSED) and len(rest) < _RECORD.size + length
+        return length <= MAX_RECORD_BYTES and kind in (ENVELOPE, CLOSED) and len(rest) < _RECORD.size + length
 
-    def resume(self, offset: int) -> int | None:
-        """The offset of the next intact record after damage at `offset`, if any."""
-        for at in range(offset + 1, len(self.data) - _RECORD.size + 1):
-            if self.data[at + 4] in (ENVELOPE, CLOSED) and self.at(at) is not None:
-                return at
+    def find_next_record(self, offset: int) -> int | None:
+        """Return the offset of the next intact record after damage at `offset`, if any."""
+        for candidate in range(offset + 1, len(self.data) - _RECORD.size + 1):
+            if self.data[candidate + 4] in (ENVELOPE, CLOSED) and self.read_at(candidate) is not None:
+                return candidate
         return None
 
 
 def rewrite_log(folder: Path, cipher: Cipher) -> None:
-    """Writes all intact records of a closed log again, with this cipher. Damage stays. Raises Unreadable, OSError."""
-    for number, path in numbered(folder):
-        scan, parts, done = _Scan(number, path), list[bytes](), 0
+    """Write all intact records of a closed log again, with this cipher. Damage stays. Raises Unreadable, OSError."""
+    for number, path in list_log_files(folder):
+        scan, parts, done = _FileScanner(number, path), list[bytes](), 0
         while True:
-            for offset, kind, payload in scan.records():
-                parts += scan.data[done:offset], frame(payload and cipher.renewed(payload), kind)
+            for offset, kind, payload in scan.iter_records():
+                parts += scan.data[done:offset], frame_record(payload and cipher.reencrypt(payload), kind)
                 done = offset + _RECORD.size + len(payload)
-            if (found := scan.resume(scan.end)) is None:
+            if (next_offset := scan.find_next_record(scan.end)) is None:
                 break
-            scan.end = found
+            scan.end = next_offset
         replace_file(path, b"".join([*parts, scan.data[done:]]))
 
 
@@ -178,99 +178,101 @@ class Log:
 
     def __init__(self, folder: Path, cipher: Cipher = PLAIN) -> None:
         self.folder, self._cipher = folder, cipher
-        self.torn: Torn | None = None
-        self.salvaged: list[Damaged] = []
+        self.torn: TornWrite | None = None
+        self.salvaged: list[LogDamaged] = []
         self._fd = -1
         self._number = 0
-        self._size = self._durable = 0
+        self._size = self._durable_size = 0
         self._dirty = False
-        self._readers: dict[int, int] = {}
-        self._reading = threading.Lock()  # no descriptor is closed while another thread reads it
+        self._read_fds: dict[int, int] = {}
+        self._read_lock = threading.Lock()  # no descriptor is closed while another thread reads it
 
     @classmethod
     def open(
         cls,
         folder: Path,
-        on_record: Callable[[bytes, Location], None],
+        on_record: Callable[[bytes, LogLocation], None],
         *,
         salvage: bool = False,
         cipher: Cipher = PLAIN,
     ) -> "Log":
-        """Reads every record, oldest first, and prepares to append.
+        """Read every record, oldest first, and prepares to append.
 
         Raises Damaged if the log is damaged and `salvage` is not set; nothing is changed then. Raises
         Unreadable for a later version, Undecryptable and OSError.
         """
         folder.mkdir(parents=True, exist_ok=True)
         log = cls(folder, cipher)
-        for number in missing_files(folder, HEADER_SIZE):
-            damaged = Damaged(log._path(number), 0, "the file is missing", 0)
+        for number in find_missing_files(folder, HEADER_SIZE):
+            damaged = LogDamaged(log._file_path(number), 0, "the file is missing", 0)
             if not salvage:
                 raise damaged
             log.salvaged.append(damaged)
-        files = numbered(folder)
-        sound = 0
+        files = list_log_files(folder)
+        intact_records = 0
         for number, path in files:
             last = number == files[-1][0]
             if salvage:
-                log._salvage(number, path, sound, last=last)
-            sound += log._recover(_Scan(number, path), on_record, sound, last=last)
-        log._begin(files[-1][0] + 1 if files else 1)
+                log._salvage_file(number, path, intact_records, last=last)
+            intact_records += log._recover_file(_FileScanner(number, path), on_record, intact_records, last=last)
+        log._start_file(files[-1][0] + 1 if files else 1)
         return log
 
-    def _recover(self, scan: _Scan, on_record: Callable[[bytes, Location], None], before: int, *, last: bool) -> int:
-        """Passes the records of one file to `on_record` and returns their number."""
+    def _recover_file(
+        self, scan: _FileScanner, on_record: Callable[[bytes, LogLocation], None], before: int, *, last: bool
+    ) -> int:
+        """Pass the records of one file to `on_record` and returns their number."""
         count = 0
-        for offset, kind, payload in scan.records():
+        for offset, kind, payload in scan.iter_records():
             if kind == ENVELOPE:
                 count += 1
-                on_record(self._cipher.decrypt(payload), Location(scan.number, offset))
-        if scan.complete():
+                on_record(self._cipher.decrypt(payload), LogLocation(scan.number, offset))
+        if scan.is_intact():
             return count
-        if not (last and scan.torn() and self._nothing_intact_after(scan)):
-            raise Damaged(scan.path, scan.end, "checksum or framing", before + count)
-        self._cut(scan)
+        if not (last and scan.has_torn_tail() and self._is_tail_disposable(scan)):
+            raise LogDamaged(scan.path, scan.end, "checksum or framing", before + count)
+        self._truncate_tail(scan)
         return count
 
-    def _salvage(self, number: int, path: Path, before: int, *, last: bool) -> None:
-        """Rewrites a damaged file with only its intact records. The original is kept as `*.damaged`."""
-        scan = _Scan(number, path)
+    def _salvage_file(self, number: int, path: Path, before: int, *, last: bool) -> None:
+        """Rewrite a damaged file with only its intact records. The original is kept as `*.damaged`."""
+        scan = _FileScanner(number, path)
         kept: list[bytes] = []
-        damages: list[Damaged] = []
+        damages: list[LogDamaged] = []
         while True:
-            kept.extend(payload for _, kind, payload in scan.records() if kind == ENVELOPE)
-            if scan.complete() or (last and scan.torn() and self._nothing_intact_after(scan)):
+            kept.extend(payload for _, kind, payload in scan.iter_records() if kind == ENVELOPE)
+            if scan.is_intact() or (last and scan.has_torn_tail() and self._is_tail_disposable(scan)):
                 break
-            damages.append(Damaged(path, scan.end, "checksum or framing", before + len(kept)))
-            found = scan.resume(scan.end)
-            if found is None:
+            damages.append(LogDamaged(path, scan.end, "checksum or framing", before + len(kept)))
+            next_offset = scan.find_next_record(scan.end)
+            if next_offset is None:
                 break
-            scan.end = found
+            scan.end = next_offset
         if damages:
-            self._replace(number, path, kept)
+            self._replace_file(number, path, kept)
             self.salvaged += damages
 
-    def _replace(self, number: int, path: Path, payloads: Sequence[bytes]) -> None:
-        fresh = path.with_suffix(".mended")
-        with fresh.open("wb") as file:
-            file.write(header(VERSION, number) + b"".join(map(frame, payloads)))
+    def _replace_file(self, number: int, path: Path, payloads: Sequence[bytes]) -> None:
+        repaired_path = path.with_suffix(".mended")
+        with repaired_path.open("wb") as file:
+            file.write(encode_header(VERSION, number) + b"".join(map(frame_record, payloads)))
             file.flush()
             os.fsync(file.fileno())
-        aside = path.with_suffix(".damaged")
-        aside.unlink(missing_ok=True)
-        aside.hardlink_to(path)
-        fresh.replace(path)
+        backup_path = path.with_suffix(".damaged")
+        backup_path.unlink(missing_ok=True)
+        backup_path.hardlink_to(path)
+        repaired_path.replace(path)
         sync_folder(self.folder)
 
     @staticmethod
-    def _nothing_intact_after(scan: _Scan) -> bool:
-        """Returns True if no intact record follows the first damaged byte. Then cutting the file there loses no
+    def _is_tail_disposable(scan: _FileScanner) -> bool:
+        """Return True if no intact record follows the first damaged byte. Then cutting the file there loses no
         completed write.
         """
-        return scan.resume(scan.end) is None
+        return scan.find_next_record(scan.end) is None
 
-    def _cut(self, scan: _Scan) -> None:
-        self.torn = Torn(scan.path, scan.end, len(scan.data) - scan.end)
+    def _truncate_tail(self, scan: _FileScanner) -> None:
+        self.torn = TornWrite(scan.path, scan.end, len(scan.data) - scan.end)
         if scan.end == 0:  # the crash came before the header was written
             scan.path.unlink()
             return
@@ -278,30 +280,30 @@ class Log:
             file.truncate(scan.end)
             os.fsync(file.fileno())
 
-    def _begin(self, number: int) -> None:
-        """Starts a new file. If that raises OSError, the old one stays in use."""
-        path = self._path(number)
+    def _start_file(self, number: int) -> None:
+        """Start a new file. If that raises OSError, the old one stays in use."""
+        path = self._file_path(number)
         fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC, 0o600)
-        start = header(VERSION, number)
+        start = encode_header(VERSION, number)
         try:
             _write_all(fd, start)
             os.fsync(fd)
-            write_manifest(self.folder, [found for found, _ in numbered(self.folder)])
+            write_manifest(self.folder, [file_number for file_number, _ in list_log_files(self.folder)])
         except OSError:
             os.close(fd)
             path.unlink()
-            shrink_manifest(self.folder, [found for found, _ in numbered(self.folder)])
+            shrink_manifest(self.folder, [file_number for file_number, _ in list_log_files(self.folder)])
             raise
         if self._fd >= 0:
             os.close(self._fd)
         self._fd, self._number = fd, number
-        self._size = self._durable = len(start)
+        self._size = self._durable_size = len(start)
 
-    def _path(self, number: int) -> Path:
+    def _file_path(self, number: int) -> Path:
         return self.folder / f"{number:08d}.log"
 
-    def _write(self, data: bytes) -> None:
-        """Appends all of the data or nothing."""
+    def _write_or_truncate(self, data: bytes) -> None:
+        """Append all of the data or nothing."""
         if self._dirty:
             self._truncate_failed()
         try:
@@ -313,30 +315,30 @@ class Log:
         self._size += len(data)
 
     def _truncate_failed(self) -> None:
-        """Cuts off what a failed write or sync left. Until that succeeds, nothing more is written."""
+        """Cut off what a failed write or sync left. Until that succeeds, nothing more is written."""
         os.ftruncate(self._fd, self._size)
         self._dirty = False
 
-    def append(self, payloads: Sequence[bytes]) -> list[Location]:
-        """Appends records. They are durable after the next `sync`. Raises OSError if the disk is full; then
+    def append(self, payloads: Sequence[bytes]) -> list[LogLocation]:
+        """Append records. They are durable after the next `sync`. Raises OSError if the disk is full; then
         nothing was written.
         """
-        if self._size > FILE_BYTES:
+        if self._size > MAX_FILE_BYTES:
             self.sync()
-            self._begin(self._number + 1)
+            self._start_file(self._number + 1)
         locations = []
-        at = self._size
+        offset = self._size
         parts = []
         for payload in payloads:
-            part = frame(self._cipher.encrypt(payload))
-            locations.append(Location(self._number, at))
-            at += len(part)
+            part = frame_record(self._cipher.encrypt(payload))
+            locations.append(LogLocation(self._number, offset))
+            offset += len(part)
             parts.append(part)
-        self._write(b"".join(parts))
+        self._write_or_truncate(b"".join(parts))
         return locations
 
     def sync(self) -> None:
-        """Makes the appended records durable. If it raises OSError, append everything since the last sync
+        """Make the appended records durable. If it raises OSError, append everything since the last sync
         again.
 
         After a failed sync the kernel may have dropped the bytes, so they must not stay in the file.
@@ -344,85 +346,87 @@ class Log:
         try:
             os.fdatasync(self._fd)
         except OSError:
-            self._size, self._dirty = self._durable, True
+            self._size, self._dirty = self._durable_size, True
             raise
-        self._durable = self._size
+        self._durable_size = self._size
 
-    def read(self, location: Location) -> bytes:
-        """The payload at a location. Any thread may call it.
+    def read(self, location: LogLocation) -> bytes:
+        """Return the payload at a location. Any thread may call it.
 
         Raises Damaged if the checksum is wrong, and FileNotFoundError if the file was removed.
         """
-        with self._reading:
-            return self._read(location)
+        with self._read_lock:
+            return self._read_record(location)
 
-    def _read(self, location: Location) -> bytes:
-        fd = self._readers.get(location.file)
+    def _read_record(self, location: LogLocation) -> bytes:
+        fd = self._read_fds.get(location.file)
         if fd is None:
-            fd = self._readers[location.file] = os.open(self._path(location.file), os.O_RDONLY | os.O_CLOEXEC)
+            fd = self._read_fds[location.file] = os.open(self._file_path(location.file), os.O_RDONLY | os.O_CLOEXEC)
         header = os.pread(fd, _RECORD.size, location.offset)
         if len(header) == _RECORD.size:
             length, kind, checksum = _RECORD.unpack(header)
-            if length <= MAX_RECORD:
+            if length <= MAX_RECORD_BYTES:
                 payload = os.pread(fd, length, location.offset + _RECORD.size)
-                if len(payload) == length and _checksum(kind, payload) == checksum:
+                if len(payload) == length and _compute_checksum(kind, payload) == checksum:
                     with contextlib.suppress(Undecryptable):
                         return self._cipher.decrypt(payload)
-        raise Damaged(self._path(location.file), location.offset, "checksum", 0)
+        raise LogDamaged(self._file_path(location.file), location.offset, "checksum", 0)
 
-    def _release(self, number: int) -> None:
-        with self._reading:
-            if (fd := self._readers.pop(number, None)) is not None:
+    def _close_reader(self, number: int) -> None:
+        with self._read_lock:
+            if (fd := self._read_fds.pop(number, None)) is not None:
                 os.close(fd)
 
-    def files(self) -> dict[int, int]:
-        """File number -> size in bytes. Includes the file in use."""
-        return {number: path.stat().st_size for number, path in numbered(self.folder)}
+    def get_file_sizes(self) -> dict[int, int]:
+        """Return the size in bytes of each file, by number. Includes the file in use."""
+        return {number: path.stat().st_size for number, path in list_log_files(self.folder)}
 
-    def drop(self, before: int) -> None:
-        """Deletes the files with numbers below `before`. Call it when no record in them is needed any more."""
-        files = numbered(self.folder)
+    def delete_files(self, before: int) -> None:
+        """Delete the files with numbers below `before`. Call it when no record in them is needed any more."""
+        files = list_log_files(self.folder)
         kept = [number for number, _ in files if number >= min(before, self._number)]
         if len(kept) < len(files):
             shrink_manifest(self.folder, kept)
         for number, path in files:
             if number not in kept:
                 path.unlink()
-                self._release(number)
+                self._close_reader(number)
 
-    def scan(self, number: int) -> _Scan:
-        """Reads the durable part of a file, for a check that runs alongside the writing thread."""
-        active, durable = number == self._number, self._durable
-        scan = _Scan(number, self._path(number))
+    def scan_file(self, number: int) -> _FileScanner:
+        """Read the durable part of a file, for a check that runs alongside the writing thread."""
+        active, durable = number == self._number, self._durable_size
+        scan = _FileScanner(number, self._file_path(number))
         if active:
             scan.data = scan.data[:durable]
         return scan
 
-    def leave(self, number: int) -> None:
-        """Continues in a new file if this one is in use. Call it on the thread that appends. Raises OSError."""
+    def rotate_if_active(self, number: int) -> None:
+        """Continue in a new file if this one is in use. Call it on the thread that appends. Raises OSError."""
         if number == self._number:
             self.sync()
-            self._begin(self._number + 1)
+            self._start_file(self._number + 1)
 
-    def retire(self, number: int) -> None:
-        """Renames a file to `*.damaged`. Call it when no record in it is needed any more. Raises OSError."""
-        path = self._path(number)
+    def quarantine_file(self, number: int) -> None:
+        """Rename a file to `*.damaged`. Call it when no record in it is needed any more. Raises OSError."""
+        path = self._file_path(number)
         if number == self._number or not path.exists():
             return
-        shrink_manifest(self.folder, [found for found, _ in numbered(self.folder) if found != number])
+        shrink_manifest(
+            self.folder, [file_number for file_number, _ in list_log_files(self.folder) if file_number != number]
+        )
         path.rename(path.with_suffix(".damaged"))
-        self._release(number)
+        self._close_reader(number)
         sync_folder(self.folder)
 
     def close(self) -> None:
         """Marks the end of the log as a clean close and releases the files."""
         if self._fd >= 0:
             try:
-                self._write(frame(b"", CLOSED))
+                self._write_or_truncate(frame_record(b"", CLOSED))
                 os.fsync(self._fd)
             except OSError:
                 pass  # a full disk costs only the CLOSED record
             os.close(self._fd)
             self._fd = -1
-        for number in list(self._readers):
-            self._release(number)
+        for number in list(self._read_fds):
+            self._close_reader(number)

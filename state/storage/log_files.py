@@ -15,42 +15,42 @@ import xxhash
 
 from state.storage.durable import replace_file
 
-NAME = "files"
+MANIFEST_NAME = "files"
 
 
-def numbered(folder: Path) -> list[tuple[int, Path]]:
-    """The files of the log, oldest first."""
+def list_log_files(folder: Path) -> list[tuple[int, Path]]:
+    """Return the files of the log, oldest first."""
     return sorted((int(p.stem), p) for p in folder.glob("*.log") if p.stem.isdigit() and int(p.stem))
 
 
 def write_manifest(folder: Path, numbers: Iterable[int]) -> None:
-    """Writes the manifest. Durable on return. Raises OSError."""
+    """Write the manifest. Durable on return. Raises OSError."""
     data = msgspec.json.encode(sorted(numbers))
-    replace_file(folder / NAME, data + b"\n" + xxhash.xxh3_64_hexdigest(data).encode() + b"\n")
+    replace_file(folder / MANIFEST_NAME, data + b"\n" + xxhash.xxh3_64_hexdigest(data).encode() + b"\n")
 
 
 def shrink_manifest(folder: Path, kept: Iterable[int]) -> None:
-    """Reduces the manifest to these files, before the others are deleted. If the disk is full, removes the
+    """Reduce the manifest to these files, before the others are deleted. If the disk is full, removes the
     manifest, so that deleting can free space.
     """
     try:
         write_manifest(folder, kept)
     except OSError:
-        (folder / NAME).unlink(missing_ok=True)
+        (folder / MANIFEST_NAME).unlink(missing_ok=True)
 
 
-def missing_files(folder: Path, header: int) -> list[int]:
-    """The numbers of listed files that are missing or shorter than their header of `header` bytes."""
-    sizes = {number: path.stat().st_size for number, path in numbered(folder)}
-    listed = _listed(folder)
+def find_missing_files(folder: Path, header: int) -> list[int]:
+    """Return the numbers of listed files that are missing or shorter than their header of `header` bytes."""
+    sizes = {number: path.stat().st_size for number, path in list_log_files(folder)}
+    listed = _read_manifest(folder)
     if not listed or max(sizes, default=0) > max(listed):
         return []
     return [number for number in listed if sizes.get(number, 0) < header]
 
 
-def _listed(folder: Path) -> list[int]:
+def _read_manifest(folder: Path) -> list[int]:
     try:
-        data, _, rest = (folder / NAME).read_bytes().partition(b"\n")
+        data, _, rest = (folder / MANIFEST_NAME).read_bytes().partition(b"\n")
     except FileNotFoundError:
         return []
     if rest.strip() != xxhash.xxh3_64_hexdigest(data).encode():

@@ -8,27 +8,27 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from state.storage.log import Location, Log
+from state.storage.log import Log, LogLocation
 
-GATHER = 0.002
+GROUP_COMMIT_DELAY = 0.002
 """Seconds to wait for more records if the last sync was less than this ago. One fdatasync costs more than the
 wait.
 """
-RETRY = 0.5
+RETRY_INTERVAL = 0.5
 """Seconds between attempts while the disk refuses writes."""
 
-Done = Callable[[list[Location]], None]
+DurableCallback = Callable[[list[LogLocation]], None]
 
 
 class LogWriter:
-    """`submit` may be called from any thread. `done(locations)` runs on the writer's thread once the records
+    """`submit_records` may be called from any thread. `done(locations)` runs on the writer's thread once the records
     are durable.
     """
 
     def __init__(self, log: Log, on_stall: Callable[[OSError | None], None] = lambda _: None) -> None:
         self._log = log
         self._on_stall = on_stall
-        self._queue: list[_Appends | _Call] = []
+        self._queue: list[_AppendGroup | _Call] = []
         self._wake = threading.Condition()
         self._closing = False
         self.stalled: OSError | None = None
@@ -37,17 +37,17 @@ class LogWriter:
     def start(self) -> None:
         self._thread.start()
 
-    def submit(self, payloads: Sequence[bytes], done: Done) -> None:
+    def submit_records(self, payloads: Sequence[bytes], done: DurableCallback) -> None:
         with self._wake:
             if not self._queue or isinstance(self._queue[-1], _Call):
-                self._queue.append(_Appends())
+                self._queue.append(_AppendGroup())
             last = self._queue[-1]
-            assert isinstance(last, _Appends)
-            last.work.append((payloads, done))
+            assert isinstance(last, _AppendGroup)
+            last.submissions.append((payloads, done))
             self._wake.notify()
 
-    def call(self, work: Callable[[], None], done: Callable[[], None]) -> None:
-        """Runs `work` on the writer's thread, between the records submitted before and after it. Then calls
+    def submit_call(self, work: Callable[[], None], done: Callable[[], None]) -> None:
+        """Run `work` on the writer's thread, between the records submitted before and after it. Then calls
         `done` there.
 
         The earlier records are durable by then. If `work` raises OSError, the disk is assumed to be full and
@@ -73,20 +73,20 @@ class LogWriter:
                     self._wake.wait()
                 if not self._queue:
                     return
-            wait = GATHER - (time.monotonic() - last)
+            wait = GROUP_COMMIT_DELAY - (time.monotonic() - last)
             if wait > 0 and not self._closing:
                 time.sleep(wait)
             with self._wake:
-                work, self._queue = self._queue, []
-            if not all(self._write(part) for part in work):
+                operations, self._queue = self._queue, []
+            if not all(self._execute_with_retry(operation) for operation in operations):
                 return
             last = time.monotonic()
 
-    def _write(self, part: "_Appends | _Call") -> bool:
-        """Returns False if the log is closing while the disk refuses writes."""
+    def _execute_with_retry(self, operation: "_AppendGroup | _Call") -> bool:
+        """Return False if the log is closing while the disk refuses writes."""
         while True:
             try:
-                part.execute(self._log)
+                operation.execute(self._log)
                 break
             except OSError as error:
                 if self.stalled is None:
@@ -95,30 +95,30 @@ class LogWriter:
                 with self._wake:
                     if self._closing:
                         return False
-                    self._wake.wait(RETRY)
+                    self._wake.wait(RETRY_INTERVAL)
         if self.stalled is not None:
             self.stalled = None
             self._on_stall(None)
-        part.notify()
+        operation.notify()
         return True
 
 
-class _Appends:
+class _AppendGroup:
     """Payloads that were submitted one after the other. They share one write and one sync."""
 
     def __init__(self) -> None:
-        self.work: list[tuple[Sequence[bytes], Done]] = []
-        self._locations: list[Location] = []
+        self.submissions: list[tuple[Sequence[bytes], DurableCallback]] = []
+        self._locations: list[LogLocation] = []
 
     def execute(self, log: Log) -> None:
-        self._locations = log.append([payload for payloads, _ in self.work for payload in payloads])
+        self._locations = log.append([payload for payloads, _ in self.submissions for payload in payloads])
         log.sync()
 
     def notify(self) -> None:
-        at = 0
-        for payloads, done in self.work:
-            done(self._locations[at : at + len(payloads)])
-            at += len(payloads)
+        offset = 0
+        for payloads, done in self.submissions:
+            done(self._locations[offset : offset + len(payloads)])
+            offset += len(payloads)
 
 
 class _Call:

@@ -51,41 +51,43 @@ Figure = tuple[str, float, str]
 """Name, value, remark."""
 
 
-def counted() -> Iterator[Figure]:
+def measure_counts() -> Iterator[Figure]:
     for load, arguments in LOADS.items():
-        found = asyncio.run(counts.of_tasks(**arguments))
-        yield from ((f"{load}: {name}", value, "") for name, value in found.items() if value)
+        task_counts = asyncio.run(counts.of_tasks(**arguments))
+        yield from ((f"{load}: {name}", value, "") for name, value in task_counts.items() if value)
     for what, measure, few, many in (
-        ("shard", counts.of_shards, 1000, 100_000),
-        ("file", counts.of_files, 1000, 20_000),
-        ("slice", counts.of_slices, 1000, 10_000),
+        ("shard", counts.count_shard_calls, 1000, 100_000),
+        ("file", counts.count_file_calls, 1000, 20_000),
+        ("slice", counts.count_slice_calls, 1000, 10_000),
     ):
         small, large = measure(few), measure(many)
         yield f"calls a {what}, {many:,} over {few:,}", large / small, f"{large:,.0f} and {small:,.0f}"
-    for what, small, large in zip(("calls a run", "bytes of a history"), *counts.of_runs(500, 5000), strict=True):
+    for what, small, large in zip(
+        ("calls a run", "bytes of a history"), *counts.measure_run_costs(500, 5000), strict=True
+    ):
         yield f"{what}, 5,000 over 500", large / small, f"{large:,.0f} and {small:,.0f}"
 
 
-def compared(against: str) -> Iterator[Figure]:
+def measure_ratios(against: str) -> Iterator[Figure]:
     main: list[float] = []
-    with ratios.node_of(main=main) as ours:
-        whole = ratios.in_turn(ours, ratios.calibration)
-        yield _figure("a task over the calibration loop", whole)
+    with ratios.run_revision(main=main) as ours:
+        whole = ratios.compare_alternately(ours, ratios.measure_calibration)
+        yield _make_figure("a task over the calibration loop", whole)
         alone = statistics.median(main[1:])
         for name, share in (("main process", alone), ("workers", 1 - alone)):
-            yield _figure(f"the same, {name}", ratios.Ratio(share * whole.ours, whole.other, share * whole.ratio))
+            yield _make_figure(f"the same, {name}", ratios.Ratio(share * whole.ours, whole.other, share * whole.ratio))
         if against:
-            with ratios.node_of(against) as other:
-                yield _figure("a task over the other revision", ratios.in_turn(ours, other))
-    yield _figure("CSV to JSONL over the plain loop", ratios.of_records())
+            with ratios.run_revision(against) as other:
+                yield _make_figure("a task over the other revision", ratios.compare_alternately(ours, other))
+    yield _make_figure("CSV to JSONL over the plain loop", ratios.compare_csv_to_jsonl())
 
 
-def _figure(name: str, found: ratios.Ratio) -> Figure:
-    return name, found.ratio, f"{found.ours * 1e6:.1f} and {found.other * 1e6:.1f} µs"
+def _make_figure(name: str, ratio: ratios.Ratio) -> Figure:
+    return name, ratio.ratio, f"{ratio.ours * 1e6:.1f} and {ratio.other * 1e6:.1f} µs"
 
 
-def within_limits(figures: Iterable[Figure]) -> bool:
-    """Prints each figure."""
+def check_limits(figures: Iterable[Figure]) -> bool:
+    """Print each figure, and return whether all are within their limits."""
     good = True
     for name, value, remark in figures:
         high = value > LIMITS[name] * SLACK
@@ -113,14 +115,14 @@ def main() -> int:
         return 0
     tune_interpreter()
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    print(rates.machine())
+    print(rates.describe_machine())
     good = True
     for group in [flags.only] if flags.only else GROUPS:
         print(group.upper(), flush=True)
         if group == "rates":
-            rates.show()
+            rates.print_rates()
         else:
-            good &= within_limits(counted() if group == "counts" else compared(flags.against))
+            good &= check_limits(measure_counts() if group == "counts" else measure_ratios(flags.against))
     return 0 if good else 1
 
 

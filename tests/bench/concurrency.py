@@ -22,8 +22,8 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import Client
-from node.services.resources.permits import Concurrency, Permits
-from tests.bench.rates import nodes
+from node.services.resources.permits import Concurrency, PermitQueue
+from tests.bench.rates import run_nodes
 
 PHASE, ROUND_TRIP, TASKS, SEEDS = 60.0, 0.001, 32, 20
 CAPACITIES = (200, 20, 100)
@@ -32,7 +32,7 @@ FIXED = (1, 2, 4, 5, 6, 10, 12, 16)
 ADAPTIVE = Concurrency(max=64, adaptive=True)
 
 
-class Kind(NamedTuple):
+class TargetKind(NamedTuple):
     """`workers`: in each phase. `refuses`: it has no queue. `errors`: the share of requests that fail at any load."""
 
     workers: tuple[int, ...] = (10, 1, 5)
@@ -44,17 +44,17 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "workers": Kind(),
-    "speed": Kind(workers=(4, 4, 4)),
-    "refuses": Kind(refuses=True),
-    "flaky": Kind(errors=0.02),
-    "scattered": Kind(scattered=True),
-    "busy node": Kind(workers=(4, 4, 4), busy=True),
+    "workers": TargetKind(),
+    "speed": TargetKind(workers=(4, 4, 4)),
+    "refuses": TargetKind(refuses=True),
+    "flaky": TargetKind(errors=0.02),
+    "scattered": TargetKind(scattered=True),
+    "busy node": TargetKind(workers=(4, 4, 4), busy=True),
 }
 ON_A_NODE = ("workers", "speed", "refuses")
 
 
-class Figures(NamedTuple):
+class PhaseFigures(NamedTuple):
     """Of one phase: good answers a second, their p99 in seconds, and the share of errors."""
 
     rate: float
@@ -62,20 +62,20 @@ class Figures(NamedTuple):
     errors: float
 
 
-class Target:
-    """A queue before some workers."""
+class ModelServer:
+    """A server with a queue in front of some workers."""
 
-    def __init__(self, kind: Kind, seed: int = 0) -> None:
+    def __init__(self, kind: TargetKind, seed: int = 0) -> None:
         self._kind, self._free, self._began = kind, [0.0] * max(kind.workers), 0.0
         self._random = random.Random(seed)
         self._answers: list[tuple[float, float]] = []
 
-    async def answer(self, _: web.BaseRequest) -> web.Response:
+    async def handle_request(self, _: web.BaseRequest) -> web.Response:
         self._began = self._began or time.monotonic()
-        await asyncio.sleep(took := self.serve(time.monotonic() - self._began))
+        await asyncio.sleep(took := self.draw_latency(time.monotonic() - self._began))
         return web.json_response([{"n": random.random()}], status=200 if took else 503)
 
-    def serve(self, now: float) -> float:
+    def draw_latency(self, now: float) -> float:
         """The latency of a request that arrives now; 0 if it fails."""
         kind, phase, done = self._kind, min(int(now / PHASE), PHASES[-1]), now
         worker = min(range(kind.workers[phase]), key=self._free.__getitem__)
@@ -86,56 +86,56 @@ class Target:
         self._answers.append((done, done - now))
         return done - now
 
-    def lag(self, at: float) -> float:
+    def draw_read_lag(self, at: float) -> float:
         """How much later the node reads an answer."""
         if not self._kind.busy:
             return ROUND_TRIP
         return max(0.05 - at % 4.7, 0.02 * (int(at) ** 2 * 0.618 % 1) * self._random.random())
 
-    def figures(self, phase: int) -> Figures:
+    def summarize_phase(self, phase: int) -> PhaseFigures:
         answers = [took for at, took in self._answers if at // PHASE == phase]
         good = sorted(filter(None, answers))
-        return Figures(len(good) / PHASE, good[len(good) * 99 // 100], 1 - len(good) / len(answers))
+        return PhaseFigures(len(good) / PHASE, good[len(good) * 99 // 100], 1 - len(good) / len(answers))
 
 
-def simulate(target: Target, setting: Concurrency) -> Target:
-    permits, now, names = Permits(), 0.0, map(str, itertools.count())
+def simulate_limit(target: ModelServer, setting: Concurrency) -> ModelServer:
+    permits, now, names = PermitQueue(), 0.0, map(str, itertools.count())
     running: list[tuple[float, float, bool, str]] = []
     while now < len(PHASES) * PHASE:
-        while len(permits.waiting) + len(running) <= permits.limit(setting) + 1:
-            permits.claim(next(names), now + PHASE)
-        permits.admit(setting, now)
+        while len(permits.waiting) + len(running) <= permits.compute_limit(setting) + 1:
+            permits.claim_permit(next(names), now + PHASE)
+        permits.grant_waiting(setting, now)
         for request in list(permits.open)[len(running) :]:
-            took = target.serve(now)
-            heapq.heappush(running, (now + (took or 0.01) + target.lag(now + took), now, not took, request))
+            took = target.draw_latency(now)
+            heapq.heappush(running, (now + (took or 0.01) + target.draw_read_lag(now + took), now, not took, request))
         now, sent, failed, request = heapq.heappop(running)
         permits.release(request, setting, (now - sent, failed), now)
     return target
 
 
-def best_fixed(kind: Kind) -> list[Figures]:
+def find_best_fixed(kind: TargetKind) -> list[PhaseFigures]:
     """For each phase: the highest rate of any limit, and the p99 of the lowest limit that comes within 5 % of it."""
-    targets = [simulate(Target(kind), Concurrency(max=most)) for most in FIXED]
-    found = []
+    targets = [simulate_limit(ModelServer(kind), Concurrency(max=most)) for most in FIXED]
+    best = []
     for phase in PHASES:
-        figures = [target.figures(phase) for target in targets]
+        figures = [target.summarize_phase(phase) for target in targets]
         rate = max(each.rate for each in figures)
-        found.append(next(each for each in figures if each.rate >= 0.95 * rate)._replace(rate=rate))
-    return found
+        best.append(next(each for each in figures if each.rate >= 0.95 * rate)._replace(rate=rate))
+    return best
 
 
-def show(name: str, targets: list[Target], best: list[Figures]) -> None:
+def print_row(name: str, targets: list[ModelServer], best: list[PhaseFigures]) -> None:
     cells = []
     for phase, fixed in enumerate(best):
-        figures = [target.figures(phase) for target in targets]
+        figures = [target.summarize_phase(phase) for target in targets]
         met = sum(each.rate >= 0.9 * fixed.rate and each.p99 <= 2 * fixed.p99 for each in figures)
         rate, p99, errors = map(statistics.median, zip(*figures, strict=True))
         cells.append(f"{rate / fixed.rate:4.0%} {p99 / fixed.p99:4.1f} x {errors:4.0%} {met:2}/{len(targets):<2}")
     print(f"{name:<22}", *cells, sep=" | ", flush=True)
 
 
-async def on_a_node(targets: dict[str, Target], url: str) -> None:
-    server = RawTestServer(lambda request: targets[request.path[1:]].answer(request))
+async def run_on_node(targets: dict[str, ModelServer], url: str) -> None:
+    server = RawTestServer(lambda request: targets[request.path[1:]].handle_request(request))
     async with server, Client([url]) as client:
         for key in targets:
             await client.request("PUT", f"/v1/config/concurrency.{key}", dict, body=encode({"value": ADAPTIVE}))
@@ -147,17 +147,21 @@ async def on_a_node(targets: dict[str, Target], url: str) -> None:
 
 def main(parts: list[str]) -> None:
     print("Each phase: rate and p99 against its best fixed limit, errors, runs within 90 % and 2 x")
-    best = {name: best_fixed(kind) for name, kind in KINDS.items() if {name, "simulated"} & {*parts}}
+    best = {name: find_best_fixed(kind) for name, kind in KINDS.items() if {name, "simulated"} & {*parts}}
     for name, kind in KINDS.items() if "simulated" in parts else ():
-        show(f"{name}, fixed at 5", [simulate(Target(kind), Concurrency(max=5))], best[name])
-        show(f"{name}, adaptive", [simulate(Target(kind, seed), ADAPTIVE) for seed in range(SEEDS)], best[name])
-    if targets := {name: Target(KINDS[name]) for name in ON_A_NODE if name in parts}:
+        print_row(f"{name}, fixed at 5", [simulate_limit(ModelServer(kind), Concurrency(max=5))], best[name])
+        print_row(
+            f"{name}, adaptive",
+            [simulate_limit(ModelServer(kind, seed), ADAPTIVE) for seed in range(SEEDS)],
+            best[name],
+        )
+    if targets := {name: ModelServer(KINDS[name]) for name in ON_A_NODE if name in parts}:
         os.environ["COLLECT_NETWORK__ALLOW"] = "127.0.0.0/8"
         os.environ["COLLECT_RESOURCES__CONCURRENCY"] = str(TASKS * len(targets))
-        with nodes(1, "lan") as (urls, _):
-            uvloop.run(on_a_node(targets, urls[0]))
+        with run_nodes(1, "lan") as (urls, _):
+            uvloop.run(run_on_node(targets, urls[0]))
         for name, target in targets.items():
-            show(f"{name}, on a node", [target], best[name])
+            print_row(f"{name}, on a node", [target], best[name])
 
 
 if __name__ == "__main__":

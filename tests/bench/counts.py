@@ -21,50 +21,50 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from collect_node.plugin import Range
-from node.app import App
-from node.cli.bench import line
+from node.app import NodeApp
+from node.cli.bench import build_task_line
 from node.core.scheduling.state import KEEP_RUNS
 from node.execution import loop
 from node.runtime.driver import CoreDriver
-from sharding.slots import SLOTS, group_digest, slot_of
+from sharding.slots import SLOTS, digest_to_slot, hash_submit_group
 from state import snapshot
 from state.storage.log import Log
-from tests.bench.plugins.worker import Worker
-from tests.node.core.harness import Desk, spec
-from tests.node.running import local_config, ready, token_of
-from tests.sim.patching import Change, around, changed
+from tests.bench.plugins.worker import InProcessWorker
+from tests.node.core.harness import CoreHarness, make_spec
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.sim.patching import Patch, apply_patches, wrap_attribute
 
-WARM = 12
+WARMUP_REQUESTS = 12
 """Requests for each node that are not counted. Each node must have run some tasks before it runs bundles."""
-PATIENCE = 120.0
+TIMEOUT = 120.0
 
 
 @asynccontextmanager
-async def _mesh(count: int) -> AsyncIterator[list[App]]:
+async def _start_mesh(count: int) -> AsyncIterator[list[NodeApp]]:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
-        apps: list[App] = []
+        apps: list[NodeApp] = []
         for number in range(count):
-            app = App(local_config(folder, f"n{number}"), join=token_of(apps[0]) if apps else None)
+            app = NodeApp(make_local_config(folder, f"n{number}"), join=get_join_token(apps[0]) if apps else None)
             await app.start()
             stack.push_async_callback(app.stop, leave=False)
             apps.append(app)
-        await ready(*apps)
+        await wait_until_ready(*apps)
         yield apps
 
 
 @contextmanager
-def _clocks_stopped() -> Iterator[None]:
+def _stop_clocks() -> Iterator[None]:
     monotonic, boot = time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME)
-    with changed(
+    with apply_patches(
         (time, "monotonic", lambda: monotonic),
         (time, "clock_gettime", lambda _: boot),
-        (loop, "TURN", math.inf),  # the runner holds the real clock
+        (loop, "TURN_SECONDS", math.inf),  # the runner holds the real clock
     ):
         yield
 
 
-def _tallied(into: Counter[str], owner: type, method: str, amounts: Callable[..., dict[str, int]]) -> Change:
+def _tally_calls(into: Counter[str], owner: type, method: str, amounts: Callable[..., dict[str, int]]) -> Patch:
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any) -> Any:
             into.update(amounts(*arguments))
@@ -72,17 +72,17 @@ def _tallied(into: Counter[str], owner: type, method: str, amounts: Callable[...
 
         return call
 
-    return around(owner, method, wrap)
+    return wrap_attribute(owner, method, wrap)
 
 
-def _succeeded(apps: Sequence[App]) -> int:
+def _count_succeeded(apps: Sequence[NodeApp]) -> int:
     return sum(app.core.steward.results.counters.runs["default", "succeeded"] for app in apps)
 
 
-def _keys(slots: int) -> Iterator[str]:
+def _generate_keys(slots: int) -> Iterator[str]:
     """Keys whose tasks lie in the first `slots` slots."""
     keys = (f"request-{number}" for number in itertools.count())
-    return (key for key in keys if slot_of(group_digest("default", key, 0)) < slots)
+    return (key for key in keys if digest_to_slot(hash_submit_group("default", key, 0)) < slots)
 
 
 class _Clients:
@@ -91,33 +91,33 @@ class _Clients:
     `keys`: what they send as Idempotency-Key, if anything.
     """
 
-    def __init__(self, apps: Sequence[App], batch: int, count: int, *, keys: Iterator[str] | None) -> None:
+    def __init__(self, apps: Sequence[NodeApp], batch: int, count: int, *, keys: Iterator[str] | None) -> None:
         self._keys = keys
         self._apps, self._batch, self._loop, self._sent = apps, batch, asyncio.get_running_loop(), 0
         self._path, media = ("/v1/tasks/batch", "x-ndjson") if batch > 1 else ("/v1/tasks", "json")
         token, address = apps[0].api_token.path.read_text().strip(), apps[0].url.removeprefix("http://")
         self._headers = {"Authorization": f"Bearer {token}", "Content-Type": f"application/{media}"}
-        self._clients = [http.client.HTTPConnection(address, timeout=PATIENCE) for _ in range(count)]
+        self._clients = [http.client.HTTPConnection(address, timeout=TIMEOUT) for _ in range(count)]
         for client in self._clients:
             client.connect()
 
-    def submit(self, rounds: int) -> None:
+    def submit_rounds(self, rounds: int) -> None:
         """Begin each round when the tasks of the one before have succeeded, and that is on disk."""
         for _ in range(rounds):
-            with self._loop_held() if len(self._clients) > 1 else nullcontext():
+            with self._block_loop() if len(self._clients) > 1 else nullcontext():
                 for client in self._clients:
                     self._send(client)
             for client in self._clients:
                 answer = client.getresponse()
                 text = answer.read()
                 assert answer.status < 300, text
-            apps, total, end = self._apps, self._sent * self._batch, time.perf_counter() + PATIENCE
-            while _succeeded(apps) < total or any(app.core.replicator.unsettled for app in apps):
-                assert time.perf_counter() < end, f"{_succeeded(apps)} of {total} tasks have succeeded"
+            apps, total, end = self._apps, self._sent * self._batch, time.perf_counter() + TIMEOUT
+            while _count_succeeded(apps) < total or any(app.core.replicator.has_pending_writes for app in apps):
+                assert time.perf_counter() < end, f"{_count_succeeded(apps)} of {total} tasks have succeeded"
                 time.sleep(0.002)
 
     def _send(self, client: http.client.HTTPConnection) -> None:
-        body = b"\n".join(map(line, range(self._sent * self._batch, (self._sent + 1) * self._batch)))
+        body = b"\n".join(map(build_task_line, range(self._sent * self._batch, (self._sent + 1) * self._batch)))
         key = {"Idempotency-Key": next(self._keys)} if self._keys else {}
         client.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)  # head and body arrive together
         client.request("POST", self._path, body, self._headers | key)
@@ -125,7 +125,7 @@ class _Clients:
         self._sent += 1
 
     @contextmanager
-    def _loop_held(self) -> Iterator[None]:
+    def _block_loop(self) -> Iterator[None]:
         held, free = SimpleQueue[None](), SimpleQueue[None]()
 
         def hold() -> None:
@@ -144,7 +144,7 @@ class _Clients:
             client.close()
 
 
-def _calls(profile: cProfile.Profile) -> int:
+def _count_calls(profile: cProfile.Profile) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
@@ -158,20 +158,22 @@ async def of_tasks(
     """
     seen, tasks = Counter[str](), batch * requests * clients
     tallies = (
-        _tallied(seen, Log, "sync", lambda _: {"syncs": 1}),
-        _tallied(seen, Log, "append", lambda _, some: {"records": len(some), "bytes": sum(map(len, some))}),
-        _tallied(seen, CoreDriver, "send", lambda *_: {"messages": 1}),
+        _tally_calls(seen, Log, "sync", lambda _: {"syncs": 1}),
+        _tally_calls(
+            seen, Log, "append", lambda _, records: {"records": len(records), "bytes": sum(map(len, records))}
+        ),
+        _tally_calls(seen, CoreDriver, "send", lambda *_: {"messages": 1}),
     )
-    async with _mesh(nodes) as apps:
+    async with _start_mesh(nodes) as apps:
         with (
-            _clocks_stopped(),
-            closing(_Clients(apps, batch, clients, keys=_keys(slots) if keys else None)) as senders,
+            _stop_clocks(),
+            closing(_Clients(apps, batch, clients, keys=_generate_keys(slots) if keys else None)) as senders,
         ):
-            await asyncio.to_thread(senders.submit, WARM * nodes)
-            with changed(*tallies), cProfile.Profile() as profile:
-                await asyncio.to_thread(senders.submit, requests)
+            await asyncio.to_thread(senders.submit_rounds, WARMUP_REQUESTS * nodes)
+            with apply_patches(*tallies), cProfile.Profile() as profile:
+                await asyncio.to_thread(senders.submit_rounds, requests)
     return {
-        "calls a task": _calls(profile) / tasks,
+        "calls a task": _count_calls(profile) / tasks,
         "log bytes a task": seen["bytes"] / tasks,
         "log records per 1,000": seen["records"] * 1000 / tasks,
         "syncs per 1,000": seen["syncs"] * 1000 / tasks,
@@ -179,19 +181,19 @@ async def of_tasks(
     }
 
 
-def of_shards(count: int) -> float:
+def count_shard_calls(count: int) -> float:
     """Calls of the core for each shard of a run with so many shards, while time passes and a client watches."""
-    desk = Desk()
-    desk.join()
-    (task,) = desk.submit(spec("many"))
+    desk = CoreHarness()
+    desk.set_members()
+    (task,) = desk.submit(make_spec("many"))
     with cProfile.Profile() as profile:
-        desk.plan(desk.one("plan", task), *(f"{number:06}" for number in range(count)))
+        desk.end_plan(desk.only_job("plan", task), *(f"{number:06}" for number in range(count)))
         for number in range(count):
-            desk.end(next(iter(desk.jobs.values())), written=1)
+            desk.end_job(next(iter(desk.jobs.values())), written=1)
             if number % 50 == 0:
-                desk.step()
-                desk.reader(task).task()
-    return _calls(profile) / count
+                desk.advance()
+                desk.get_reader(task).describe_task()
+    return _count_calls(profile) / count
 
 
 class RunCost(NamedTuple):
@@ -201,49 +203,51 @@ class RunCost(NamedTuple):
     bytes: int
 
 
-def of_runs(*counts: int, keep: int = KEEP_RUNS) -> Iterator[RunCost]:
+def measure_run_costs(*counts: int, keep: int = KEEP_RUNS) -> Iterator[RunCost]:
     """Of a task that runs each minute, after so many runs. Each is measured from one summary to the next."""
-    desk, done, cycle = Desk(), 0, keep // 4 + 1
-    desk.join()
-    desk.core.table.keep_runs = keep
-    (task,) = desk.submit(spec("many", schedule="* * * * *", mode="incremental", incremental={"field": "n"}))
-    ledger = desk.core.replicator.ledger(desk.reader(task).id.slot)
+    desk, done, cycle = CoreHarness(), 0, keep // 4 + 1
+    desk.set_members()
+    desk.core.scheduler.keep_runs = keep
+    (task,) = desk.submit(make_spec("many", schedule="* * * * *", mode="incremental", incremental={"field": "n"}))
+    ledger = desk.core.replicator.ensure_ledger(desk.get_reader(task).id.slot)
     for count in counts:
         profile, sizes = cProfile.Profile(), []
         for number in range(done, count - cycle):
-            desk.next_run(number, notes={"file": number})
+            desk.complete_next_run(number, notes={"file": number})
         for number in range(count - cycle, done := count):
-            profile.runcall(desk.next_run, number, notes={"file": number})
+            profile.runcall(desk.complete_next_run, number, notes={"file": number})
             ledger.compact()
-            sizes.append(len(snapshot.encode(ledger.base())))
-        yield RunCost(_calls(profile) / cycle, max(sizes))
+            sizes.append(len(snapshot.encode_snapshot(ledger.build_snapshot())))
+        yield RunCost(_count_calls(profile) / cycle, max(sizes))
 
 
-def of_files(count: int) -> float:
+def count_file_calls(count: int) -> float:
     """Calls of the plugins for each file of a run over so many small files."""
-    return _of_run("csv", {f"{number}.csv": f"n\n{number}\n" for number in range(count)}, count)
+    return _count_calls_per_record("csv", {f"{number}.csv": f"n\n{number}\n" for number in range(count)}, count)
 
 
-def of_slices(count: int) -> float:
+def count_slice_calls(count: int) -> float:
     """The same for each slice of a range, with a row of a kilobyte in each."""
     text = "".join(f'{{"n":{number:>1000}}}\n' for number in range(count))
     wanted = Range(field="n", from_=0, to=count, step=1)
-    return _of_run("jsonl", {"all.jsonl": text}, count, mode="range", range=wanted, ranges=((0, count),))
+    return _count_calls_per_record(
+        "jsonl", {"all.jsonl": text}, count, mode="range", range=wanted, ranges=((0, count),)
+    )
 
 
-def _of_run(plugin: str, files: dict[str, str], records: int, **job: Any) -> float:
-    async def here(work: Callable[..., Any], *arguments: Any) -> Any:
+def _count_calls_per_record(plugin: str, files: dict[str, str], records: int, **job: Any) -> float:
+    async def run_inline(work: Callable[..., Any], *arguments: Any) -> Any:
         return work(*arguments)  # the profile sees only this thread
 
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         for name, text in files.items():
             Path(folder, name).write_text(text)
-        run = Worker(Path(folder)).run(
+        run = InProcessWorker(Path(folder)).run(
             {"plugin": plugin, "path": f"*.{plugin}"}, {"plugin": "jsonl", "path": "out"}, **job
         )
         with (
-            changed((asyncio, "to_thread", here), (os, "fsync", lambda _: None)),
+            apply_patches((asyncio, "to_thread", run_inline), (os, "fsync", lambda _: None)),
             cProfile.Profile() as profile,
         ):
             assert asyncio.run(run) == records
-    return _calls(profile) / records
+    return _count_calls(profile) / records

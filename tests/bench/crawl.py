@@ -15,8 +15,8 @@ from typing import cast
 import psutil
 import uvloop
 
-from tests.connectors.programs import installed
-from tests.scenarios.mesh import Mesh, finished, submit
+from tests.connectors.programs import ensure_installed
+from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
 PAGES = 10_000
 """Of each site."""
@@ -41,7 +41,7 @@ class Pages(scrapy.Spider):
 """
 
 
-def response(number: int) -> bytes:
+def build_response(number: int) -> bytes:
     links = "".join(f'<li><a href="/page/{(number * 20 + n) % PAGES}">link</a></li>' for n in range(1, 21))
     body = f"<!doctype html><title>Page {number}</title><ul>{links}</ul>{TEXT}"
     head = f'Content-Type: text/html; charset=utf-8\r\nETag: "1"\r\nContent-Length: {len(body)}'
@@ -62,46 +62,46 @@ class Site(asyncio.Protocol):
         self._transport.write(self._pages.get(data.split(b" ", 2)[1], missing))
 
 
-def cpu_of(pid: int) -> float:
+def read_cpu_seconds(pid: int) -> float:
     node = psutil.Process(pid)
     return sum(sum(process.cpu_times()[:2]) for process in (node, *node.children()))
 
 
-def show(name: str, pages: int, began: float, cpu: float) -> None:
+def print_result(name: str, pages: int, began: float, cpu: float) -> None:
     rate = pages / (time.monotonic() - began)
     print(f"{name:24} {pages:,} pages {rate:7,.0f} pages/s {cpu / pages * 1e6:7,.0f} us of CPU a page")
 
 
-async def with_node(folder: Path, urls: list[str]) -> None:
+async def crawl_with_node(folder: Path, urls: list[str]) -> None:
     mesh = Mesh(folder, ["a"])
     with mesh.config.open("a") as config:
         config.write('[network]\nallow = ["127.0.0.1"]\n')
     async with mesh:
         (node,) = mesh.nodes
         source = {"plugin": "crawl", "urls": urls, "links": True, "concurrency": 16}
-        began, before = time.monotonic(), cpu_of(node.pid)
-        await submit(node, {"name": "t", "source": source, "sink": {"plugin": "jsonl", "path": "out"}})
-        task = await finished(node, "t", 600)
+        began, before = time.monotonic(), read_cpu_seconds(node.pid)
+        await submit_task(node, {"name": "t", "source": source, "sink": {"plugin": "jsonl", "path": "out"}})
+        task = await wait_for_end(node, "t", 600)
         assert task.run is not None
         assert task.run.records.written == PAGES * len(urls), task
-        show(f"collect-node, sites: {len(urls)}", PAGES * len(urls), began, cpu_of(node.pid) - before)
+        print_result(f"collect-node, sites: {len(urls)}", PAGES * len(urls), began, read_cpu_seconds(node.pid) - before)
 
 
-async def with_scrapy(folder: Path, urls: list[str]) -> None:
+async def crawl_with_scrapy(folder: Path, urls: list[str]) -> None:
     (folder / "spider.py").write_text(SPIDER.replace("URLS", json.dumps(urls)))
-    command = [str(installed("scrapy")), "runspider", "spider.py", "-o", "out.jsonl", "-L", "ERROR"]
+    command = [str(ensure_installed("scrapy")), "runspider", "spider.py", "-o", "out.jsonl", "-L", "ERROR"]
     began, before = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     await (await asyncio.create_subprocess_exec(*command, cwd=folder, start_new_session=True)).wait()
     cpu = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before
-    show(f"Scrapy, sites: {len(urls)}", (folder / "out.jsonl").read_bytes().count(b"\n"), began, cpu)
+    print_result(f"Scrapy, sites: {len(urls)}", (folder / "out.jsonl").read_bytes().count(b"\n"), began, cpu)
 
 
 async def main() -> None:
-    pages = {b"/page/%d" % number: response(number) for number in range(PAGES)}
+    pages = {b"/page/%d" % number: build_response(number) for number in range(PAGES)}
     servers = [await asyncio.get_running_loop().create_server(lambda: Site(pages), "127.0.0.1", 0) for _ in range(2)]
     urls = [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/page/0" for server in servers]
     print(f"{psutil.cpu_count()} cores, of which other work takes {psutil.cpu_percent(1):.0f} %")
-    for crawler, sites in ((with_node, urls[:1]), (with_node, urls), (with_scrapy, urls[:1])):
+    for crawler, sites in ((crawl_with_node, urls[:1]), (crawl_with_node, urls), (crawl_with_scrapy, urls[:1])):
         with tempfile.TemporaryDirectory() as folder:
             await crawler(Path(folder), sites)
 

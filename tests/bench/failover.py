@@ -21,10 +21,10 @@ from typing import NamedTuple
 
 from collect_node import Client
 from collect_node.schema.tasks import BulkSubmitResult, Shard
-from node.cli.bench import line
-from tests.bench.rates import table
-from tests.scenarios.load import lay
-from tests.scenarios.mesh import Mesh, Node, Place, shards, submit, until
+from node.cli.bench import build_task_line
+from tests.bench.rates import format_table
+from tests.scenarios.load import write_flights
+from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_shards, submit_task, wait_until
 
 TASKS = 6
 RATE, SHARDS = 400, 4
@@ -38,7 +38,7 @@ SPEC = {
 }
 MARKS = {"lan": "p99 at most 10 s", "local": "p99 at most 3 s"}
 
-Unit = tuple[str, str]
+ShardRef = tuple[str, str]
 """task, shard"""
 
 
@@ -49,74 +49,75 @@ class Sample(NamedTuple):
     elsewhere: float
 
 
-class Figures:
+class FailoverFigures:
     """One mesh, in which one node after another goes down and comes back."""
 
     def __init__(self, mesh: Mesh, rng: random.Random) -> None:
         self.mesh, self.rng = mesh, rng
         self.tasks: list[str] = []
 
-    async def begin(self) -> None:
-        lay(self.mesh.root, 1)
+    async def submit_tasks(self) -> None:
+        write_flights(self.mesh.root, 1)
         for number in range(TASKS):
             spec = {**SPEC, "sink": {"plugin": "jsonl", "path": f"out{number}"}}
-            self.tasks.append((await submit(self.mesh.nodes[number % len(self.mesh.nodes)], spec)).id)
+            self.tasks.append((await submit_task(self.mesh.nodes[number % len(self.mesh.nodes)], spec)).id)
 
-    async def measure(self, number: signal.Signals) -> Sample:
+    async def measure_failover(self, number: signal.Signals) -> Sample:
         """Take a node that runs shards down, and start it again."""
         await asyncio.sleep(self.rng.random())  # at any phase of the probes
-        node = await until(self._busy, "a node runs shards", 30)
-        survivor = next(one for one in self.mesh.nodes if one is not node)
-        lost = [unit for unit, shard in (await self._running(survivor)).items() if shard.node == node.id]
+        node = await wait_until(self._pick_busy_node, "a node runs shards", 30)
+        survivor = next(candidate for candidate in self.mesh.nodes if candidate is not node)
+        lost = [unit for unit, shard in (await self._list_running_shards(survivor)).items() if shard.node == node.id]
         began = time.monotonic()
-        node.send(number)
-        await node.ended()
+        node.send_signal(number)
+        await node.wait_for_exit()
         ended = time.monotonic() - began
-        await until(lambda: self._elsewhere(survivor, node, lost), "its shards run elsewhere", 60, POLL)
+        await wait_until(lambda: self._have_moved(survivor, node, lost), "its shards run elsewhere", 60, POLL)
         elsewhere = time.monotonic() - began
         await node.start()
-        await self.mesh.ready()
+        await self.mesh.wait_until_ready()
         return Sample(ended, elsewhere)
 
-    async def _busy(self) -> Node | None:
+    async def _pick_busy_node(self) -> Node | None:
         """One that has shards, chosen at random."""
-        running = await self._running(self.mesh.nodes[0])
+        running = await self._list_running_shards(self.mesh.nodes[0])
         if len(running) < TASKS * SHARDS:
             return None
-        return self.mesh.node(str(self.rng.choice(sorted({shard.node or "" for shard in running.values()}))))
+        return self.mesh.get_node(str(self.rng.choice(sorted({shard.node or "" for shard in running.values()}))))
 
-    async def _running(self, by: Node) -> dict[Unit, Shard]:
-        answers = await asyncio.gather(*(shards(by, task) for task in self.tasks))
+    async def _list_running_shards(self, by: Node) -> dict[ShardRef, Shard]:
+        answers = await asyncio.gather(*(fetch_shards(by, task) for task in self.tasks))
         return {
             (task, shard.id): shard
-            for task, found in zip(self.tasks, answers, strict=True)
-            for shard in found
+            for task, task_shards in zip(self.tasks, answers, strict=True)
+            for shard in task_shards
             if shard.state == "running"
         }
 
-    async def _elsewhere(self, by: Node, gone: Node, lost: Iterable[Unit]) -> bool:
-        running = await self._running(by)
+    async def _have_moved(self, by: Node, gone: Node, lost: Iterable[ShardRef]) -> bool:
+        running = await self._list_running_shards(by)
         return all(unit in running and running[unit].node != gone.id for unit in lost)
 
 
-async def measure(profile: str, number: signal.Signals, rounds: int, seed: int) -> list[Sample]:
+async def measure_failovers(profile: str, number: signal.Signals, rounds: int, seed: int) -> list[Sample]:
     with tempfile.TemporaryDirectory(prefix="figures-") as folder:
-        async with Mesh(Path(folder), place=lambda _: Place(flags=("--profile", profile))) as mesh:
-            figures = Figures(mesh, random.Random(seed))
-            await figures.begin()
-            found = []
+        async with Mesh(Path(folder), place=lambda _: NodeSetup(flags=("--profile", profile))) as mesh:
+            figures = FailoverFigures(mesh, random.Random(seed))
+            await figures.submit_tasks()
+            samples = []
             for turn in range(rounds):
-                found.append(await figures.measure(number))
-                print(f"{profile} {number.name} {turn + 1}: {found[-1]}", file=sys.stderr, flush=True)
-            return found
+                samples.append(await figures.measure_failover(number))
+                print(f"{profile} {number.name} {turn + 1}: {samples[-1]}", file=sys.stderr, flush=True)
+            return samples
 
 
-async def lag(rate: float, seconds: float) -> tuple[float, float]:
+async def measure_replica_lag(rate: float, seconds: float) -> tuple[float, float]:
     """Tasks/s that were accepted, on two disks each, and the largest p99 of the lag of a replica, in seconds."""
     with tempfile.TemporaryDirectory(prefix="figures-") as folder:
         async with Mesh(Path(folder)) as mesh:
             bodies = [
-                b"\n".join(map(line, range(n * BATCH, (n + 1) * BATCH))) for n in range(int(rate * seconds / BATCH))
+                b"\n".join(map(build_task_line, range(n * BATCH, (n + 1) * BATCH)))
+                for n in range(int(rate * seconds / BATCH))
             ]
             began = time.monotonic()
             clients = [Client([node.url], timeout=60) for node in mesh.nodes]
@@ -133,13 +134,13 @@ async def lag(rate: float, seconds: float) -> tuple[float, float]:
     return sum(answer.accepted for answer in answers) / took, max(n.load["replica_lag_p99"] for n in nodes)
 
 
-def quantile(values: Sequence[float], share: float) -> float:
+def compute_quantile(values: Sequence[float], share: float) -> float:
     """The least of the values that so large a share of them does not exceed."""
     return sorted(values)[max(0, -(-len(values) * round(share * 100) // 100) - 1)]
 
 
-def shown(values: Sequence[float]) -> str:
-    return ", ".join(f"{name} {quantile(values, share):.2f} s" for name, share in (("p50", 0.5), ("p99", 0.99)))
+def format_quantiles(values: Sequence[float]) -> str:
+    return ", ".join(f"{name} {compute_quantile(values, share):.2f} s" for name, share in (("p50", 0.5), ("p99", 0.99)))
 
 
 def main() -> None:
@@ -154,23 +155,23 @@ def main() -> None:
     print(f"{os.cpu_count()} cores, Python {platform.python_version()}, seed {args.seed}", flush=True)
     rows = []
     for profile in args.profiles:
-        kills = asyncio.run(measure(profile, signal.SIGKILL, args.kills, args.seed))
-        leaves = asyncio.run(measure(profile, signal.SIGTERM, args.leaves, args.seed))
+        kills = asyncio.run(measure_failovers(profile, signal.SIGKILL, args.kills, args.seed))
+        leaves = asyncio.run(measure_failovers(profile, signal.SIGTERM, args.leaves, args.seed))
         rows += [
             (
                 f"kill -9 to running elsewhere, {profile}",
-                shown([k.elsewhere for k in kills]),
+                format_quantiles([k.elsewhere for k in kills]),
                 "",
                 MARKS[profile],
             ),
-            (f"orderly leave, {profile}", shown([k.ended for k in leaves]), "", "at most 2 s"),
-            (f"leave to running elsewhere, {profile}", shown([k.elsewhere for k in leaves]), "", ""),
+            (f"orderly leave, {profile}", format_quantiles([k.ended for k in leaves]), "", "at most 2 s"),
+            (f"leave to running elsewhere, {profile}", format_quantiles([k.elsewhere for k in leaves]), "", ""),
         ]
     if args.rate:
-        reached, behind = asyncio.run(lag(args.rate, args.seconds))
-        said = f"p99 {behind * 1000:.0f} ms at {reached:,.0f} tasks/s"
-        rows.append(("replica lag, 3 nodes, durability 2", said, "", "p99 at most 250 ms at 10,000 tasks/s"))
-    print(table(rows))
+        reached, behind = asyncio.run(measure_replica_lag(args.rate, args.seconds))
+        summary = f"p99 {behind * 1000:.0f} ms at {reached:,.0f} tasks/s"
+        rows.append(("replica lag, 3 nodes, durability 2", summary, "", "p99 at most 250 ms at 10,000 tasks/s"))
+    print(format_table(rows))
 
 
 if __name__ == "__main__":

@@ -18,23 +18,23 @@ from aiohttp import ClientSession
 
 from collect_node import Client
 from node.services.metrics.service import MAX_TASKS
-from tests.bench.rates import nodes, run_tasks
-from tests.node.services.tenants.conftest import YEARLY
+from tests.bench.rates import run_nodes, run_tasks
+from tests.node.services.tenants.conftest import YEARLY_TASK
 
-LIMIT = 0.02
+MAX_CPU_SHARE = 0.02
 TASKS, SCRAPES = 100_000, 10
-EVERY = {"/metrics": 15, "/metrics/tasks": 60}
+SCRAPE_INTERVALS = {"/metrics": 15, "/metrics/tasks": 60}
 """Seconds between two scrapes."""
 TIMED = """
 import sys
 from time import thread_time
 from node.core.scheduling.results import RunCounters
-from node.execution.plugin_context import Tally
+from node.execution.plugin_context import PluginCounters
 from node.services.throughput import ThroughputService
 
 spent = {"seconds": 0.0}
 if "node.execution.worker" not in sys.orig_argv:
-    Tally.snapshot = lambda _: {"timer": spent}
+    PluginCounters.copy_counts = lambda _: {"timer": spent}
 
 def timed(function):
     def call(*arguments):
@@ -43,23 +43,24 @@ def timed(function):
         spent["seconds"] = before + thread_time() - began
     return call
 
-counters = (RunCounters, "add_bulk"), (RunCounters, "add_progress"), (Tally, "add"), (ThroughputService, "record")
+counters = [(RunCounters, "add_bulk"), (RunCounters, "add_progress")]
+counters += [(PluginCounters, "add"), (ThroughputService, "record_counts")]
 for kind, name in counters:
     setattr(kind, name, timed(getattr(kind, name)))
 """
 """The node tells the time in its counters as the count of a plugin."""
 
 
-async def _scrape(http: ClientSession, path: str) -> str:
+async def _scrape_metrics(http: ClientSession, path: str) -> str:
     async with http.get(path) as answer:
         return await answer.text()
 
 
-async def _counted(http: ClientSession) -> float:
-    return float(re.findall(r'plugin="timer"} (\S+)', await _scrape(http, "/metrics"))[0])
+async def _read_counter_seconds(http: ClientSession) -> float:
+    return float(re.findall(r'plugin="timer"} (\S+)', await _scrape_metrics(http, "/metrics"))[0])
 
 
-async def _cpu(node: psutil.Process, work: Awaitable[object]) -> float:
+async def _measure_cpu(node: psutil.Process, work: Awaitable[object]) -> float:
     before = sum(node.cpu_times()[:2])
     await work
     return sum(node.cpu_times()[:2]) - before
@@ -67,23 +68,23 @@ async def _cpu(node: psutil.Process, work: Awaitable[object]) -> float:
 
 async def _run_named(client: Client) -> None:
     for number in range(MAX_TASKS):
-        await client.control_task((await client.submit_task({**YEARLY, "name": f"t{number}"})).id, "run")
+        await client.control_task((await client.submit_task({**YEARLY_TASK, "name": f"t{number}"})).id, "run")
 
 
-async def share(url: str, node: psutil.Process) -> float:
+async def measure_share(url: str, node: psutil.Process) -> float:
     total = 0.0
     async with Client([url]) as client, ClientSession(url, raise_for_status=True) as http:
         http.headers["Authorization"] = f"Bearer {(await client.create_access_token('m', role='viewer')).token}"
         for name, work in (("bulk", run_tasks([url], TASKS)), ("named", _run_named(client))):
-            before, seconds = await _counted(http), await _cpu(node, work)
-            counters = (await _counted(http) - before) / seconds
+            before, seconds = await _read_counter_seconds(http), await _measure_cpu(node, work)
+            counters = (await _read_counter_seconds(http) - before) / seconds
             print(f"counters, {name} tasks: {counters:.2%} of {seconds:.1f} s", flush=True)
             total = max(total, counters)
-        for path, every in EVERY.items():
+        for path, every in SCRAPE_INTERVALS.items():
             seconds = 0.0
             for _ in range(SCRAPES):
                 await asyncio.sleep(2)  # until the node has to count its tasks again
-                seconds += await _cpu(node, _scrape(http, path)) / SCRAPES
+                seconds += await _measure_cpu(node, _scrape_metrics(http, path)) / SCRAPES
             print(f"{path}: {seconds * 1000:.0f} ms, which is {seconds / every:.2%} of {every} s")
             total += seconds / every
     return total
@@ -92,7 +93,7 @@ async def share(url: str, node: psutil.Process) -> float:
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as code:
         Path(code, "sitecustomize.py").write_text(TIMED)
-        with nodes(1, "lan", code=code) as (urls, processes):
-            found = asyncio.run(share(urls[0], processes[0]))
-    print(f"together: {found:.1%}; the limit is {LIMIT:.0%}")
-    sys.exit(found > LIMIT)
+        with run_nodes(1, "lan", code=code) as (urls, processes):
+            cpu_share = asyncio.run(measure_share(urls[0], processes[0]))
+    print(f"together: {cpu_share:.1%}; the limit is {MAX_CPU_SHARE:.0%}")
+    sys.exit(cpu_share > MAX_CPU_SHARE)

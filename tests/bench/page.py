@@ -8,8 +8,8 @@ from statistics import median
 
 from msgspec.json import encode
 
-from tests.page.browser import chromium, new_tab
-from tests.scenarios.mesh import PATIENT, Mesh, until
+from tests.page.browser import launch_chromium, new_tab
+from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 
 TASKS, BATCH = 1_000_000, 20_000
 LINE = encode({"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}) + b"\n"
@@ -17,15 +17,15 @@ VIEWS = {"": "Why tasks failed", "tasks": "Next page", "nodes": "Drain", "alerts
 
 
 async def main(folder: Path) -> None:
-    async with Mesh(folder, place=lambda _: PATIENT) as mesh, mesh.nodes[0].client() as client:
+    async with Mesh(folder, place=lambda _: LAN_SETUP) as mesh, mesh.nodes[0].open_client() as client:
 
-        async def done() -> bool:
+        async def have_all_ended() -> bool:
             return (await client.get_cluster()).tasks.get("succeeded") == TASKS
 
         for _ in range(TASKS // BATCH):
             await client.submit_batch(LINE * BATCH)
-        await until(done, "all tasks have ended", 600, 1)
-        async with chromium() as browser, new_tab(browser) as tab:
+        await wait_until(have_all_ended, "all tasks have ended", 600, 1)
+        async with launch_chromium() as browser, new_tab(browser) as tab:
             await tab.sign_in(mesh.nodes[0].url, client)
             for view, text in VIEWS.items():
                 seconds = []

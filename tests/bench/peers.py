@@ -14,8 +14,8 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from tests.bench import rates
-from tests.ports import free_ports
-from tests.servers import program, run_redis, running
+from tests.ports import reserve_ports
+from tests.servers import find_program, run_redis, run_server
 
 PAGE = Path(__file__).parents[2] / "docs" / "performance.md"
 TABLE = re.compile(r"(?<=<!-- make bench ONLY=peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
@@ -26,10 +26,10 @@ Server = Callable[[Path], AbstractContextManager[str]]
 
 
 @contextmanager
-def _nats(folder: Path) -> Iterator[str]:
-    port = free_ports(1)
+def _run_nats(folder: Path) -> Iterator[str]:
+    port = reserve_ports(1)
     command = [
-        program("nats-server", "/usr/sbin"),
+        find_program("nats-server", "/usr/sbin"),
         "-js",
         "-sd",
         str(folder),
@@ -38,23 +38,23 @@ def _nats(folder: Path) -> Iterator[str]:
         "-p",
         str(port),
     ]
-    with running(command, folder, lambda: socket.create_connection(("127.0.0.1", port)).close()):
+    with run_server(command, folder, lambda: socket.create_connection(("127.0.0.1", port)).close()):
         yield f"nats://127.0.0.1:{port}"
 
 
-def _redis(folder: Path) -> AbstractContextManager[str]:
+def _run_durable_redis(folder: Path) -> AbstractContextManager[str]:
     return run_redis(folder, "--appendonly", "yes")
 
 
 PEERS: dict[str, tuple[str, Server, str]] = {
-    "NATS JetStream, the client does not wait": ("with_nats", _nats, "written, not synced"),
-    "NATS JetStream, 4 clients wait for each answer": ("with_nats 4", _nats, "written, not synced"),
-    "dramatiq and Redis": ("with_dramatiq", _redis, "written, synced each second"),
-    "taskiq and Redis": ("with_taskiq", _redis, "written, synced each second"),
+    "NATS JetStream, the client does not wait": ("with_nats", _run_nats, "written, not synced"),
+    "NATS JetStream, 4 clients wait for each answer": ("with_nats 4", _run_nats, "written, not synced"),
+    "dramatiq and Redis": ("with_dramatiq", _run_durable_redis, "written, synced each second"),
+    "taskiq and Redis": ("with_taskiq", _run_durable_redis, "written, synced each second"),
 }
 
 
-def of_peer(python: str, module: str, server: Server) -> float:
+def measure_peer(python: str, module: str, server: Server) -> float:
     with tempfile.TemporaryDirectory(prefix="bench-") as folder, server(Path(folder)) as url:
         command, environment = (
             [python, "-m", *f"tests.bench.queues.{module}".split()],
@@ -63,24 +63,24 @@ def of_peer(python: str, module: str, server: Server) -> float:
         return float(subprocess.check_output(command, env=environment))
 
 
-def of_nodes(count: int, batch: int = 500) -> float:
-    with rates.nodes(count, "local") as (urls, _):
+def measure_nodes(count: int, batch: int = 500) -> float:
+    with rates.run_nodes(count, "local") as (urls, _):
         asyncio.run(rates.run_tasks(urls, 100 * batch, batch))  # the workers have started then
         return asyncio.run(rates.run_tasks(urls, min(400_000, 2000 * batch), batch))
 
 
-def _round(python: str) -> tuple[dict[str, float], dict[int, float]]:
-    peers = {name: of_peer(python, module, server) for name, (module, server, _) in PEERS.items()}
-    return peers, {count: of_nodes(count) for count in (1, 2, 3)}
+def _measure_round(python: str) -> tuple[dict[str, float], dict[int, float]]:
+    peers = {name: measure_peer(python, module, server) for name, (module, server, _) in PEERS.items()}
+    return peers, {count: measure_nodes(count) for count in (1, 2, 3)}
 
 
-def of_single_posts() -> float:
-    with rates.nodes(1, "local") as ((url,), _):
+def measure_single_posts() -> float:
+    with rates.run_nodes(1, "local") as ((url,), _):
         asyncio.run(rates.post_tasks(url, 500, CLIENTS))
         return asyncio.run(rates.post_tasks(url, 15_000, CLIENTS))
 
 
-def plot(panels: dict[str, dict[int, float]]) -> str:
+def render_plot(panels: dict[str, dict[int, float]]) -> str:
     """An SVG with bars of tasks a second, and a panel for each title."""
     most = max(rate for bars in panels.values() for rate in bars.values())
     parts = [
@@ -109,21 +109,21 @@ def main() -> None:
         if not (shutil.which(server) or shutil.which(server, path="/usr/sbin")):
             sys.exit(f"{server} is missing; on Debian run: apt-get install {server}")
     quiet = rates.is_quiet()
-    rounds = [_round(python) for _ in range(ROUNDS)]
+    rounds = [_measure_round(python) for _ in range(ROUNDS)]
     rows = [(name, kept, max(peers[name] for peers, _ in rounds)) for name, (_, _, kept) in PEERS.items()]
     best = max(rate for _, _, rate in rows)
     quiet &= rates.is_quiet()
     by_nodes = {count: max(nodes[count] for _, nodes in rounds) for count in (1, 2, 3)}
-    by_batch = {batch: of_nodes(1, batch) for batch in (1, 10, 100)} | {500: by_nodes[1]}
-    by_pending = {tasks: rates.restart(tasks).rate for tasks in (100_000, 300_000, 600_000)}
+    by_batch = {batch: measure_nodes(1, batch) for batch in (1, 10, 100)} | {500: by_nodes[1]}
+    by_pending = {tasks: rates.measure_restart(tasks).rate for tasks in (100_000, 300_000, 600_000)}
     rows += [
         ("1 node, 500 tasks a request", "synced", by_nodes[1]),
         ("3 nodes with 3 copies, 500 tasks a request", "synced by 2 nodes", by_nodes[3]),
-        (f"1 node, 1 task a request, {CLIENTS} clients without keys", "synced", of_single_posts()),
+        (f"1 node, 1 task a request, {CLIENTS} clients without keys", "synced", measure_single_posts()),
         (f"1 node, 1 task a request, {rates.CONNECTIONS} clients with keys", "synced", by_batch[1]),
     ]
     noise = "" if quiet and rates.is_quiet() else " Other programs were busy, so the rates are not comparable."
-    text = f"Measured on {rates.machine()}.{noise}\n\n"
+    text = f"Measured on {rates.describe_machine()}.{noise}\n\n"
     text += "| system | an accepted task is | tasks/s | against the best other queue |\n|---|---|---:|---:|\n"
     text += "".join(f"| {name} | {kept} | {rate:,.0f} | {rate / best:.2f} |\n" for name, kept, rate in rows)
     print(text)
@@ -133,7 +133,7 @@ def main() -> None:
         "nodes on one machine": by_nodes,
         "tasks pending at a restart": by_pending,
     }
-    PAGE.with_suffix(".svg").write_text(plot(panels))
+    PAGE.with_suffix(".svg").write_text(render_plot(panels))
 
 
 if __name__ == "__main__":

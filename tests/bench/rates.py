@@ -22,22 +22,22 @@ from aiohttp import ClientSession
 
 from collect_node import Client
 from examples.nodes import FACTS, join_token
-from node.cli.bench import ended, line
-from node.runtime.health import GIVES_UP
+from node.cli.bench import build_task_line, count_ended
+from node.runtime.health import GIVES_UP_SLOTS_MESSAGE
 from sharding.slots import SLOTS
 
 COLLECT = Path(sys.executable).with_name("collect")
-PATIENCE = 120.0
+START_TIMEOUT = 120.0
 """seconds for a node to start or a mesh to be complete"""
-SETTLE = 5.0
+SETTLE_SECONDS = 5.0
 """seconds after the start that do not count as idle: nodes meet and compare what they have"""
 LINE = re.compile(r"^(?P<name>\S.*?) {2,}(?P<value>.+)$", re.MULTILINE)
 TURNS = str(Path(__file__).with_name("turns"))
 TURN = re.compile(rb"turn of (\S+) s, (\S+) s of work, until (\S+)\n")
-QUIET = 0.3
+MAX_FOREIGN_CORES = 0.3
 """Cores that other programs may use during a measurement."""
 CONNECTIONS = 4
-FASTEST = 200_000
+MAX_TASK_RATE = 200_000
 """Tasks a second that no mesh here reaches. Asking for the end any sooner would only slow the nodes down."""
 
 Row = tuple[str, str, str, str]
@@ -45,29 +45,29 @@ Row = tuple[str, str, str, str]
 
 
 @contextmanager
-def nodes(count: int, profile: str, *, code: str = "") -> Iterator[tuple[list[str], list[psutil.Process]]]:
+def run_nodes(count: int, profile: str, *, code: str = "") -> Iterator[tuple[list[str], list[psutil.Process]]]:
     """URLs and processes of a mesh of `count` nodes; the default root is the folder `work` of each.
 
     `code`: a folder in which the nodes look for their modules first.
     """
-    with tempfile.TemporaryDirectory(prefix="bench-") as made:
-        folder = Path(made)
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder_name:
+        folder = Path(folder_name)
         (folder / "work").mkdir()
         processes: list[psutil.Popen] = []
         try:
             urls: list[str] = []
             for number in range(count):
                 more = ["--join", asyncio.run(join_token(urls[0], 1))] if urls else []
-                process, url = _start(folder, f"n{number}", profile, more, code)
+                process, url = _start_node(folder, f"n{number}", profile, more, code)
                 processes.append(process)
                 urls.append(url)
-            asyncio.run(_complete(urls[0], count))
+            asyncio.run(_wait_until_ready(urls[0], count))
             yield urls, [psutil.Process(process.pid) for process in processes]
         finally:
-            _end(processes)
+            _stop_nodes(processes)
 
 
-def _start(folder: Path, name: str, profile: str, more: Sequence[str], code: str = "") -> tuple[psutil.Popen, str]:
+def _start_node(folder: Path, name: str, profile: str, more: Sequence[str], code: str = "") -> tuple[psutil.Popen, str]:
     log = folder / f"{name}.log"
     flags = ["--name", name, "--data-dir", str(folder / name), "--profile", profile, "--no-mdns"]
     ports = ["--http", "127.0.0.1:0", "--mesh", "127.0.0.1:0"]
@@ -79,16 +79,16 @@ def _start(folder: Path, name: str, profile: str, more: Sequence[str], code: str
             stderr=out,
             env={**os.environ, "PYTHONPATH": code},
         )
-    end = time.monotonic() + PATIENCE
-    while not (found := FACTS.search(log.read_text(errors="replace"))):
+    end = time.monotonic() + START_TIMEOUT
+    while not (banner := FACTS.search(log.read_text(errors="replace"))):
         if process.poll() is not None or time.monotonic() > end:
-            _end([process])
+            _stop_nodes([process])
             sys.exit(f"node {name} did not start:\n{log.read_text(errors='replace')}")
         time.sleep(0.05)
-    return process, found["url"]
+    return process, banner["url"]
 
 
-def _end(processes: Sequence[psutil.Popen]) -> None:
+def _stop_nodes(processes: Sequence[psutil.Popen]) -> None:
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             process.terminate()
@@ -99,26 +99,26 @@ def _end(processes: Sequence[psutil.Popen]) -> None:
             process.kill()
 
 
-async def _complete(url: str, count: int) -> None:
+async def _wait_until_ready(url: str, count: int) -> None:
     """Until the first node sees all of them alive and ready."""
-    async with asyncio.timeout(PATIENCE), Client([url]) as client:
+    async with asyncio.timeout(START_TIMEOUT), Client([url]) as client:
         while sum(n.state == "alive" and n.ready for n in (await client.get_cluster()).nodes) < count:
             await asyncio.sleep(0.1)
 
 
-def _collect(urls: Sequence[str], *arguments: str, work: Path) -> dict[str, str]:
-    """What `collect bench` says, name -> value. A benchmark that fails ends the measurement."""
+def _run_bench_command(urls: Sequence[str], *arguments: str, work: Path) -> dict[str, str]:
+    """Run `collect bench`, and return its figures by name. A failing benchmark ends the measurement."""
     reach = [part for url in urls for part in ("--url", url)]
     command = [str(COLLECT), "bench", *arguments, *reach]
     done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
     if done.returncode:
         sys.exit(f"{' '.join(command)}\n{done.stdout}{done.stderr}")
-    return {found["name"].strip(): found["value"] for found in LINE.finditer(done.stdout)}
+    return {match["name"].strip(): match["value"] for match in LINE.finditer(done.stdout)}
 
 
-async def _submit(urls: Sequence[str], tasks: int, batch: int) -> float:
+async def _submit_batches(urls: Sequence[str], tasks: int, batch: int) -> float:
     """Returns when the first request was sent."""
-    bodies = iter([b"\n".join(map(line, range(start, start + batch))) for start in range(0, tasks, batch)])
+    bodies = iter([b"\n".join(map(build_task_line, range(start, start + batch))) for start in range(0, tasks, batch)])
 
     async def send(number: int) -> None:
         async with Client([urls[number % len(urls)]]) as client:
@@ -131,25 +131,25 @@ async def _submit(urls: Sequence[str], tasks: int, batch: int) -> float:
     return began
 
 
-async def _until_ended(client: Client, tasks: int) -> None:
-    async with asyncio.timeout(5 * PATIENCE):
-        while ended(cluster := await client.get_cluster()) < tasks:
-            await asyncio.sleep(max(0.1, (tasks - ended(cluster)) / FASTEST))
+async def _wait_until_ended(client: Client, tasks: int) -> None:
+    async with asyncio.timeout(5 * START_TIMEOUT):
+        while count_ended(cluster := await client.get_cluster()) < tasks:
+            await asyncio.sleep(max(0.1, (tasks - count_ended(cluster)) / MAX_TASK_RATE))
     assert cluster.tasks["succeeded"] == tasks
 
 
 async def run_tasks(urls: Sequence[str], tasks: int, batch: int = 500) -> float:
     """Tasks a second, from the first request until the mesh says that all have succeeded."""
     async with Client(urls) as client:
-        before = ended(await client.get_cluster())
-        began = await _submit(urls, tasks, batch)
-        await _until_ended(client, before + tasks)
+        before = count_ended(await client.get_cluster())
+        began = await _submit_batches(urls, tasks, batch)
+        await _wait_until_ended(client, before + tasks)
     return tasks / (time.monotonic() - began)
 
 
 async def post_tasks(url: str, tasks: int, clients: int) -> float:
     """As `run_tasks`, but each task is a `POST /v1/tasks` without an Idempotency-Key."""
-    bodies = map(line, range(tasks))
+    bodies = map(build_task_line, range(tasks))
 
     async def send(http: ClientSession) -> None:
         for body in bodies:
@@ -157,13 +157,13 @@ async def post_tasks(url: str, tasks: int, clients: int) -> float:
                 await response.read()
 
     async with Client([url]) as client, ClientSession(url, headers=client._headers) as http:
-        before, began = ended(await client.get_cluster()), time.monotonic()
+        before, began = count_ended(await client.get_cluster()), time.monotonic()
         await asyncio.gather(*(send(http) for _ in range(clients)))
-        await _until_ended(client, before + tasks)
+        await _wait_until_ended(client, before + tasks)
     return tasks / (time.monotonic() - began)
 
 
-class Restart(NamedTuple):
+class RestartFigures(NamedTuple):
     """`memory`: bytes for each pending task, on the node that has grown most. `start`: seconds until the killed node
     answers. `rate`: tasks a second from then on. `late`: the seconds of the slowest answer of any node since the kill.
     `turn`: the same for a turn of an event loop. `work`: the most processor time of a turn.
@@ -179,64 +179,64 @@ class Restart(NamedTuple):
     gave_up: int
 
 
-def restart(tasks: int, count: int = 1) -> Restart:
+def measure_restart(tasks: int, count: int = 1) -> RestartFigures:
     """Kill one of `count` nodes with so many pending tasks, start it again, and let the mesh run them all."""
-    with nodes(count, "local", code=TURNS) as (urls, processes), ExitStack() as stack:
-        folder, empty = Path(processes[0].cwd()).parent, [one.memory_info().rss for one in processes]
-        asyncio.run(_control(urls, "pause"))
-        asyncio.run(_submit(urls, tasks, 500))
-        memory = max(one.memory_info().rss - was for one, was in zip(processes, empty, strict=True)) / tasks
+    with run_nodes(count, "local", code=TURNS) as (urls, processes), ExitStack() as stack:
+        folder, empty = Path(processes[0].cwd()).parent, [process.memory_info().rss for process in processes]
+        asyncio.run(_control_nodes(urls, "pause"))
+        asyncio.run(_submit_batches(urls, tasks, 500))
+        memory = max(process.memory_info().rss - was for process, was in zip(processes, empty, strict=True)) / tasks
         processes[0].kill()
         processes[0].wait()
         (folder / "n0.log").unlink()
-        killed, before = time.monotonic(), _gave_up(folder)
-        waits = [stack.enter_context(_probed(url)) for url in urls[1:]]
-        again, urls[0] = _start(folder, "n0", "local", (), TURNS)
-        stack.callback(_end, [again])
+        killed, before = time.monotonic(), _count_slot_give_ups(folder)
+        waits = [stack.enter_context(_probe_latency(url)) for url in urls[1:]]
+        again, urls[0] = _start_node(folder, "n0", "local", (), TURNS)
+        stack.callback(_stop_nodes, [again])
         started = time.monotonic()
-        waits.append(stack.enter_context(_probed(urls[0])))
-        asyncio.run(_work_off(urls, tasks))
+        waits.append(stack.enter_context(_probe_latency(urls[0])))
+        asyncio.run(_run_backlog(urls, tasks))
         rate = tasks / (time.monotonic() - started)
-        late, (turn, work) = max(map(max, waits)), _longest_turn(folder, killed)
-        return Restart(memory, started - killed, rate, late, turn, work, _gave_up(folder) - before)
+        late, (turn, work) = max(map(max, waits)), _find_longest_turn(folder, killed)
+        return RestartFigures(memory, started - killed, rate, late, turn, work, _count_slot_give_ups(folder) - before)
 
 
-def _longest_turn(folder: Path, since: float) -> tuple[float, float]:
+def _find_longest_turn(folder: Path, since: float) -> tuple[float, float]:
     turns = [turn for log in folder.glob("*.log") for turn in TURN.findall(log.read_bytes())]
     recent = [(0.0, 0.0), *((float(took), float(work)) for took, work, end in turns if float(end) > since)]
     return max(took for took, _ in recent), max(work for _, work in recent)
 
 
-def _gave_up(folder: Path) -> int:
-    return sum(log.read_bytes().count(GIVES_UP.encode()) for log in folder.glob("*.log"))
+def _count_slot_give_ups(folder: Path) -> int:
+    return sum(log.read_bytes().count(GIVES_UP_SLOTS_MESSAGE.encode()) for log in folder.glob("*.log"))
 
 
-async def _control(urls: Sequence[str], action: str) -> None:
+async def _control_nodes(urls: Sequence[str], action: str) -> None:
     for number, url in enumerate(urls):
         async with Client([url]) as client:
             await client.control_node(f"n{number}", action)
 
 
-async def _work_off(urls: Sequence[str], tasks: int) -> None:
+async def _run_backlog(urls: Sequence[str], tasks: int) -> None:
     """The tasks stay pending until the first node has its slots again."""
     if len(urls) > 1:
-        await _control(urls, "pause")
+        await _control_nodes(urls, "pause")
     async with Client(urls[:1]) as client:
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(START_TIMEOUT):
             share = SLOTS // (len(urls) + 1)
             while not any(n.name == "n0" and n.slots > share for n in (await client.get_cluster()).nodes):
                 await asyncio.sleep(0.2)
-        await _control(urls, "resume")
-        await _until_ended(client, tasks)
+        await _control_nodes(urls, "resume")
+        await _wait_until_ended(client, tasks)
 
 
 @contextmanager
-def _probed(url: str) -> Iterator[list[float]]:
+def _probe_latency(url: str) -> Iterator[list[float]]:
     """The waits for the simplest answer of a node. An answer takes several turns of its event loop."""
     waits, over = [0.0], threading.Event()
 
     def probe() -> None:
-        with closing(HTTPConnection(url.removeprefix("http://"), timeout=PATIENCE)) as connection:
+        with closing(HTTPConnection(url.removeprefix("http://"), timeout=START_TIMEOUT)) as connection:
             while not over.wait(0.02):
                 asked = time.monotonic()
                 connection.request("GET", "/healthz")
@@ -252,48 +252,50 @@ def _probed(url: str) -> Iterator[list[float]]:
         probing.result()
 
 
-def _of_tasks(count: int) -> str:
-    with nodes(count, "local") as (urls, _):
-        seen = _collect(urls, "tasks", "--tasks", "200000", "--durability", str(min(2, count)), work=Path.cwd())
+def _report_task_rate(count: int) -> str:
+    with run_nodes(count, "local") as (urls, _):
+        seen = _run_bench_command(
+            urls, "tasks", "--tasks", "200000", "--durability", str(min(2, count)), work=Path.cwd()
+        )
     return f"{seen['complete']}; control {seen['control']}"
 
 
-def _of_records() -> str:
-    with nodes(1, "local") as (urls, processes):
-        seen = _collect(urls, "records", work=Path(processes[0].cwd()))
+def _report_record_rate() -> str:
+    with run_nodes(1, "local") as (urls, processes):
+        seen = _run_bench_command(urls, "records", work=Path(processes[0].cwd()))
     return f"{seen['rate']}; control {seen['control']}"
 
 
-def _of_restart(count: int) -> str:
-    found = restart(1_000_000, count)
+def _report_restart(count: int) -> str:
+    figures = measure_restart(1_000_000, count)
     return (
-        f"{found.memory:.0f} bytes a task; back after {found.start:.1f} s; {found.rate:,.0f} tasks/s; "
-        f"longest turn {found.turn * 1000:.0f} ms, in processor time {found.work * 1000:.0f} ms; "
-        f"slowest answer {found.late * 1000:.0f} ms; slots given up {found.gave_up} times"
+        f"{figures.memory:.0f} bytes a task; back after {figures.start:.1f} s; {figures.rate:,.0f} tasks/s; "
+        f"longest turn {figures.turn * 1000:.0f} ms, in processor time {figures.work * 1000:.0f} ms; "
+        f"slowest answer {figures.late * 1000:.0f} ms; slots given up {figures.gave_up} times"
     )
 
 
-def _of_idling(seconds: float = 10.0) -> str:
-    """The dearest of three nodes, with its worker processes if it has any."""
-    with nodes(3, "lan") as (_, processes):
-        time.sleep(SETTLE)
-        before = [cpu(process) for process in processes]
+def _report_idle_cost(seconds: float = 10.0) -> str:
+    """Measure the most expensive of three idle nodes, including its worker processes."""
+    with run_nodes(3, "lan") as (_, processes):
+        time.sleep(SETTLE_SECONDS)
+        before = [read_cpu_seconds(process) for process in processes]
         time.sleep(seconds)
-        share = max((cpu(p) - was) / seconds for p, was in zip(processes, before, strict=True))
-        resident = max(sum(one.memory_info().rss for one in _family(p)) for p in processes)
+        share = max((read_cpu_seconds(p) - was) / seconds for p, was in zip(processes, before, strict=True))
+        resident = max(sum(member.memory_info().rss for member in _list_process_tree(p)) for p in processes)
     return f"{resident / 1e6:.0f} MB, {share * 100:.1f} % of a core"
 
 
-def _family(process: psutil.Process) -> list[psutil.Process]:
+def _list_process_tree(process: psutil.Process) -> list[psutil.Process]:
     return [process, *process.children(recursive=True)]
 
 
-def cpu(process: psutil.Process) -> float:
+def read_cpu_seconds(process: psutil.Process) -> float:
     """Seconds of processor time so far."""
-    return sum(one.cpu_times().user + one.cpu_times().system for one in _family(process))
+    return sum(member.cpu_times().user + member.cpu_times().system for member in _list_process_tree(process))
 
 
-def table(rows: Sequence[Row]) -> str:
+def format_table(rows: Sequence[Row]) -> str:
     """A Markdown table, columns aligned."""
     head: Row = ("measured", "here", "control meanwhile", "mark")
     widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
@@ -302,25 +304,25 @@ def table(rows: Sequence[Row]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (padded[0], rule, *padded[1:]))
 
 
-def machine() -> str:
+def describe_machine() -> str:
     return f"{os.cpu_count()} cores, Python {platform.python_version()}"
 
 
 def is_quiet() -> bool:
     """Whether other programs leave the machine alone. Call it between measurements; it takes a second."""
-    return sum(psutil.cpu_percent(1.0, percpu=True)) / 100 <= QUIET
+    return sum(psutil.cpu_percent(1.0, percpu=True)) / 100 <= MAX_FOREIGN_CORES
 
 
-def show() -> None:
+def print_rates() -> None:
     measures: dict[str, Callable[[], str]] = {
-        "tasks, 1 node": partial(_of_tasks, 1),
-        "tasks, 3 nodes": partial(_of_tasks, 3),
-        "CSV to JSONL": _of_records,
-        "kill with 1,000,000 pending": partial(_of_restart, 1),
-        "the same, 1 of 3 nodes": partial(_of_restart, 3),
-        "idle node": _of_idling,
+        "tasks, 1 node": partial(_report_task_rate, 1),
+        "tasks, 3 nodes": partial(_report_task_rate, 3),
+        "CSV to JSONL": _report_record_rate,
+        "kill with 1,000,000 pending": partial(_report_restart, 1),
+        "the same, 1 of 3 nodes": partial(_report_restart, 3),
+        "idle node": _report_idle_cost,
     }
     quiet = is_quiet()
     for name, measure in measures.items():
-        found, before, quiet = measure(), quiet, is_quiet()
-        print(f"  {name:<30}{found}{'' if before and quiet else '; not quiet, not comparable'}", flush=True)
+        result, before, quiet = measure(), quiet, is_quiet()
+        print(f"  {name:<30}{result}{'' if before and quiet else '; not quiet, not comparable'}", flush=True)

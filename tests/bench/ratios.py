@@ -1,4 +1,4 @@
-"""Processor time against something else that runs in turn with it, so that a slow or busy machine cancels out."""
+"""Measure CPU time relative to a baseline that runs alternately, so that a slow or busy machine cancels out."""
 
 import asyncio
 import csv
@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from node.cli.bench import line, write_rows
-from tests.bench.plugins.worker import Worker
-from tests.bench.rates import cpu, nodes, run_tasks
+from node.cli.bench import build_task_line, write_rows
+from tests.bench.plugins.worker import InProcessWorker
+from tests.bench.rates import read_cpu_seconds, run_nodes, run_tasks
 
 ROUNDS = 7
 TASKS = 50_000
@@ -34,20 +34,25 @@ class Ratio(NamedTuple):
     ratio: float
 
 
-def in_turn(ours: Measure, other: Measure) -> Ratio:
+def compare_alternately(ours: Measure, other: Measure) -> Ratio:
     _, *rounds = [(ours(), other()) for _ in range(1 + ROUNDS)]  # the first one fills caches
-    return Ratio(*map(statistics.median, zip(*((one, two, one / two) for one, two in rounds), strict=True)))
+    return Ratio(
+        *map(
+            statistics.median,
+            zip(*((our_time, other_time, our_time / other_time) for our_time, other_time in rounds), strict=True),
+        )
+    )
 
 
-def _timed(work: Callable[[], object], count: int) -> float:
+def _time_per_item(work: Callable[[], object], count: int) -> float:
     began = time.process_time()
     work()
     return (time.process_time() - began) / count
 
 
-def calibration() -> float:
+def measure_calibration() -> float:
     """The least that any task queue in Python does: decode a task, run a coroutine for it, encode the result."""
-    lines = list(map(line, range(TASKS)))
+    lines = list(map(build_task_line, range(TASKS)))
 
     async def run(text: bytes) -> bytes:
         return msgspec.json.encode({"state": "succeeded", **msgspec.json.decode(text)})
@@ -56,11 +61,11 @@ def calibration() -> float:
         for text in lines:
             await run(text)
 
-    return _timed(lambda: asyncio.run(run_all()), len(lines))
+    return _time_per_item(lambda: asyncio.run(run_all()), len(lines))
 
 
 @contextmanager
-def node_of(revision: str = "", main: list[float] | None = None) -> Iterator[Measure]:
+def run_revision(revision: str = "", main: list[float] | None = None) -> Iterator[Measure]:
     """Small tasks on a real node, with all its threads and workers. Without a revision: of this working tree.
 
     `main`: gets the share of the main process, for each round.
@@ -69,12 +74,12 @@ def node_of(revision: str = "", main: list[float] | None = None) -> Iterator[Mea
         if revision:
             tree = subprocess.run(["git", "archive", revision], check=True, stdout=subprocess.PIPE)
             subprocess.run(["tar", "-x", "-C", code], check=True, input=tree.stdout)
-        with nodes(1, "local", code=code) as (urls, (process,)):
+        with run_nodes(1, "local", code=code) as (urls, (process,)):
 
             def measure() -> float:
-                before, alone = cpu(process), sum(process.cpu_times()[:2])
+                before, alone = read_cpu_seconds(process), sum(process.cpu_times()[:2])
                 asyncio.run(run_tasks(urls, TASKS))
-                whole = cpu(process) - before
+                whole = read_cpu_seconds(process) - before
                 if main is not None:
                     main.append((sum(process.cpu_times()[:2]) - alone) / whole)
                 return whole / TASKS
@@ -82,24 +87,26 @@ def node_of(revision: str = "", main: list[float] | None = None) -> Iterator[Mea
             yield measure
 
 
-def of_records() -> Ratio:
+def compare_csv_to_jsonl() -> Ratio:
     """A whole run from CSV to JSON Lines, against csv and msgspec alone. Both must write the same bytes."""
-    with tempfile.TemporaryDirectory(prefix="bench-") as made, asyncio.Runner() as loop:
-        folder, numbers = Path(made), itertools.count()
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder_name, asyncio.Runner() as loop:
+        folder, numbers = Path(folder_name), itertools.count()
         write_rows(folder / "rows.csv", ROWS)
-        worker = Worker(folder)
+        worker = InProcessWorker(folder)
 
         def ours() -> None:
             sink = {"plugin": "jsonl", "path": f"out-{next(numbers)}"}
             loop.run(worker.run({"plugin": "csv", "path": "rows.csv"}, sink))
 
-        found = in_turn(lambda: _timed(ours, ROWS), lambda: _timed(lambda: _plain_loop(folder), ROWS))
+        ratio = compare_alternately(
+            lambda: _time_per_item(ours, ROWS), lambda: _time_per_item(lambda: _run_plain_loop(folder), ROWS)
+        )
         written = b"".join(part.read_bytes() for part in sorted(folder.glob("out-0/*.jsonl")))
         assert written == (folder / "plain.jsonl").read_bytes()
-    return found
+    return ratio
 
 
-def _plain_loop(folder: Path) -> None:
+def _run_plain_loop(folder: Path) -> None:
     encode = msgspec.json.Encoder().encode_lines
     with (folder / "rows.csv").open(newline="") as source, (folder / "plain.jsonl").open("wb") as sink:
         rows = csv.reader(source)

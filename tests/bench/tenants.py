@@ -11,21 +11,21 @@ from msgspec.json import encode
 
 from collect_node import Client
 from collect_node.schema.access import Tenant
-from tests.bench.rates import nodes
-from tests.node.running import over
-from tests.node.services.tenants.conftest import SMALL, change, create
+from tests.bench.rates import run_nodes
+from tests.node.running import wait_for_task
+from tests.node.services.tenants.conftest import SMALL_TASK, change_tenant, create_tenant
 
 FLOOD, REQUEST = 500_000, 10_000
 RECORDS = 500
-TASK = {**SMALL, "source": {"plugin": "bench", "records": RECORDS}, "priority": 9}
+TASK = {**SMALL_TASK, "source": {"plugin": "bench", "records": RECORDS}, "priority": 9}
 ROUNDS = 20
 
 
-async def costs(url: str, node: psutil.Process) -> None:
+async def measure_costs(url: str, node: psutil.Process) -> None:
     """Only probes work without a token, so the token is measured there. The cases take turns."""
     async with Client([url]) as owner, ClientSession(url) as http:
-        tenant, mesh = await create(owner, "t"), (await owner.create_access_token("m", role="viewer")).token
-        task = await over(owner, (await owner.submit_task({**SMALL, "name": "x", "tenant": "t"})).id)
+        tenant, mesh = await create_tenant(owner, "t"), (await owner.create_access_token("m", role="viewer")).token
+        task = await wait_for_task(owner, (await owner.submit_task({**SMALL_TASK, "name": "x", "tenant": "t"})).id)
         cases = {
             "probe without a token": ("/healthz", None, 500),
             "probe with a token": ("/healthz", tenant, 500),
@@ -45,53 +45,54 @@ async def costs(url: str, node: psutil.Process) -> None:
         print(f"{name}: {seconds * 1e6:,.0f} us of CPU")
 
 
-async def _flood(owner: Client, tenant: str, count: int) -> None:
+async def _submit_flood(owner: Client, tenant: str, count: int) -> None:
     """The tasks wait until the quota `running` is removed."""
-    await create(owner, tenant, running=0)
+    await create_tenant(owner, tenant, running=0)
     for _ in range(count // REQUEST):
         await owner.submit_batch(b"\n".join([encode({**TASK, "tenant": tenant})] * REQUEST))
 
 
-async def _used(owner: Client, quota: str) -> Counter[str]:
+async def _read_usage(owner: Client, quota: str) -> Counter[str]:
     return Counter({each.name: each.used[quota] for each in await owner.request("GET", "/v1/tenants", list[Tenant])})
 
 
-async def _next_tasks(owner: Client, count: int) -> Counter[str]:
+async def _sample_usage(owner: Client, count: int) -> Counter[str]:
     """Tenant -> the records that it reads until so many more tasks have ended."""
-    before = await _used(owner, "records_per_day")
-    while (done := await _used(owner, "records_per_day") - before).total() < count * RECORDS:
+    before = await _read_usage(owner, "records_per_day")
+    while (done := await _read_usage(owner, "records_per_day") - before).total() < count * RECORDS:
         await asyncio.sleep(1)
     return done
 
 
-async def _waits(owner: Client) -> str:
+async def _measure_waits(owner: Client) -> str:
     took = []
     for _ in range(ROUNDS):
         began = time.monotonic()
-        await over(owner, (await owner.submit_task({**SMALL, "priority": 0})).id)
+        await wait_for_task(owner, (await owner.submit_task({**SMALL_TASK, "priority": 0})).id)
         took.append(time.monotonic() - began)
     return f"median {statistics.median(took):.2f} s, longest {max(took):.2f} s"
 
 
-async def shares(url: str) -> None:
+async def measure_shares(url: str) -> None:
     async with Client([url], timeout=120) as owner:
-        print(f"a task from submit to end, alone: {await _waits(owner)}")
-        await _flood(owner, "a", FLOOD)
-        await _flood(owner, "b", FLOOD // 2)
-        await change(owner, "a", running=None)
+        print(f"a task from submit to end, alone: {await _measure_waits(owner)}")
+        await _submit_flood(owner, "a", FLOOD)
+        await _submit_flood(owner, "b", FLOOD // 2)
+        await change_tenant(owner, "a", running=None)
         print(
-            f"beside a hostile tenant: {await _waits(owner)}; it has {(await _used(owner, 'tasks'))['a']:,} tasks left"
+            f"beside a hostile tenant: {await _measure_waits(owner)}; "
+            f"it has {(await _read_usage(owner, 'tasks'))['a']:,} tasks left"
         )
         for heavy, light in ("ab", "ba"):
-            await change(owner, heavy, weight=3, running=None)
-            await change(owner, light, weight=1, running=None)
-            await _next_tasks(owner, 15_000)  # the nodes have leased some under the old weights
-            done = await _next_tasks(owner, 100_000)  # many bundles, so that a single one does not decide
+            await change_tenant(owner, heavy, weight=3, running=None)
+            await change_tenant(owner, light, weight=1, running=None)
+            await _sample_usage(owner, 15_000)  # the nodes have leased some under the old weights
+            done = await _sample_usage(owner, 100_000)  # many bundles, so that a single one does not decide
             print(f"weights {heavy} : {light} = 3 : 1 give {done[heavy] / done[light]:.2f} : 1")
 
 
 if __name__ == "__main__":
-    with nodes(1, "lan") as (urls, processes):
-        asyncio.run(costs(urls[0], processes[0]))
-    with nodes(3, "lan") as (urls, _):
-        asyncio.run(shares(urls[0]))
+    with run_nodes(1, "lan") as (urls, processes):
+        asyncio.run(measure_costs(urls[0], processes[0]))
+    with run_nodes(3, "lan") as (urls, _):
+        asyncio.run(measure_shares(urls[0]))

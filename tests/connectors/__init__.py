@@ -1,1 +1,1 @@
-"""Proofs with the programs of others. They install packages and take minutes, so only their make targets run them."""
+"""Tests with third-party programs. They install packages and take minutes, so only their make targets run them."""

@@ -19,17 +19,23 @@ from redis import Redis
 from collect_node import Client
 from node.services.mirrors.rows import RUNS
 from tests import servers
-from tests.node.services.mirrors.test_stores import SMALL, Documents, states, until, warned
-from tests.plugins.databases import Base
-from tests.plugins.http_server import always, serving
-from tests.plugins.queues import Queue
-from tests.ports import free_ports
-from tests.scenarios.mesh import Mesh, finished
+from tests.node.services.mirrors.test_stores import (
+    SMALL_TASK,
+    MongoDatabase,
+    poll_in_thread,
+    read_task_states,
+    wait_for_store_warning,
+)
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.http_server import respond_with, serve_api
+from tests.plugins.queues import ScratchQueue
+from tests.ports import reserve_ports
+from tests.scenarios.mesh import Mesh, wait_for_end
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
 OUTAGE = float(os.environ.get("OUTAGE_SECONDS", "60"))
-AROUND = 5.0
+LOAD_SECONDS = 5.0
 """Seconds of load before and after the outage."""
 
 
@@ -42,12 +48,12 @@ SERVERS: dict[str, Callable[..., contextlib.AbstractContextManager[str]]] = {
 }
 
 
-class Server(contextlib.ExitStack):
+class StoreServer(contextlib.ExitStack):
     """`close` stops it. It starts again with the same port and data."""
 
     def __init__(self, store: str, folder: Path) -> None:
         super().__init__()
-        self.store, self._folder, self._port = store, folder, free_ports(3)
+        self.store, self._folder, self._port = store, folder, reserve_ports(3)
         self.url = self.start()
 
     def start(self) -> str:
@@ -55,12 +61,12 @@ class Server(contextlib.ExitStack):
 
 
 @pytest.fixture
-def server(store: str) -> Iterator[Server]:
-    with tempfile.TemporaryDirectory() as folder, Server(store, Path(folder)) as made:
-        yield made
+def server(store: str) -> Iterator[StoreServer]:
+    with tempfile.TemporaryDirectory() as folder, StoreServer(store, Path(folder)) as store_server:
+        yield store_server
 
 
-async def load(client: Client, url: str, ids: list[str], done: asyncio.Event) -> None:
+async def submit_load(client: Client, url: str, ids: list[str], done: asyncio.Event) -> None:
     """Each task looks up an answer in the cache, and every second one finds it."""
     for number in itertools.takewhile(lambda _: not done.is_set(), itertools.count()):
         source = {"plugin": "http", "url": f"{url}/{number // 2}", "cache": 3600}
@@ -68,63 +74,65 @@ async def load(client: Client, url: str, ids: list[str], done: asyncio.Event) ->
         await asyncio.sleep(0.05)
 
 
-async def interrupt(server: Server, client: Client, ids: list[str]) -> None:
-    await asyncio.sleep(AROUND)
-    await warned(client, wanted=False)
+async def interrupt_server(server: StoreServer, client: Client, ids: list[str]) -> None:
+    await asyncio.sleep(LOAD_SECONDS)
+    await wait_for_store_warning(client, wanted=False)
     await asyncio.to_thread(server.close)
     before = len(ids)
-    await asyncio.gather(warned(client), asyncio.sleep(OUTAGE))
+    await asyncio.gather(wait_for_store_warning(client), asyncio.sleep(OUTAGE))
     assert (await client.get_task(ids[(before + len(ids)) // 2])).state == "succeeded"
     print(f"\n{server.store}: {len(ids) - before} tasks during {OUTAGE:g} s without it")
     await asyncio.to_thread(server.start)
-    await warned(client, wanted=False)
-    await asyncio.sleep(AROUND)
+    await wait_for_store_warning(client, wanted=False)
+    await asyncio.sleep(LOAD_SECONDS)
 
 
 @contextlib.asynccontextmanager
-async def after_outage(server: Server, url: str, folder: Path) -> AsyncIterator[list[str]]:
+async def run_outage(server: StoreServer, url: str, folder: Path) -> AsyncIterator[list[str]]:
     """Yields the ids of the tasks, which have all succeeded. Then `collect verify` must find nothing."""
     mesh, ids, done = Mesh(folder), list[str](), asyncio.Event()
     with mesh.config.open("a") as config:
         config.write(f'[network]\nallow = ["127.0.0.1"]\n[stores.{server.store}]\nurl = "{url}"\n')
     node = mesh.nodes[0]
-    async with serving() as api, mesh, node.client() as client:
-        api.handler = always(lambda: web.json_response([{"id": 1}]))
+    async with serve_api() as api, mesh, node.open_client() as client:
+        api.handler = respond_with(lambda: web.json_response([{"id": 1}]))
         async with asyncio.TaskGroup() as group:
-            group.create_task(load(client, api.url(), ids, done))
-            await interrupt(server, client, ids)
+            group.create_task(submit_load(client, api.build_url(), ids, done))
+            await interrupt_server(server, client, ids)
             done.set()
-        assert {(await finished(node, one)).state for one in ids} == {"succeeded"}
+        assert {(await wait_for_end(node, task_id)).state for task_id in ids} == {"succeeded"}
         yield ids
         verify = [str(Path(sys.executable).with_name("collect")), "verify", "--url", node.url]
         await asyncio.to_thread(subprocess.run, verify, check=True)
 
 
 @pytest.mark.parametrize("store", ["mysql", "postgresql", "mongodb"])
-async def test_a_mirror_gets_every_task_and_run(server: Server, tmp_path: Path) -> None:
-    base = Documents(server.url) if server.store == "mongodb" else Base(server.url)
-    async with after_outage(server, base.url, tmp_path) as ids:
-        await until(lambda: states(base) == states(base, RUNS) == dict.fromkeys(ids, "succeeded"))
+async def test_a_mirror_gets_every_task_and_run(server: StoreServer, tmp_path: Path) -> None:
+    base = MongoDatabase(server.url) if server.store == "mongodb" else ScratchDatabase(server.url)
+    async with run_outage(server, base.url, tmp_path) as ids:
+        await poll_in_thread(
+            lambda: read_task_states(base) == read_task_states(base, RUNS) == dict.fromkeys(ids, "succeeded")
+        )
 
 
 @pytest.mark.parametrize("store", ["redis"])
-async def test_the_cache_fills_again(server: Server, tmp_path: Path) -> None:
+async def test_the_cache_fills_again(server: StoreServer, tmp_path: Path) -> None:
     """The server comes back empty."""
-    async with after_outage(server, server.url, tmp_path):
+    async with run_outage(server, server.url, tmp_path):
         with Redis.from_url(server.url) as redis:
             assert redis.keys("collect:default:answer:*")
 
 
 @pytest.mark.parametrize("store", ["rabbitmq"])
-async def test_every_event_arrives_and_tasks_are_taken_again(server: Server, tmp_path: Path) -> None:
-    events = Queue(server.url)
+async def test_every_event_arrives_and_tasks_are_taken_again(server: StoreServer, tmp_path: Path) -> None:
+    events = ScratchQueue(server.url)
 
     def succeeded() -> set[Any]:
-        return {event["data"]["task"] for event in events.messages()}
+        return {event["data"]["task"] for event in events.peek_messages()}
 
-    async with events.channel() as channel:
+    async with events.open_channel() as channel:
         await channel.exchange_declare("collect.events", exchange_type="topic", durable=True)
         await channel.queue_bind(events.name, "collect.events", "task.succeeded")
-    async with after_outage(server, server.url, tmp_path) as ids, events.channel() as channel:
-        await channel.basic_publish(json.dumps(SMALL).encode(), routing_key="collect.tasks")
-        await until(lambda: succeeded() > set(ids))
+    async with run_outage(server, server.url, tmp_path) as ids, events.open_channel() as channel:
+        await channel.basic_publish(json.dumps(SMALL_TASK).encode(), routing_key="collect.tasks")
+        await poll_in_thread(lambda: succeeded() > set(ids))

@@ -1,8 +1,8 @@
-"""Installs the programs of others with `collect connectors install`, once."""
+"""Install third-party programs with `collect connectors install`, once."""
 
 from pathlib import Path
 
-from node.cli.app import run
+from node.cli.app import run_command
 
 DATA = Path(__file__).parents[2] / ".venv-connectors"
 PACKAGES = {
@@ -17,10 +17,10 @@ PACKAGES = {
 """By the name of their command."""
 
 
-def installed(name: str) -> Path:
-    """The file of the command."""
+def ensure_installed(name: str) -> Path:
+    """Install the program if it is missing, and return the path of its command."""
     file = DATA / "connectors" / name / "bin" / name
     if not file.exists():
         packages = [f"--package={package}" for package in PACKAGES[name].split()]
-        assert run(["connectors", "install", name, *packages, "--data-dir", str(DATA)]) == 0
+        assert run_command(["connectors", "install", name, *packages, "--data-dir", str(DATA)]) == 0
     return file

@@ -23,8 +23,8 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.testing import check_source, make_context
 from collect_node.schema.tasks import Task
-from tests.docs.blocks import DOCS, blocks
-from tests.node.running import RunningNode, over, ready
+from tests.docs.blocks import DOCS, read_blocks
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
 
 class NumberSource(RecordSource):
@@ -101,7 +101,7 @@ def test_the_smallest_plugins_of_the_guide_run_on_a_node(tmp_path: Path, monkeyp
     site = tmp_path / "site"
     (metadata := site / "guide-1.dist-info").mkdir(parents=True)
     for kind in ("source", "sink"):
-        (code,) = blocks(DOCS / "writing-plugins.md", "python", f"The smallest {kind}")
+        (code,) = read_blocks(DOCS / "writing-plugins.md", "python", f"The smallest {kind}")
         assert len(code.splitlines()) < 20
         assert code.count(" def ") == 1
         (site / f"guide_{kind}.py").write_text(code)
@@ -123,10 +123,10 @@ def test_the_smallest_plugins_of_the_guide_run_on_a_node(tmp_path: Path, monkeyp
 
     async def run_task(node: RunningNode) -> Task:
         async with Client([node.url]) as client:
-            return await over(client, (await client.submit_task(task)).id)
+            return await wait_for_task(client, (await client.submit_task(task)).id)
 
     with closing(RunningNode(tmp_path, "authors")) as node:
-        node.run(ready(node.app))
+        node.run(wait_until_ready(node.app))
         assert node.run(run_task(node)).state == "succeeded"
     lines = (tmp_path / "journal.jsonl").read_text().splitlines()
     assert [json.loads(line)["subject"] for line in lines] == [str(number) for number in range(20)]

@@ -15,7 +15,7 @@ from collect_node.plugin.testing import SinkTarget, check_sink, check_source, ma
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
-from tests.plugins.sample_data import full
+from tests.plugins.sample_data import make_request
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """The driver forgets a socket if its client is closed while it connects."""
@@ -31,56 +31,56 @@ def database(mongodb: str) -> Iterator[Database[dict[str, Any]]]:
         yield client[f"contract{next(_names)}"]
 
 
-def url_of(mongodb: str, database: Database[dict[str, Any]]) -> str:
+def build_url(mongodb: str, database: Database[dict[str, Any]]) -> str:
     return f"{mongodb}/{database.name}?directConnection=true"
 
 
 DAYS = {number: DAY + dt.timedelta(days=number) if number % 10 else None for number in range(1, 61)}
 ROWS = [{"_id": number, "at": day, "text": f"ü {number}", "in": {"n": number}} for number, day in DAYS.items()]
-READ: list[Record] = [
+EXPECTED_RECORDS: list[Record] = [
     {"_id": number, "at": day and f"{day:%Y-%m-%d}T00:00:00.000Z", "text": f"ü {number}", "in": {"n": number}}
     for number, day in DAYS.items()
 ]
 RANGE = Range(field="at", from_="2024-01-01", to="2024-04-01", step="month")
 REQUESTS = {
-    "full": (full(), READ),
-    "shards": (full(hints={"shards": 4}), READ),
-    "range": (full(mode="range", range=RANGE), [row for row in READ if row["at"]]),
+    "full": (make_request(), EXPECTED_RECORDS),
+    "shards": (make_request(hints={"shards": 4}), EXPECTED_RECORDS),
+    "range": (make_request(mode="range", range=RANGE), [row for row in EXPECTED_RECORDS if row["at"]]),
     "gaps": (
-        full(mode="range", range=RANGE, ranges=[("2024-01-01", "2024-02-01"), ("2024-03-01", "2024-04-01")]),
-        [row for row in READ if (row["at"] or "").startswith(("2024-01", "2024-03"))],
+        make_request(mode="range", range=RANGE, ranges=[("2024-01-01", "2024-02-01"), ("2024-03-01", "2024-04-01")]),
+        [row for row in EXPECTED_RECORDS if (row["at"] or "").startswith(("2024-01", "2024-03"))],
     ),
     "incremental": (
-        full(mode="incremental", since=Since("at", "2024-02-01"), hints={"shards": 3}),
-        [row for row in READ if (row["at"] or "") > "2024-02-01T00:00:00.000Z"],
+        make_request(mode="incremental", since=Since("at", "2024-02-01"), hints={"shards": 3}),
+        [row for row in EXPECTED_RECORDS if (row["at"] or "") > "2024-02-01T00:00:00.000Z"],
     ),
     "inclusive": (
-        full(mode="incremental", since=Since("_id", 9, inclusive=True)),
-        [row for row in READ if row["_id"] >= 9],
+        make_request(mode="incremental", since=Since("_id", 9, inclusive=True)),
+        [row for row in EXPECTED_RECORDS if row["_id"] >= 9],
     ),
     "nested": (
-        full(mode="incremental", since=Since("in.n", 9)),
-        [row for row in READ if row["in"]["n"] > 9],
+        make_request(mode="incremental", since=Since("in.n", 9)),
+        [row for row in EXPECTED_RECORDS if row["in"]["n"] > 9],
     ),
-    "first": (full(mode="incremental", since=Since("at")), READ),
+    "first": (make_request(mode="incremental", since=Since("at")), EXPECTED_RECORDS),
 }
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-async def test_source(mongodb: str, database: Database[dict[str, Any]], name: str) -> None:
+async def test_the_source_meets_the_contract(mongodb: str, database: Database[dict[str, Any]], name: str) -> None:
     database.rows.insert_many(ROWS)
     request, expected = REQUESTS[name]
-    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
+    options = MongoSource.Options(url=build_url(mongodb, database), collection="rows")
     await check_source(MongoSource, options, request=request, expected=expected, sizes=(3, 1000))
 
 
 async def test_values_that_cannot_be_compared_are_counted(mongodb: str, database: Database[dict[str, Any]]) -> None:
     days = ["NA", None, "2024-01-02", DAY + dt.timedelta(days=400), DAY]
     database.rows.insert_many([{"_id": number, "at": day} for number, day in enumerate(days)])
-    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
+    options = MongoSource.Options(url=build_url(mongodb, database), collection="rows")
     source = MongoSource()
     await source.initialize(make_context(options))
-    request = full(mode="range", range=RANGE)
+    request = make_request(mode="range", range=RANGE)
     batches = [
         batch
         for shard in await source.plan(request)
@@ -95,37 +95,39 @@ async def test_values_that_cannot_be_compared_are_counted(mongodb: str, database
     ]
 
 
-async def test_documents_of_all_sizes(mongodb: str, database: Database[dict[str, Any]]) -> None:
+async def test_documents_of_all_sizes_are_read_in_bounded_batches(
+    mongodb: str, database: Database[dict[str, Any]]
+) -> None:
     """The source asks for more or fewer documents at once, and misses none."""
     sizes = [1] * 150 + [200_000] * 30 + [1] * 300
     database.rows.insert_many([{"_id": number, "text": "x" * size} for number, size in enumerate(sizes)])
     source = MongoSource()
-    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
+    options = MongoSource.Options(url=build_url(mongodb, database), collection="rows")
     await source.initialize(make_context(options))
-    context = CollectContext(request=full(), shard=ShardPlan(key="0000"))
+    context = CollectContext(request=make_request(), shard=ShardPlan(key="0000"))
     batches = [batch async for batch in source.collect(context)]
     await source.shutdown()
     assert [record["_id"] for batch in batches for record in batch.records] == list(range(480))
     assert max(batch.bytes for batch in batches) < 1_300_000
 
 
-async def test_ids_of_all_kinds(mongodb: str, database: Database[dict[str, Any]]) -> None:
+async def test_ids_of_mixed_types_are_all_read(mongodb: str, database: Database[dict[str, Any]]) -> None:
     """MongoDB's own comparisons would leave out ids of another kind than the position."""
     ids = [*range(5), *"abcde", *(ObjectId() for _ in range(5)), 2.5, b"x", DAY, {"b": 1, "a": 2}, True]
-    database.rows.insert_many([{"_id": one} for one in ids])
-    options = MongoSource.Options(url=url_of(mongodb, database), collection="rows")
-    found = await check_source(MongoSource, options, request=full(hints={"shards": 4}))
-    assert len(found) == len(ids)
+    database.rows.insert_many([{"_id": document_id} for document_id in ids])
+    options = MongoSource.Options(url=build_url(mongodb, database), collection="rows")
+    records = await check_source(MongoSource, options, request=make_request(hints={"shards": 4}))
+    assert len(records) == len(ids)
 
 
 @pytest.mark.parametrize("mode", sorted(MongoSink.modes))
-async def test_sink(mongodb: str, database: Database[dict[str, Any]], mode: str) -> None:
+async def test_the_sink_meets_the_contract(mongodb: str, database: Database[dict[str, Any]], mode: str) -> None:
     def target(name: str) -> SinkTarget:
         def stored() -> list[Record]:
             return list(database[name].find({}, {"_id": 0}))
 
         return SinkTarget(
-            options=MongoSink.Options(url=url_of(mongodb, database), collection=name),
+            options=MongoSink.Options(url=build_url(mongodb, database), collection=name),
             stored=stored,
             mode=mode,
             key=("id",) if mode == "upsert" else (),
@@ -134,26 +136,31 @@ async def test_sink(mongodb: str, database: Database[dict[str, Any]], mode: str)
     await check_sink(MongoSink, target, seeds=5)
 
 
-async def test_changes(mongodb: str, database: Database[dict[str, Any]]) -> None:
+async def test_the_change_source_reads_a_snapshot_then_changes(
+    mongodb: str, database: Database[dict[str, Any]]
+) -> None:
     """The documents that are there, then what happened since the last run."""
     database.rows.insert_many([{"_id": number} for number in range(5)])
-    options = MongoChanges.Options(url=url_of(mongodb, database), collection="rows", idle_timeout=0.1)
-    found = await check_source(MongoChanges, options, request=full(mode="incremental"), sizes=(2,))
-    assert found == [{"_id": number, "_change": "read"} for number in range(5)]
+    options = MongoChanges.Options(url=build_url(mongodb, database), collection="rows", idle_timeout=0.1)
+    records = await check_source(MongoChanges, options, request=make_request(mode="incremental"), sizes=(2,))
+    assert records == [{"_id": number, "_change": "read"} for number in range(5)]
 
     source = MongoChanges()
     await source.initialize(make_context(options))
     (*_, batch) = [
-        one async for one in source.collect(CollectContext(request=full(mode="incremental"), shard=ShardPlan(key="0")))
+        change_batch
+        async for change_batch in source.collect(
+            CollectContext(request=make_request(mode="incremental"), shard=ShardPlan(key="0"))
+        )
     ]
     await source.shutdown()
-    request = full(mode="incremental", since=Since("", batch.end))
+    request = make_request(mode="incremental", since=Since("", batch.end))
     database.rows.insert_one({"_id": 5, "a": 1})
     database.rows.update_one({"_id": 5}, {"$set": {"a": 2}})
     database.rows.delete_one({"_id": 0})
-    found = await check_source(MongoChanges, options, request=request, sizes=(1, 100))
-    assert all(record.pop("_changed_at")[:2] == "20" for record in found)
-    assert found == [
+    records = await check_source(MongoChanges, options, request=request, sizes=(1, 100))
+    assert all(record.pop("_changed_at")[:2] == "20" for record in records)
+    assert records == [
         {"_id": 5, "a": 1, "_change": "insert"},
         {"_id": 5, "a": 2, "_change": "update"},
         {"_id": 0, "_change": "delete"},

@@ -23,8 +23,8 @@ from plugins.files.formats.parquet import ParquetSource
 from plugins.files.formats.text import LinesSource
 from plugins.http.source import HttpSource
 from plugins.sql.source import SqlSource
-from tests.plugins.http_server import serving
-from tests.plugins.sample_data import full
+from tests.plugins.http_server import serve_api
+from tests.plugins.sample_data import make_request
 
 ROWS: list[Record] = [
     {
@@ -36,27 +36,27 @@ ROWS: list[Record] = [
 ]
 RANGE = Range(field="at", from_="2024-01-01", to="2024-04-01", step="month")
 REQUESTS = {
-    "full": (full(), ROWS),
-    "shards": (full(hints={"shards": 4}), ROWS),
-    "range": (full(mode="range", range=RANGE), [row for row in ROWS if row["at"] != "NA"]),
+    "full": (make_request(), ROWS),
+    "shards": (make_request(hints={"shards": 4}), ROWS),
+    "range": (make_request(mode="range", range=RANGE), [row for row in ROWS if row["at"] != "NA"]),
     "gaps": (
-        full(mode="range", range=RANGE, ranges=[("2024-01-01", "2024-02-01"), ("2024-03-01", "2024-04-01")]),
+        make_request(mode="range", range=RANGE, ranges=[("2024-01-01", "2024-02-01"), ("2024-03-01", "2024-04-01")]),
         [row for row in ROWS if row["at"].startswith(("2024-01", "2024-03"))],
     ),
     "incremental": (
-        full(mode="incremental", since=Since("id", "9")),
+        make_request(mode="incremental", since=Since("id", "9")),
         [row for row in ROWS if int(row["id"]) > 9],
     ),
     "inclusive": (
-        full(mode="incremental", since=Since("id", 9, inclusive=True)),
+        make_request(mode="incremental", since=Since("id", 9, inclusive=True)),
         [row for row in ROWS if int(row["id"]) >= 9],
     ),
-    "first": (full(mode="incremental", since=Since("id")), ROWS),
+    "first": (make_request(mode="incremental", since=Since("id")), ROWS),
 }
 requests = pytest.mark.parametrize("name", sorted(REQUESTS))
 
 
-def as_csv(rows: list[Record]) -> bytes:
+def encode_csv(rows: list[Record]) -> bytes:
     text = io.StringIO(newline="")
     writer = csv.DictWriter(text, list(rows[0]))
     writer.writeheader()
@@ -64,11 +64,11 @@ def as_csv(rows: list[Record]) -> bytes:
     return text.getvalue().encode()
 
 
-def as_jsonl(rows: list[Record]) -> bytes:
+def encode_jsonl(rows: list[Record]) -> bytes:
     return b"".join(json.dumps(row).encode() + b"\n" for row in rows)
 
 
-async def check(kind: Any, options: dict[str, Any], folder: Path, name: str) -> None:
+async def check_file_source(kind: Any, options: dict[str, Any], folder: Path, name: str) -> None:
     request, expected = REQUESTS[name]
     await check_source(
         kind,
@@ -82,8 +82,8 @@ async def check(kind: Any, options: dict[str, Any], folder: Path, name: str) -> 
 
 @requests
 @pytest.mark.parametrize("suffix", ["", ".gz", ".zip", ".bz2", ".xz"])
-async def test_csv(tmp_path: Path, name: str, suffix: str) -> None:
-    data = as_csv(ROWS)
+async def test_the_csv_source_meets_the_contract(tmp_path: Path, name: str, suffix: str) -> None:
+    data = encode_csv(ROWS)
     pack: dict[str, Callable[[bytes], bytes]] = {
         "": bytes,
         ".gz": gzip.compress,
@@ -92,28 +92,28 @@ async def test_csv(tmp_path: Path, name: str, suffix: str) -> None:
     }
     if suffix == ".zip":
         with zipfile.ZipFile(tmp_path / "rows.csv.zip", "w") as archive:
-            archive.writestr("one.csv", as_csv(ROWS[:20]))
-            archive.writestr("two/two.csv", as_csv(ROWS[20:]))
+            archive.writestr("one.csv", encode_csv(ROWS[:20]))
+            archive.writestr("two/two.csv", encode_csv(ROWS[20:]))
     else:
         (tmp_path / f"rows.csv{suffix}").write_bytes(pack[suffix](data))
-    await check(CsvSource, {"path": f"rows.csv{suffix}"}, tmp_path, name)
+    await check_file_source(CsvSource, {"path": f"rows.csv{suffix}"}, tmp_path, name)
 
 
 @requests
-async def test_csv_glob(tmp_path: Path, name: str) -> None:
+async def test_the_csv_source_with_a_glob_meets_the_contract(tmp_path: Path, name: str) -> None:
     (tmp_path / "2024" / "a").mkdir(parents=True)
-    (tmp_path / "2024" / "a" / "x.csv").write_bytes(as_csv(ROWS[:7]))
-    (tmp_path / "2024" / "y.csv.gz").write_bytes(gzip.compress(as_csv(ROWS[7:30])))
-    (tmp_path / "2024" / "z.csv").write_bytes(as_csv(ROWS[30:]))
-    await check(CsvSource, {"path": "data:2024/**/*.csv*"}, tmp_path, name)
+    (tmp_path / "2024" / "a" / "x.csv").write_bytes(encode_csv(ROWS[:7]))
+    (tmp_path / "2024" / "y.csv.gz").write_bytes(gzip.compress(encode_csv(ROWS[7:30])))
+    (tmp_path / "2024" / "z.csv").write_bytes(encode_csv(ROWS[30:]))
+    await check_file_source(CsvSource, {"path": "data:2024/**/*.csv*"}, tmp_path, name)
 
 
 @requests
 @pytest.mark.parametrize("suffix", ["", ".gz"])
-async def test_jsonl(tmp_path: Path, name: str, suffix: str) -> None:
-    data = as_jsonl(ROWS)
+async def test_the_jsonl_source_meets_the_contract(tmp_path: Path, name: str, suffix: str) -> None:
+    data = encode_jsonl(ROWS)
     (tmp_path / f"rows.jsonl{suffix}").write_bytes(gzip.compress(data) if suffix else data)
-    await check(JsonlSource, {"path": f"rows.jsonl{suffix}"}, tmp_path, name)
+    await check_file_source(JsonlSource, {"path": f"rows.jsonl{suffix}"}, tmp_path, name)
 
 
 @requests
@@ -127,7 +127,7 @@ async def test_jsonl(tmp_path: Path, name: str, suffix: str) -> None:
     ],
     ids=["rowid", "key", "ties", "query"],
 )
-async def test_sql(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
+async def test_the_sqlite_source_meets_the_contract(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
     wanted = {**REQUESTS}
     with sqlite3.connect(tmp_path / "rows.db") as db:
         if options.get("key") == "number":
@@ -151,7 +151,7 @@ async def test_sql(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
 
 
 @requests
-async def test_http(name: str) -> None:
+async def test_the_http_source_meets_the_contract(name: str) -> None:
     """An API with numbered pages, which ignores what the run asks for."""
 
     async def pages(request: web.Request) -> web.Response:
@@ -159,44 +159,44 @@ async def test_http(name: str) -> None:
         return web.json_response(ROWS[7 * page - 7 : 7 * page])
 
     request, expected = REQUESTS[name]
-    async with serving() as api:
+    async with serve_api() as api:
         api.handler = pages
         await check_source(
             HttpSource,
-            HttpSource.Options(url=api.url(), params={"page": "{page}"}),
-            http=api.pool.session,
+            HttpSource.Options(url=api.build_url(), params={"page": "{page}"}),
+            http=api.pool.get_session,
             request=request,
             expected=expected,
             sizes=(1000,),
         )
 
 
-async def test_bench() -> None:
-    found = await check_source(BenchSource, BenchSource.Options(records=20, columns=3, record_bytes=30))
-    assert [record["c1"] for record in found] == [str(number) for number in range(20)]
-    assert len(found[0]) == 3
+async def test_the_bench_source_meets_the_contract() -> None:
+    records = await check_source(BenchSource, BenchSource.Options(records=20, columns=3, record_bytes=30))
+    assert [record["c1"] for record in records] == [str(number) for number in range(20)]
+    assert len(records[0]) == 3
     assert await check_source(BenchSource, BenchSource.Options(payload="x" * 200)) == []
 
 
 @requests
-async def test_parquet(tmp_path: Path, name: str) -> None:
+async def test_the_parquet_source_meets_the_contract(tmp_path: Path, name: str) -> None:
     pytest.importorskip("pyarrow")
     import pyarrow as pa
     import pyarrow.parquet as pq
 
     pq.write_table(pa.Table.from_pylist(ROWS[:23]), tmp_path / "a.parquet", row_group_size=5)
     pq.write_table(pa.Table.from_pylist(ROWS[23:]), tmp_path / "b.parquet")
-    await check(ParquetSource, {"path": "*.parquet"}, tmp_path, name)
+    await check_file_source(ParquetSource, {"path": "*.parquet"}, tmp_path, name)
 
 
 @requests
-async def test_json(tmp_path: Path, name: str) -> None:
+async def test_the_json_source_meets_the_contract(tmp_path: Path, name: str) -> None:
     (tmp_path / "rows.json").write_text(json.dumps({"data": ROWS}))
-    await check(JsonSource, {"path": "rows.json", "records": "data"}, tmp_path, name)
+    await check_file_source(JsonSource, {"path": "rows.json", "records": "data"}, tmp_path, name)
 
 
 @requests
-async def test_lines(tmp_path: Path, name: str) -> None:
+async def test_the_lines_source_meets_the_contract(tmp_path: Path, name: str) -> None:
     rows = [{**row, "text": str(number)} for number, row in enumerate(ROWS)]
     (tmp_path / "rows.log").write_text("".join(f"{row['id']} {row['at']} {row['text']}\n" for row in rows))
     request, expected = REQUESTS[name]

@@ -7,8 +7,8 @@ from collect_node.plugin.testing import SinkTarget, check_sink, check_source
 from plugins.sql import shards
 from plugins.sql.sink import SqlSink
 from plugins.sql.source import SqlSource
-from tests.plugins.databases import Base, base
-from tests.plugins.sample_data import full
+from tests.plugins.databases import ScratchDatabase, base
+from tests.plugins.sample_data import make_request
 
 __all__ = ["base"]
 
@@ -22,19 +22,19 @@ ROWS: list[Record] = [
 ]
 RANGE = Range(field="at", from_="2024-01-01", to="2024-04-01", step="month")
 REQUESTS = {
-    "full": (full(), ROWS),
-    "shards": (full(hints={"shards": 4}), ROWS),
-    "range": (full(mode="range", range=RANGE), [row for row in ROWS if row["at"]]),
+    "full": (make_request(), ROWS),
+    "shards": (make_request(hints={"shards": 4}), ROWS),
+    "range": (make_request(mode="range", range=RANGE), [row for row in ROWS if row["at"]]),
     "gaps": (
-        full(mode="range", range=RANGE, ranges=[("2024-01-01", "2024-02-01"), ("2024-03-01", "2024-04-01")]),
+        make_request(mode="range", range=RANGE, ranges=[("2024-01-01", "2024-02-01"), ("2024-03-01", "2024-04-01")]),
         [row for row in ROWS if (row["at"] or "").startswith(("2024-01", "2024-03"))],
     ),
-    "numbers": (full(mode="range", range=Range(field="id", from_=5, to=20.5)), ROWS[4:20]),
-    "incremental": (full(mode="incremental", since=Since("id", 9)), ROWS[9:]),
-    "inclusive": (full(mode="incremental", since=Since("id", 9, inclusive=True)), ROWS[8:]),
-    "first": (full(mode="incremental", since=Since("at", keyed=True)), ROWS),
+    "numbers": (make_request(mode="range", range=Range(field="id", from_=5, to=20.5)), ROWS[4:20]),
+    "incremental": (make_request(mode="incremental", since=Since("id", 9)), ROWS[9:]),
+    "inclusive": (make_request(mode="incremental", since=Since("id", 9, inclusive=True)), ROWS[8:]),
+    "first": (make_request(mode="incremental", since=Since("at", keyed=True)), ROWS),
     "later": (
-        full(mode="incremental", since=Since("at", "2024-03-02T10:00:00.000029Z", inclusive=True, keyed=True)),
+        make_request(mode="incremental", since=Since("at", "2024-03-02T10:00:00.000029Z", inclusive=True, keyed=True)),
         [row for row in ROWS if not row["at"] or row["at"] >= "2024-03-02T10:00:00.000029"],
     ),
 }
@@ -44,42 +44,44 @@ TABLES = {
 }
 
 
-def fill(base: Base, table: str) -> None:
+def fill_table(base: ScratchDatabase, table: str) -> None:
     time, text = ("datetime(6)", "varchar(99)") if base.server.startswith("mysql") else ("timestamp", "text")
     base.run(*TABLES[table].format(time=time, text=text).split("; "))
     for row in ROWS:
         values = [
             str(row["id"]),
-            *("NULL" if row[name] is None else literal(row[name]) for name in ("at", "text")),
+            *("NULL" if row[name] is None else quote_literal(row[name]) for name in ("at", "text")),
         ]
         base.run(f"INSERT INTO t VALUES ({', '.join(values)})")
 
 
-def literal(text: str) -> str:
+def quote_literal(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
-def trimmed(row: Record) -> Record:
+def trim_timestamp(row: Record) -> Record:
     """Times have no zeros at their end."""
     return {**row, "at": row["at"] and row["at"].rstrip("0")}
 
 
 @pytest.mark.parametrize("table", sorted(TABLES))
 @pytest.mark.parametrize("name", sorted(REQUESTS))
-async def test_source(base: Base, table: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shards, "SMALL", 10)
-    fill(base, table)
+async def test_the_source_meets_the_contract(
+    base: ScratchDatabase, table: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shards, "MIN_ROWS_TO_SHARD", 10)
+    fill_table(base, table)
     request, expected = REQUESTS[name]
-    options, rows = SqlSource.Options(url=base.url, table="t"), [*map(trimmed, expected)]
+    options, rows = SqlSource.Options(url=base.url, table="t"), [*map(trim_timestamp, expected)]
     await check_source(SqlSource, options, request=request, expected=rows, sizes=(13, 1000))
 
 
 @pytest.mark.parametrize("mode", sorted(SqlSink.modes))
-async def test_sink(base: Base, mode: str) -> None:
+async def test_the_sink_meets_the_contract(base: ScratchDatabase, mode: str) -> None:
     def target(name: str) -> SinkTarget:
         return SinkTarget(
             options=SqlSink.Options(url=base.url, table=f'we"`ird {name}'),
-            stored=lambda: base.table(f'we"`ird {name}'),
+            stored=lambda: base.read_table(f'we"`ird {name}'),
             mode=mode,
             key=("id",) if mode == "upsert" else (),
         )

@@ -39,20 +39,20 @@ from plugins.starter.source import SourceOptions, StarterSource
 AREA = SourceOptions(area="Indian/")
 
 
-class PlansAnew(StarterSource):
+class UnstablePlanSource(StarterSource):
     _count = itertools.count()
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         return [ShardPlan(key="0", weight=1 + next(self._count))]
 
 
-class StartsAgain(StarterSource):
+class IgnoresResumeSource(StarterSource):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         async for batch in super().collect(msgspec.structs.replace(context, resume=None)):
             yield batch
 
 
-class HoldsOn(StarterSource):
+class UncancellableSource(StarterSource):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         async for batch in super().collect(context):
             try:
@@ -68,8 +68,8 @@ class IgnoresTheLimit(StarterSource):
 @pytest.mark.parametrize(
     ("kind", "rule"),
     [
-        (PlansAnew, "another plan the second time"),
-        (StartsAgain, "it must start at"),
+        (UnstablePlanSource, "another plan the second time"),
+        (IgnoresResumeSource, "it must start at"),
         (IgnoresTheLimit, "must await context.budget"),
     ],
 )
@@ -80,7 +80,7 @@ async def test_a_faulty_source_is_found(kind: type[StarterSource], rule: str) ->
 
 async def test_a_source_that_cannot_be_cancelled_is_found() -> None:
     with pytest.raises(RuntimeError, match="ignored GeneratorExit"):
-        await check_source(HoldsOn, AREA)
+        await check_source(UncancellableSource, AREA)
 
 
 async def test_a_source_that_cannot_be_read_has_to_say_so(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ async def test_a_source_that_cannot_be_read_has_to_say_so(tmp_path: Path) -> Non
         await check_failure(StarterSource, AREA)
 
 
-class KeepsAll(StarterSink):
+class NeverReplacingSink(StarterSink):
     """A full run does not replace the one before."""
 
     async def publish(self, run: RunSummary) -> None:
@@ -111,7 +111,7 @@ async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> No
 
     await check_sink(StarterSink, target, seeds=1)
     with pytest.raises(AssertionError, match=r"run 2026-01-02.*: 40 records stored, 20 written"):
-        await check_sink(KeepsAll, lambda name: target(f"all-{name}"), seeds=1)
+        await check_sink(NeverReplacingSink, lambda name: target(f"all-{name}"), seeds=1)
 
 
 async def test_the_starter_sink_keeps_all_digits(tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ async def test_the_starter_sink_keeps_all_digits(tmp_path: Path) -> None:
         assert db.execute("SELECT record FROM written").fetchall() == [('{"price":0.12345678901234567890}',)]
 
 
-class Upper(Transform):
+class UppercaseTransform(Transform):
     """Writes the text of each record in capitals."""
 
     class Options(PluginOptions, kw_only=True):
@@ -136,7 +136,7 @@ class Upper(Transform):
         return msgspec.structs.replace(batch, records=records)
 
 
-class UpperInPlace(Upper):
+class UpperInPlace(UppercaseTransform):
     def apply(self, batch: Batch) -> Batch:
         for record in batch.records:
             record["text"] = record["text"].upper()
@@ -145,6 +145,6 @@ class UpperInPlace(Upper):
 
 async def test_a_transform_must_not_change_its_input() -> None:
     records: list[dict[str, Any]] = [{"text": "a"}]
-    assert await check_transform(Upper, Upper.Options(), records) == [{"text": "A"}]
+    assert await check_transform(UppercaseTransform, UppercaseTransform.Options(), records) == [{"text": "A"}]
     with pytest.raises(AssertionError, match="it must make new ones"):
-        await check_transform(UpperInPlace, Upper.Options(), records)
+        await check_transform(UpperInPlace, UppercaseTransform.Options(), records)

@@ -9,20 +9,20 @@ from tests.reference import PAGES, ROOT
 
 DOCS = ROOT / "docs"
 PLUGIN = ROOT / "examples" / "plugin"
-DEPLOYING = ROOT / "examples" / "deploy" / "README.md"
-TEXTS = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
+DEPLOY_README = ROOT / "examples" / "deploy" / "README.md"
+ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
 TUTORIALS = [["README.md", "docs/tutorial.md"], ["examples/README.md"]]
 """Pages that a reader follows from top to bottom, in one terminal."""
-GUIDES = [page for page in TEXTS if not any(page == ROOT / name for names in TUTORIALS for name in names)]
+GUIDES = [page for page in ALL_PAGES if not any(page == ROOT / name for names in TUTORIALS for name in names)]
 """Pages from which a reader takes single examples."""
-INSTALLING = [DOCS / "releasing.md", DOCS / "writing-plugins.md", PLUGIN / "README.md"]
+INSTALL_PAGES = [DOCS / "releasing.md", DOCS / "writing-plugins.md", PLUGIN / "README.md"]
 """Their commands install packages. `make install-test` runs them."""
 
 BLOCK = re.compile(r"^ *```([^\n]*)\n(.*?)^ *```$|(?<=\n\n)((?:    [^\n]*\n)+)", re.DOTALL | re.MULTILINE)
 COMMAND = re.compile(r"^(?:[^'\"\n#]|'[^']*'|\"[^\"]*\")+", re.MULTILINE)
 
 
-def examples(page: Path, section: str = "") -> list[tuple[str, str]]:
+def read_examples(page: Path, section: str = "") -> list[tuple[str, str]]:
     """Language and text of each block, of the whole page or below one heading. An indented block is `sh`."""
     text = page.read_text()
     if section:
@@ -33,15 +33,15 @@ def examples(page: Path, section: str = "") -> list[tuple[str, str]]:
     ]
 
 
-def blocks(page: Path, language: str, section: str = "") -> list[str]:
-    return [text for kind, text in examples(page, section) if kind == language]
+def read_blocks(page: Path, language: str, section: str = "") -> list[str]:
+    return [text for kind, text in read_examples(page, section) if kind == language]
 
 
-def commands(page: Path, section: str = "") -> list[str]:
+def read_commands(page: Path, section: str = "") -> list[str]:
     """Without their comments."""
-    return [line.strip() for line in COMMAND.findall("".join(blocks(page, "sh", section)))]
+    return [line.strip() for line in COMMAND.findall("".join(read_blocks(page, "sh", section)))]
 
 
-def configurations(page: Path) -> list[str]:
+def read_node_configs(page: Path) -> list[str]:
     """The parts of a node.toml."""
-    return [text for text in blocks(page, "toml") if not tomllib.loads(text).keys() & {"source", "contexts"}]
+    return [text for text in read_blocks(page, "toml") if not tomllib.loads(text).keys() & {"source", "contexts"}]

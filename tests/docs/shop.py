@@ -9,9 +9,9 @@ from aiohttp import web
 from pymongo import MongoClient
 from redis import Redis
 
-from tests.docs.blocks import blocks
-from tests.plugins.databases import Base
-from tests.plugins.queues import Queue
+from tests.docs.blocks import read_blocks
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.queues import ScratchQueue
 from tests.reference import ROOT
 
 ORDER: dict[str, Any] = {"id": 1, "customer": 17, "region": "eu", "updated_at": "2024-03-02T10:00:00Z"}
@@ -23,7 +23,7 @@ FILES = {
     "logs/access.log": '10.0.0.1 - - [02/Mar/2024:10:00:00 +0000] "GET / HTTP/1.1" 200 512\n',
     "orders.csv": ORDERS,
     "orders/march.csv": ORDERS,
-    "orders.py": blocks(ROOT / "docs" / "plugins" / "programs.md", "python")[0],
+    "orders.py": read_blocks(ROOT / "docs" / "plugins" / "programs.md", "python")[0],
     "sales/march.csv": SALES,
     "stations.json": '{"data": {"items": [{"name": "JFK"}]}}',
 } | dict.fromkeys(
@@ -45,7 +45,7 @@ def write_files(root: Path) -> None:
         (root / name).write_text(text)
 
 
-async def site(request: web.Request) -> web.Response:
+async def handle_site_request(request: web.Request) -> web.Response:
     if request.path in PAGES:
         kind, text = PAGES[request.path]
         return web.Response(text=text, content_type=kind)
@@ -59,7 +59,7 @@ async def site(request: web.Request) -> web.Response:
     return web.json_response([ORDER] if request.query.get("page", "1") == "1" else [])
 
 
-def fill_mysql(base: Base) -> None:
+def fill_mysql(base: ScratchDatabase) -> None:
     """The user `reader` has the password `guest`."""
     base.run(
         "CREATE TABLE orders (id int PRIMARY KEY, updated_at datetime)",
@@ -84,8 +84,8 @@ def fill_redis(url: str) -> None:
 
 
 async def fill_rabbitmq(url: str) -> None:
-    shipping = Queue(url)
-    async with shipping.channel() as channel:
+    shipping = ScratchQueue(url)
+    async with shipping.open_channel() as channel:
         await channel.exchange_declare("shop", exchange_type="topic")
         await channel.queue_bind(shipping.name, "shop", "orders.eu")
         await channel.queue_declare("orders", durable=True)

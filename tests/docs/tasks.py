@@ -10,12 +10,12 @@ from functools import partial
 from collect_node.schema.tasks import TERMINAL, Run
 from node.cli import app
 from tests.docs import shop
-from tests.docs.blocks import DOCS, GUIDES, blocks
-from tests.plugins.http_server import serving
-from tests.scenarios.mesh import Mesh, look, until
+from tests.docs.blocks import DOCS, GUIDES, read_blocks
+from tests.plugins.http_server import serve_api
+from tests.scenarios.mesh import Mesh, fetch_task, wait_until
 
 
-def _around(part: str) -> str:
+def _wrap_http_options(part: str) -> str:
     """A task with these options of the plugin `http`."""
     source, sink = (f'[{role}]\nplugin = "http"\nurl = "https://example.org/orders"\n' for role in ("source", "sink"))
     if "next =" in part:
@@ -26,9 +26,12 @@ def _around(part: str) -> str:
 TASKS = {
     f"{page.stem.lower()}-{number}": text
     for page in GUIDES
-    for number, text in enumerate(blocks(page, "toml"), 1)
+    for number, text in enumerate(read_blocks(page, "toml"), 1)
     if "source" in tomllib.loads(text)
-} | {f"part-{number}": _around(part) for number, part in enumerate(blocks(DOCS / "plugins/http.md", "toml part"))}
+} | {
+    f"part-{number}": _wrap_http_options(part)
+    for number, part in enumerate(read_blocks(DOCS / "plugins/http.md", "toml part"))
+}
 WITH_CONNECTORS = {name for name, text in TASKS.items() if re.search('plugin = "(singer|airbyte)"', text)}
 """`make connectors` installs their programs and runs them."""
 WITH_SERVERS = {name for name, text in TASKS.items() if re.search(r'"(?!http)\w+://', text)}
@@ -51,45 +54,45 @@ async def run_tasks(
     with mesh.config.open("a") as config:
         config.write('[network]\nallow = ["127.0.0.1"]\n[resources]\nworkers = 1\n')
     (node,) = mesh.nodes
-    node.settle(node.place._replace(wrap=["env", *(f"COLLECT_SECRET_{name}=guest" for name in SECRETS)]))
-    async with serving() as site, mesh:
-        site.handler = shop.site
+    node.use_setup(node.place._replace(wrap=["env", *(f"COLLECT_SECRET_{name}=guest" for name in SECRETS)]))
+    async with serve_api() as site, mesh:
+        site.handler = shop.handle_site_request
         local = {
-            r'https://[^/"]+': site.url(""),
+            r'https://[^/"]+': site.build_url(""),
             '"out/': '"out/NAME/',
             r"every \d+\w": "every 365d",
             "records = 1000000": "records = 1000",
             **addresses,
         }
-        await _collect(mesh, "config", "set", "rates.shop", "50/s")
-        started = [task for name in sorted(names) for task in await _start(mesh, name, local)]
-        errors = {task: error for task in started if (error := await _error(mesh, task))}
+        await _run_cli(mesh, "config", "set", "rates.shop", "50/s")
+        started = [task for name in sorted(names) for task in await _submit_example(mesh, name, local)]
+        errors = {task: error for task in started if (error := await _wait_for_failed_run(mesh, task))}
         assert not errors, errors
         for check in then:
-            await until(partial(check, mesh), check.__name__, 180, 1)
+            await wait_until(partial(check, mesh), check.__name__, 180, 1)
 
 
 async def verify_finds_no_difference(mesh: Mesh) -> bool:
     """Everything must be checked and equal, except the sinks that are not folders."""
-    async with mesh.nodes[0].client() as client:
+    async with mesh.nodes[0].open_client() as client:
         findings = [line.finding async for line in client.verify_data() if line.finding]
     kinds = {finding.what.partition(" were not checked: ")[0] for finding in findings}
     return {"sql sinks", "mongodb sinks"} <= kinds and all(re.fullmatch(r"\w+ sinks( in S3)?", kind) for kind in kinds)
 
 
 async def backup_drill_succeeds(mesh: Mesh) -> bool:
-    return await _succeeds(mesh, "backup", "drill")
+    return await _command_succeeds(mesh, "backup", "drill")
 
 
-async def _succeeds(mesh: Mesh, *words: str) -> bool:
-    return await asyncio.to_thread(app.run, [*words, "--url", mesh.nodes[0].url]) == 0
+async def _command_succeeds(mesh: Mesh, *words: str) -> bool:
+    return await asyncio.to_thread(app.run_command, [*words, "--url", mesh.nodes[0].url]) == 0
 
 
-async def _collect(mesh: Mesh, *words: str) -> None:
-    assert await _succeeds(mesh, *words), words
+async def _run_cli(mesh: Mesh, *words: str) -> None:
+    assert await _command_succeeds(mesh, *words), words
 
 
-async def _start(mesh: Mesh, name: str, addresses: Mapping[str, str]) -> list[str]:
+async def _submit_example(mesh: Mesh, name: str, addresses: Mapping[str, str]) -> list[str]:
     """Submit an example, and return the names of its tasks."""
     text = TASKS[name]
     for pattern, local in addresses.items():
@@ -97,18 +100,18 @@ async def _start(mesh: Mesh, name: str, addresses: Mapping[str, str]) -> list[st
     spec = tomllib.loads(text) | {"name": name}
     file = mesh.folder / f"{name}.json"
     file.write_text(json.dumps(spec))
-    await _collect(mesh, "submit", str(file))
+    await _run_cli(mesh, "submit", str(file))
     if "schedule" in spec:
-        await _collect(mesh, "run", name)
+        await _run_cli(mesh, "run", name)
     return [f"{name}.{sink}" for sink in spec.get("sinks", ())] or [name]
 
 
-async def _error(mesh: Mesh, name: str) -> Run | None:
+async def _wait_for_failed_run(mesh: Mesh, name: str) -> Run | None:
     """The first run of the task, if it has gone wrong."""
 
     async def ended() -> Run | None:
-        run = (await look(mesh.nodes[0], name)).run
+        run = (await fetch_task(mesh.nodes[0], name)).run
         return run if run and (run.error or run.state in TERMINAL) else None
 
-    run = await until(ended, f"the end of the task {name}", 180, 0.2)
+    run = await wait_until(ended, f"the end of the task {name}", 180, 0.2)
     return None if run.state == "succeeded" and run.records.written and not run.records.dead else run

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.app import run
+from node.cli.app import run_command
 
-PATIENCE = 180
+COMMAND_TIMEOUT = 180
 """Seconds for one command on an overloaded machine."""
 
 
@@ -26,39 +26,41 @@ class Terminal:
         self.nodes: list[subprocess.Popen[bytes]] = []
         self.output = self.errors = ""
 
-    def enter(self, line: str) -> int:
+    def run_line(self, line: str) -> int:
         if line.startswith("collect top"):
-            return self._top(line)
+            return self._run_top(line)
         if line.startswith("collect "):
-            return self.collect(line.removeprefix("collect "))
+            return self.run_collect(line.removeprefix("collect "))
         if line.startswith("collect-node"):
-            return self._node(line)
+            return self._start_node(line)
         if assigned := re.fullmatch(r'(\w+)=(".*")', line):
-            code = self._shell(f"printf %s {assigned[2]}")
+            code = self._run_shell(f"printf %s {assigned[2]}")
             self._variables[assigned[1]] = self.output
             return code
-        return self._shell(line)
+        return self._run_shell(line)
 
-    def collect(self, line: str) -> int:
+    def run_collect(self, line: str) -> int:
         """In this process, because each start would take half a second."""
         words, _, file = line.partition(" > ")
-        code = run(shlex.split(words))
+        code = run_command(shlex.split(words))
         self.output, self.errors = self._capture.readouterr()
         if file:
             Path(file).touch(mode=0o600)
             Path(file).write_text(self.output)
         return code
 
-    def _shell(self, line: str) -> int:
+    def _run_shell(self, line: str) -> int:
         command, environ = ["bash", "-eo", "pipefail", "-c", line], os.environ | self._variables
-        done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False, timeout=PATIENCE)
+        done = subprocess.run(
+            command, env=environ, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT
+        )
         self.output, self.errors = done.stdout, done.stderr
         return done.returncode
 
-    def _top(self, line: str) -> int:
+    def _run_top(self, line: str) -> int:
         """Wait until the screen shows a task, then press q."""
         keyboard, screen = pty.openpty()
-        command = ["timeout", str(PATIENCE), "env", "TERM=xterm", "COLUMNS=120", "LINES=50", *line.split()]
+        command = ["timeout", str(COMMAND_TIMEOUT), "env", "TERM=xterm", "COLUMNS=120", "LINES=50", *line.split()]
         self.output = self.errors = ""
         with subprocess.Popen(command, stdin=screen, stdout=screen, stderr=screen) as top:
             os.close(screen)
@@ -70,7 +72,7 @@ class Terminal:
         os.close(keyboard)
         return top.returncode if "weather" in self.output else 1
 
-    def _node(self, line: str) -> int:
+    def _start_node(self, line: str) -> int:
         """Each node has a home folder of its own, as on another host. It keeps running only if it joins a mesh."""
         home = Path(f"host-{len(self.nodes)}").absolute()
         home.mkdir()
@@ -82,7 +84,7 @@ class Terminal:
             "COLLECT_MESH__MDNS": "false",
             "COLLECT_GOSSIP__PROFILE": "local",
         }
-        log, end = home / "node.log", time.monotonic() + PATIENCE
+        log, end = home / "node.log", time.monotonic() + COMMAND_TIMEOUT
         with log.open("w") as out:
             self.nodes.append(node := subprocess.Popen(shlex.split(line), env=environ, stdout=out, stderr=out))
         while node.poll() is None and "join others with" not in log.read_text():
@@ -90,7 +92,7 @@ class Terminal:
             time.sleep(0.1)
         if "--join" not in line:
             node.terminate()
-            node.wait(PATIENCE)
+            node.wait(COMMAND_TIMEOUT)
         self.output, self.errors = log.read_text(), ""
         return node.poll() or 0
 

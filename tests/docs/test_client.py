@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from collect_node import Client
-from tests.docs.blocks import DOCS, blocks
+from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, node
 
 __all__ = ["node"]
@@ -16,7 +16,7 @@ PAGE = DOCS / "client.md"
 
 def test_the_example_collects_a_file(node: RunningNode, tmp_path: Path) -> None:
     (node.root / "sales.csv").write_text("id\n1\n2\n3\n")
-    (example,) = blocks(PAGE, "python")
+    (example,) = read_blocks(PAGE, "python")
     environ = {**os.environ, "COLLECT_URL": node.url}
     output = subprocess.check_output([sys.executable, "-c", example], cwd=tmp_path, env=environ, timeout=60)
     assert output.decode().splitlines() == ["succeeded 3", "422 /priority"]

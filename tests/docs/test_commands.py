@@ -18,23 +18,23 @@ from urllib.request import urlopen
 import pytest
 
 from tests.docs import shop
-from tests.docs.blocks import DEPLOYING, DOCS, GUIDES, INSTALLING, blocks, commands
-from tests.docs.terminal import PATIENCE, Terminal
+from tests.docs.blocks import DEPLOY_README, DOCS, GUIDES, INSTALL_PAGES, read_blocks, read_commands
+from tests.docs.terminal import COMMAND_TIMEOUT, Terminal
 from tests.node.cli.conftest import PAUSES
-from tests.node.provider import provider_of
-from tests.node.running import RunningNode, ready
-from tests.plugins.http_server import serving
-from tests.servers import program
+from tests.node.provider import serve_provider
+from tests.node.running import RunningNode, wait_until_ready
+from tests.plugins.http_server import serve_api
+from tests.servers import find_program
 
 T = TypeVar("T")
 
 REFERENCE = DOCS / "commands.md"
-PAGES = [page for page in GUIDES if commands(page) and page not in (REFERENCE, DEPLOYING, *INSTALLING)]
-LAST = ("collect-node(?! --verify)|collect (drain|token re.*-node)", "collect-node --verify|cp -a")
+PAGES = [page for page in GUIDES if read_commands(page) and page not in (REFERENCE, DEPLOY_README, *INSTALL_PAGES)]
+FINAL_COMMANDS = ("collect-node(?! --verify)|collect (drain|token re.*-node)", "collect-node --verify|cp -a")
 """These come after all other commands: first those that change the members, then those that need a stopped node."""
 CONNECTORS = "collect connectors install .*--package"
 """`make connectors` runs these, with the real packages."""
-BEFORE = {
+PREREQUISITES = {
     "(pause|cancel|set) weather": ["delete weather --yes", "submit slow.toml"],
     "resume weather": ["pause weather"],
     "retry weather$": ["cancel weather"],
@@ -59,7 +59,7 @@ BEFORE = {
     "top": ["submit weather.toml"],
 }
 """What has to happen first."""
-LOCAL = {
+LOCAL_REPLACEMENTS = {
     r"\bTASK\b": "weather",
     r"s3://backups\S*|/mnt/backup": "vault",
     r"--at \S+": "--at 0s",
@@ -103,55 +103,55 @@ FILES = {
 }
 
 
-class Reader:
+class GuideReader:
     """Follows the guides in the folder of the mesh `lab`. `site` stands for all web servers."""
 
     def __init__(self, terminal: Terminal, lab: RunningNode, site: str) -> None:
         self.terminal, self._lab = terminal, lab
-        self._local = LOCAL | {
+        self._local = LOCAL_REPLACEMENTS | {
             r"[\w:/.-]+:8700": lab.url,
             r"https://\w+.example.org|http://alertmanager:9093": site,
         }
 
-    def follow(self, line: str) -> None:
+    def run_until_success(self, line: str) -> None:
         """A reader pauses between commands: meanwhile a run ends, or the backup catches up. So try again."""
-        end, terminal = time.monotonic() + PATIENCE, self.terminal
+        end, terminal = time.monotonic() + COMMAND_TIMEOUT, self.terminal
         if line.startswith("curl") and "TOKEN" in line:
             line = line.replace("TOKEN", str(json.loads(terminal.output)["token"]))
-        with _on(self._lab, provider_of(self._lab)) if "collect login" in line else nullcontext():
-            while code := self._try(line):
+        with _serve_on_node(self._lab, serve_provider(self._lab)) if "collect login" in line else nullcontext():
+            while code := self._run_once(line):
                 assert time.monotonic() < end, f"{line}: exit code {code}\n{terminal.output}{terminal.errors}"
                 time.sleep(0.5)
 
-    def _try(self, line: str) -> int:
-        self._prepare(line.replace(" TASK", " weather").removeprefix("collect "))
-        code = self.terminal.enter(self._filled_in(line))
+    def _run_once(self, line: str) -> int:
+        self._run_prerequisites(line.replace(" TASK", " weather").removeprefix("collect "))
+        code = self.terminal.run_line(self._fill_placeholders(line))
         return 0 if "compare" in line and "THERE" in self.terminal.output else code  # 1: the meshes differ
 
-    def _prepare(self, line: str) -> None:
-        for step in (step for pattern in BEFORE if re.match(pattern, line) for step in BEFORE[pattern]):
-            self.terminal.collect(self._filled_in(step))
+    def _run_prerequisites(self, line: str) -> None:
+        for step in (step for pattern in PREREQUISITES if re.match(pattern, line) for step in PREREQUISITES[pattern]):
+            self.terminal.run_collect(self._fill_placeholders(step))
         if "berlin" in line and not self.terminal.nodes:
-            self.follow("collect-node --name b --join cm1-…")
+            self.run_until_success("collect-node --name b --join cm1-…")
         if "--forget" in line:
             for node in self.terminal.nodes:
                 if "berlin" in str(node.args):
                     node.kill()
 
-    def _filled_in(self, line: str) -> str:
+    def _fill_placeholders(self, line: str) -> str:
         for pattern, local in self._local.items():
             line = re.sub(pattern, local, line)
         for shown in IDS.keys() & line.split():
-            line = line.replace(shown, self._printed(f"{IDS[shown]} -o jsonl", r'"id": ?"(\w+)') or shown)
-        return re.sub("cm1-…", lambda _: self._printed("token join", r"(cm1-\S+)"), line)
+            line = line.replace(shown, self._extract_from_output(f"{IDS[shown]} -o jsonl", r'"id": ?"(\w+)') or shown)
+        return re.sub("cm1-…", lambda _: self._extract_from_output("token join", r"(cm1-\S+)"), line)
 
-    def _printed(self, line: str, pattern: str) -> str:
-        self.terminal.collect(line)
-        return found[1] if (found := re.search(pattern, self.terminal.output)) else ""
+    def _extract_from_output(self, line: str, pattern: str) -> str:
+        self.terminal.run_collect(line)
+        return match[1] if (match := re.search(pattern, self.terminal.output)) else ""
 
 
 @contextmanager
-def _on(node: RunningNode, server: AbstractAsyncContextManager[T]) -> Iterator[T]:
+def _serve_on_node(node: RunningNode, server: AbstractAsyncContextManager[T]) -> Iterator[T]:
     """Run a server on the loop of a node."""
     entered = node.run(server.__aenter__())
     try:
@@ -164,7 +164,7 @@ def _on(node: RunningNode, server: AbstractAsyncContextManager[T]) -> Iterator[T
 def _host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The reader answers each question with yes."""
     for name in ("curl", "openssl"):
-        program(name)
+        find_program(name)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     for name in ("XDG_CONFIG_HOME", "XDG_DATA_HOME"):
@@ -201,7 +201,7 @@ def _browser(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     loaded = []
 
     def load(url: str) -> None:
-        with urlopen(url, timeout=PATIENCE) as page:
+        with urlopen(url, timeout=COMMAND_TIMEOUT) as page:
             forward = re.search('content="0;url=(.*)"', page.read().decode())
         if forward:
             load(unescape(forward[1]))
@@ -217,13 +217,13 @@ def _browser(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def _write_contexts(page: Path, nodes: list[RunningNode]) -> None:
     """The file of the page, with our addresses. A mesh that it lacks is added."""
-    (text,) = blocks(page, "toml")
+    (text,) = read_blocks(page, "toml")
     (folder := Path("home/.config/collect")).mkdir(parents=True)
     for node in nodes:
         (folder / f"{node.name}.token").symlink_to(node.app.api_token.path)
         context = f'[contexts.{node.name}]\nurls = ["{node.url}"]'
-        text, found = re.subn(rf"\[contexts.{node.name}]\nurls = .*", context, text)
-        text += "" if found else context
+        text, replaced = re.subn(rf"\[contexts.{node.name}]\nurls = .*", context, text)
+        text += "" if replaced else context
     (folder / "contexts.toml").write_text(text)
 
 
@@ -234,10 +234,10 @@ def reader(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
-) -> Iterator[Reader]:
+) -> Iterator[GuideReader]:
     with ExitStack() as stack:
         terminal = stack.enter_context(closing(Terminal(capsys)))
-        terminal.collect("backup key backup.key")
+        terminal.run_collect("backup key backup.key")
         Path("vault").mkdir()
         backup = {
             "backup.url": str(tmp_path / "vault"),
@@ -249,25 +249,25 @@ def reader(
         _write_contexts(page, [lab, production])
         monkeypatch.setenv("COLLECT_URL", lab.url)
         for node in (lab, production):
-            node.run(ready(node.app))
-        site = stack.enter_context(_on(lab, serving()))
-        site.handler = shop.site
+            node.run(wait_until_ready(node.app))
+        site = stack.enter_context(_serve_on_node(lab, serve_api()))
+        site.handler = shop.handle_site_request
         crawl = Path("products.toml")
-        crawl.write_text(crawl.read_text().replace("https://shop.example.org", site.url("")))
-        yield Reader(terminal, lab, site.url(""))
+        crawl.write_text(crawl.read_text().replace("https://shop.example.org", site.build_url("")))
+        yield GuideReader(terminal, lab, site.build_url(""))
 
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("_packages", "_browser")
 @pytest.mark.parametrize("pages", [[REFERENCE], PAGES], ids=["reference", "guides"])
-def test_the_commands_work(pages: list[Path], reader: Reader) -> None:
-    reader.follow("collect token api > api.token")
-    reader.follow("collect submit weather.toml orders.toml sales.toml --wait")
+def test_the_commands_work(pages: list[Path], reader: GuideReader) -> None:
+    reader.run_until_success("collect token api > api.token")
+    reader.run_until_success("collect submit weather.toml orders.toml sales.toml --wait")
     for page in pages:
-        for line in commands(page):
-            if not re.match("|".join([*LAST, CONNECTORS]), line):
-                reader.follow(line)
-        reader.follow("collect config rollback 0")
-    for pattern in LAST:
-        for line in (line for page in pages for line in commands(page) if re.match(pattern, line)):
-            reader.follow(line)
+        for line in read_commands(page):
+            if not re.match("|".join([*FINAL_COMMANDS, CONNECTORS]), line):
+                reader.run_until_success(line)
+        reader.run_until_success("collect config rollback 0")
+    for pattern in FINAL_COMMANDS:
+        for line in (line for page in pages for line in read_commands(page) if re.match(pattern, line)):
+            reader.run_until_success(line)

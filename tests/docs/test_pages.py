@@ -17,23 +17,23 @@ import pytest
 
 from collect_node.plugin.options import OptionProblem
 from collect_node.schema.spec import TaskFile
-from node.cli.contexts import Contexts
-from node.config.config import load
+from node.cli.contexts import ContextsFile
+from node.config.config import load_config
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from plugins.option_decoding import OptionErrors, build_schema, decode_options
-from plugins.reference import tables
+from plugins.reference import describe_tables
 from plugins.registry import PluginInfo
-from tests.docs.blocks import DOCS, PLUGIN, TEXTS, TUTORIALS, blocks, examples
-from tests.ports import free_ports
-from tests.reference import PAGES, ROOT, generated, plugins_of
-from tests.servers import program
+from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, TUTORIALS, read_blocks, read_examples
+from tests.ports import reserve_ports
+from tests.reference import PAGES, ROOT, load_project_plugins, regenerate_page
+from tests.servers import find_program
 
 TOML = {
     f"{page.relative_to(ROOT)} {number}": text
-    for page in TEXTS
-    for number, (kind, text) in enumerate(examples(page), 1)
+    for page in ALL_PAGES
+    for number, (kind, text) in enumerate(read_examples(page), 1)
     if kind == "toml"
 }
 FILES = {path.name: path.read_text() for path in (ROOT / "examples").glob("*.toml")}
@@ -41,11 +41,11 @@ MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-
 FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
 """Some examples of single keys need these beside them."""
 
-ELSEWHERE = ("python3 -m venv",)
+SKIPPED_PREFIXES = ("python3 -m venv",)
 """Beginnings of lines that are not run here: `make install-test` runs them."""
-FASTER = {"every 1m": "every 1s"}
+SPEEDUPS = {"every 1m": "every 1s"}
 """What is changed so that the test need not wait."""
-END = "--- end of a block ---"
+BLOCK_END_MARKER = "--- end of a block ---"
 NEW_MAIL = '''
 
 def test_new_mail(tmp_path: Path) -> None:
@@ -77,7 +77,7 @@ sleep() {
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_the_reference_is_what_the_code_says(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
-    assert generated(text) == text, "run `make docs`"
+    assert regenerate_page(text) == text, "run `make docs`"
 
 
 @pytest.mark.parametrize("name", [*TOML, *FILES])
@@ -89,12 +89,12 @@ def test_an_example_is_accepted(name: str, tmp_path: Path, monkeypatch: pytest.M
     if "source" in table:
         check_task(table, folders={"default": str(ROOT)} if name in FILES else {})
     elif "contexts" in table:
-        msgspec.convert(table, Contexts)
+        msgspec.convert(table, ContextsFile)
     else:
         for file in ("api.token", "node.crt", "node.key"):
             (tmp_path / file).touch(mode=0o600)
         (tmp_path / "node.toml").write_text(text.replace("/srv/collect", str(tmp_path)))
-        load(tmp_path / "node.toml", {}, {})
+        load_config(tmp_path / "node.toml", {}, {})
 
 
 def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
@@ -107,14 +107,14 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         programs=frozenset({"airbyte-cdk", "orders", "tap-mysql", "target-csv"}),
     )
     try:
-        SpecChecker(plugins_of(ROOT, PLUGIN), facts).check_file(table)
+        SpecChecker(load_project_plugins(ROOT, PLUGIN), facts).check_file(table)
     except InvalidSpec as refused:
         pytest.fail("\n".join(f"{item.pointer}: {item.message} ({item.remedy})" for item in refused.items))
 
 
 def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
     """Its Python blocks are one module, with tests of its own."""
-    code = "\n\n".join(blocks(DOCS / "writing-plugins.md", "python"))
+    code = "\n\n".join(read_blocks(DOCS / "writing-plugins.md", "python"))
     (tmp_path / "test_guide.py").write_text(code + NEW_MAIL)
     command = [
         sys.executable,
@@ -138,21 +138,21 @@ def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
     assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("page", TEXTS, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", ALL_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_lead_somewhere(page: Path) -> None:
     for file, anchor in re.findall(r"\]\((?!http)([^)#]*)#?([^)]*)\)", page.read_text()):
         target = page.parent / file if file else page
         assert target.exists(), file
-        assert not anchor or anchor in _anchors(target), f"{file}#{anchor}"
+        assert not anchor or anchor in _read_anchors(target), f"{file}#{anchor}"
 
 
-@pytest.mark.parametrize("page", TEXTS, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize("page", ALL_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_each_row_of_a_table_is_one_line(page: Path) -> None:
     assert not re.findall(r"^\| .*[^|\n]$", page.read_text(), re.MULTILINE)
 
 
 def test_the_commands_that_sentences_name_exist() -> None:
-    text = " ".join("".join(page.read_text() for page in TEXTS).split())
+    text = " ".join("".join(page.read_text() for page in ALL_PAGES).split())
     parts = (DOCS / "commands.md").read_text().split("## ")[1:]
     helps = {part.partition("\n")[0]: part for part in parts}
     for line in re.findall(r"`(collect(?:-node)? [^`]+)`", text):
@@ -164,10 +164,10 @@ def test_the_commands_that_sentences_name_exist() -> None:
     assert set(" ".join(re.findall(r"`make ([a-z -]+)", text)).split()) <= set(targets)
 
 
-@pytest.mark.parametrize("info", plugins_of(ROOT).describe(), ids=lambda info: f"{info.kind} {info.name}")
+@pytest.mark.parametrize("info", load_project_plugins(ROOT).describe_all(), ids=lambda info: f"{info.kind} {info.name}")
 def test_a_plugin_accepts_the_examples_of_its_options(info: PluginInfo) -> None:
-    plugin: Any = plugins_of(ROOT).find(info.kind, info.name)
-    for pointer, table in _single_options(info.options):
+    plugin: Any = load_project_plugins(ROOT).find_plugin(info.kind, info.name)
+    for pointer, table in _iter_option_examples(info.options):
         problems: Sequence[OptionProblem] = ()
         try:
             decode_options(plugin.Options, FIELDS | table if info.name == "fields" else table)
@@ -178,7 +178,7 @@ def test_a_plugin_accepts_the_examples_of_its_options(info: PluginInfo) -> None:
 
 def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(PLUGIN)
-    for _, table in _single_options(build_schema(TaskFile)):
+    for _, table in _iter_option_examples(build_schema(TaskFile)):
         ((key, value),) = table.items()
         task: dict[str, Any] = {
             "source": {"plugin": "csv", "path": "in.csv"},
@@ -193,9 +193,9 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
         check_task(task | {key: MODES[key] | value if key in MODES else value}, {})
 
 
-def _single_options(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
+def _iter_option_examples(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
     """The JSON pointer of each option, and a table with only its example."""
-    for path, _, options in tables(shape, ""):
+    for path, _, options in describe_tables(shape, ""):
         head = f"[[{path}]]" if path.endswith("response_actions") else f"[{path}]" if path else ""
         for option in options:
             if option.example:
@@ -209,7 +209,7 @@ def test_the_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) <= 120
 
 
-def _anchors(page: Path) -> set[str]:
+def _read_anchors(page: Path) -> set[str]:
     """The anchors that GitHub gives to headings."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
@@ -231,49 +231,49 @@ def test_the_messages_that_are_explained_exist() -> None:
 @pytest.mark.slow
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one terminal, in a folder that has the examples."""
-    program("curl")
+    find_program("curl")
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
-    steps = [step for page in pages for step in examples(ROOT / page)]
-    port = free_ports(5)
+    steps = [step for page in pages for step in read_examples(ROOT / page)]
+    port = reserve_ports(5)
     for name, text in FILES.items():
         (tmp_path / "examples" / name).write_text(text.replace("8705", str(port + 4)))
-    script = "\n".join([PRELUDE, *(_script(*step) for step in steps), "wait"]).replace("8705", str(port + 4))
+    script = "\n".join([PRELUDE, *(_block_to_script(*step) for step in steps), "wait"]).replace("8705", str(port + 4))
     done = subprocess.run(
         ["timeout", "600", "bash", "-c", script],
         cwd=tmp_path,
-        env=_environment(tmp_path, port),
+        env=_make_environment(tmp_path, port),
         capture_output=True,
         text=True,
         check=False,
     )
-    outputs = iter(done.stdout.split(END))
+    outputs = iter(done.stdout.split(BLOCK_END_MARKER))
     for (kind, _), (following, text) in pairwise([*steps, ("", "")]):
         if kind == "sh":
             output = next(outputs)
-            expected = _lines(text) if following == "text" else set()
-            assert expected <= _lines(output), f"{output}\n{done.stderr}"
+            expected = _normalize_lines(text) if following == "text" else set()
+            assert expected <= _normalize_lines(output), f"{output}\n{done.stderr}"
             codes = set(re.findall(r"exit code (\d+)", output))
             assert codes == {"3" if "partial" in "".join(expected) else "0"}, f"{output}\n{done.stderr}"
 
 
-def _script(kind: str, text: str) -> str:
+def _block_to_script(kind: str, text: str) -> str:
     """A block as a part of a shell script. A task goes into the file that its first line names."""
-    for slow, fast in FASTER.items():
+    for slow, fast in SPEEDUPS.items():
         text = text.replace(slow, fast)
     if kind == "sh":
-        lines = [line for line in text.splitlines() if not line.startswith(ELSEWHERE)]
-        return "\n".join([*lines, 'echo "exit code $?"', f"echo '{END}'"])
+        lines = [line for line in text.splitlines() if not line.startswith(SKIPPED_PREFIXES)]
+        return "\n".join([*lines, 'echo "exit code $?"', f"echo '{BLOCK_END_MARKER}'"])
     if kind == "toml" and text.startswith("# "):
         return f"cat > {text.split()[1]} <<'END'\n{text}END"
     return ""
 
 
-def _lines(text: str) -> set[str]:
+def _normalize_lines(text: str) -> set[str]:
     """The lines without the width of their columns and the time of the day."""
     return {" ".join(re.sub(r"\S+\.\d+Z", "NOW", line).split()) for line in text.splitlines()}
 
 
-def _environment(folder: Path, port: int) -> dict[str, str]:
+def _make_environment(folder: Path, port: int) -> dict[str, str]:
     """So that `collect-node` without flags starts a node of this test."""
     plain = {name: value for name, value in os.environ.items() if not name.startswith(("COLLECT_", "XDG_"))}
     return plain | {

@@ -17,52 +17,44 @@ from node import service
 from node.api import request
 from node.api.route import get
 from node.execution.shared_rate import TenantResources
-from node.problems import refuse
+from node.problems import build_refusal
 from node.services import SERVICES
-from tests.docs.blocks import blocks
-from tests.node.running import RunningNode, ready
+from tests.docs.blocks import read_blocks
+from tests.node.running import RunningNode, wait_until_ready
 from tests.reference import ROOT
 
 
-def test_the_route() -> None:
-    example = blocks(ROOT / "docs" / "developing.md", "python")[0]
-    names: dict[str, Any] = {**vars(request), "get": get, "Note": dict}
-    exec(example, names)
-    (route,) = names["list_notes"].routes
-    assert {parameter.name for parameter in route.parameters} == {"topic", "tenant", "limit", "old"}
-
-
-async def test_the_metric_the_check_and_the_permit(tmp_path: Path) -> None:
-    _, metric, check = blocks(ROOT / "docs" / "developing.md", "python")
-    names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "refuse": refuse, "count": 7}
+async def test_the_metric_check_and_permit_examples_work_in_a_node(tmp_path: Path) -> None:
+    metric, check = read_blocks(ROOT / "docs" / "developing.md", "python")
+    names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "refuse": build_refusal, "count": 7}
     exec(f"def found():\n    {metric}\n{check}\n    async def metrics(self):\n        return found()", names)
     with closing(RunningNode(tmp_path, services=(*SERVICES, names["SmallTasks"]))) as node:
-        node.run(ready(node.app))
+        node.run(wait_until_ready(node.app))
         async with Client([node.url]) as client:
             source = {"plugin": "http", "url": "https://example.org/" + "long" * 250}
             with pytest.raises(ProblemError, match="may have 1000 bytes"):
                 await client.submit_task({"source": source, "sink": {"plugin": "discard"}})
             await client.request("PUT", "/v1/config/concurrency.geocoder", dict, body=encode({"value": {"max": 1}}))
-        assert "collect_open_files 7" in _metrics(node)
-        assert node.run(_permits_in_use(node)) == [1]
+        assert "collect_open_files 7" in _fetch_metrics(node)
+        assert node.run(_count_used_permits(node)) == [1]
 
 
-async def _permits_in_use(node: RunningNode) -> list[int]:
+async def _count_used_permits(node: RunningNode) -> list[int]:
     """While the example of docs/resources.md asks its target."""
-    resources = TenantResources(node.app.driver.rpc.call_here, "default")
+    resources = TenantResources(node.app.driver.rpc.call_local, "default")
     used: list[int] = []
 
     async def look_up(_: str) -> SimpleNamespace:
         used.extend(use["used"] for use in await resources.status() if use["name"] == "geocoder")
         return SimpleNamespace(status=200)
 
-    (code,) = blocks(ROOT / "docs" / "resources.md", "python")
+    (code,) = read_blocks(ROOT / "docs" / "resources.md", "python")
     names: dict[str, Any] = {"look_up": look_up, "address": "Rome"}
     exec(f"async def plugin(context):\n{textwrap.indent(code, '    ')}", names)
     await names["plugin"](SimpleNamespace(resources=resources, clock=time.time))
     return used
 
 
-def _metrics(node: RunningNode) -> str:
+def _fetch_metrics(node: RunningNode) -> str:
     with urlopen(Request(f"{node.url}/metrics", headers=node.headers)) as answer:
         return str(answer.read().decode())

@@ -7,10 +7,10 @@ name it here.
 import re
 from collections import Counter
 
-from tests.docs.blocks import DEPLOYING, GUIDES, TEXTS, blocks, commands, examples
+from tests.docs.blocks import ALL_PAGES, DEPLOY_README, GUIDES, read_blocks, read_commands, read_examples
 from tests.reference import ROOT
 
-OUTPUT = {"text", "console", "json"}
+OUTPUT_LANGUAGES = {"text", "console", "json"}
 """What a program prints."""
 BLOCKS = {
     ("cache.md", "promql"): 1,  # tests/node/services/metrics/test_prometheus.py
@@ -31,26 +31,26 @@ FILES = (
     r"plugin/.*",  # tests/plugins/test_example_package.py
     r".*(__pycache__/.*|cluster\.key)|deploy/work/.*",  # not in the repository
 )
-TYPED = "".join(text for page in TEXTS if page not in GUIDES for text in blocks(page, "sh"))
+TUTORIAL_COMMANDS = "".join(text for page in ALL_PAGES if page not in GUIDES for text in read_blocks(page, "sh"))
 
 
 def test_each_block_is_run() -> None:
-    kinds = [(page.name, kind) for page in TEXTS for kind, _ in examples(page)]
-    assert Counter(each for each in kinds if each[1] not in {"sh", "toml", *OUTPUT}) == BLOCKS
+    kinds = [(page.name, kind) for page in ALL_PAGES for kind, _ in read_examples(page)]
+    assert Counter(each for each in kinds if each[1] not in {"sh", "toml", *OUTPUT_LANGUAGES}) == BLOCKS
 
 
 def test_each_task_of_a_tutorial_is_submitted() -> None:
-    for text in (text for page in TEXTS if page not in GUIDES for text in blocks(page, "toml")):
-        assert f"collect submit {text.split()[1]}" in TYPED
+    for text in (text for page in ALL_PAGES if page not in GUIDES for text in read_blocks(page, "toml")):
+        assert f"collect submit {text.split()[1]}" in TUTORIAL_COMMANDS
 
 
 def test_each_way_to_deploy_is_tried() -> None:
     """By `make install-test` and `make deploy-test`."""
     tried = ("systemd", "Containers on one host", "Kubernetes")
-    assert commands(DEPLOYING) == [line for section in tried for line in commands(DEPLOYING, section)]
+    assert read_commands(DEPLOY_README) == [line for section in tried for line in read_commands(DEPLOY_README, section)]
 
 
 def test_each_file_is_run() -> None:
     folder = ROOT / "examples"
     for name in (str(path.relative_to(folder)) for path in folder.rglob("[!.]*") if path.is_file()):
-        assert f"collect submit examples/{name}" in TYPED or re.fullmatch("|".join(FILES), name), name
+        assert f"collect submit examples/{name}" in TUTORIAL_COMMANDS or re.fullmatch("|".join(FILES), name), name

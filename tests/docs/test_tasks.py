@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from node.app import App
-from node.config.config import load
+from node.app import NodeApp
+from node.config.config import load_config
 from tests.docs import shop
-from tests.docs.blocks import DOCS, GUIDES, PLUGIN, blocks, configurations
+from tests.docs.blocks import DOCS, GUIDES, PLUGIN, read_blocks, read_node_configs
 from tests.docs.tasks import (
     TASKS,
     WITH_CONNECTORS,
@@ -22,29 +22,29 @@ from tests.docs.tasks import (
     verify_finds_no_difference,
 )
 from tests.plugins.buckets import Files, bucket
-from tests.plugins.databases import Base, mysql, postgres
-from tests.plugins.queues import Queue
-from tests.plugins.test_example_package import wheel_of
+from tests.plugins.databases import ScratchDatabase, mysql, postgres
+from tests.plugins.queues import ScratchQueue
+from tests.plugins.test_example_package import build_wheel
 from tests.scenarios.mesh import Mesh
-from tests.servers import program
+from tests.servers import find_program
 
 __all__ = ["bucket", "mysql", "postgres"]
 
 pytestmark = pytest.mark.processes
 
-SERVED = [page for page in GUIDES if "://" in "".join(configurations(page))]
+PAGES_WITH_SERVERS = [page for page in GUIDES if "://" in "".join(read_node_configs(page))]
 """Their parts of node.toml name servers."""
 CERTIFICATE = "req -x509 -newkey ed25519 -nodes -subj /CN=node -keyout node.key -out node.crt"
 
 
 @pytest.mark.parametrize(
     "page",
-    [page for page in GUIDES if configurations(page) and page not in SERVED],
+    [page for page in GUIDES if read_node_configs(page) and page not in PAGES_WITH_SERVERS],
     ids=lambda page: page.stem,
 )
 def test_a_node_starts_with_each_configuration(page: Path, tmp_path: Path) -> None:
     """One after the other, with the same data directory."""
-    subprocess.run([program("openssl"), *CERTIFICATE.split()], cwd=tmp_path, check=True)
+    subprocess.run([find_program("openssl"), *CERTIFICATE.split()], cwd=tmp_path, check=True)
     for name in ("data.key", "new.key"):
         (tmp_path / name).touch(mode=0o600)
         (tmp_path / name).write_text(secrets.token_hex(32))
@@ -56,18 +56,18 @@ def test_a_node_starts_with_each_configuration(page: Path, tmp_path: Path) -> No
     }
 
     async def start() -> None:
-        app = App(load(tmp_path / "node.toml", {}, flags, cwd=tmp_path))
+        app = NodeApp(load_config(tmp_path / "node.toml", {}, flags, cwd=tmp_path))
         await app.start()
         await app.stop()
 
-    for text in configurations(page):
+    for text in read_node_configs(page):
         (tmp_path / "node.toml").write_text(re.sub("/srv/collect|/media/keys", str(tmp_path), text))
         asyncio.run(start())
 
 
-async def test_tasks_with_files_and_the_web(tmp_path: Path) -> None:
+async def test_the_example_tasks_for_files_and_the_web_collect_records(tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, "a")
-    with zipfile.ZipFile(wheel_of(PLUGIN, tmp_path)) as wheel:
+    with zipfile.ZipFile(build_wheel(PLUGIN, tmp_path)) as wheel:
         wheel.extractall(tmp_path / "packages")
     mesh.nodes[0].tree = tmp_path / "packages"
     with mesh.config.open("a") as config:
@@ -75,12 +75,12 @@ async def test_tasks_with_files_and_the_web(tmp_path: Path) -> None:
     await run_tasks(mesh, TASKS.keys() - WITH_SERVERS - WITH_CONNECTORS, {})
 
 
-async def test_tasks_with_servers(
+async def test_the_example_tasks_for_servers_collect_records(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     *,
-    mysql: Base,
-    postgres: Base,
+    mysql: ScratchDatabase,
+    postgres: ScratchDatabase,
     mongodb: str,
     redis: str,
     rabbitmq: str,
@@ -103,7 +103,7 @@ async def test_tasks_with_servers(
         "s3://": "s3://files/",
         "s3 = {": f's3 = {{ endpoint = "{bucket.url}",',
     }
-    mesh, reports = Mesh(tmp_path, "a"), Base(mysql.server)
+    mesh, reports = Mesh(tmp_path, "a"), ScratchDatabase(mysql.server)
     stores = {
         "mysql": reports.url,
         "mongodb": f"{mongodb}/docs-reports",
@@ -111,7 +111,7 @@ async def test_tasks_with_servers(
         "redis": f"{redis}/9",
         "s3": "s3://files/vault",
     }
-    parts = "".join(text for page in SERVED for text in configurations(page))
+    parts = "".join(text for page in PAGES_WITH_SERVERS for text in read_node_configs(page))
     mesh.config.write_text(mesh.config.read_text() + re.sub(r'(\w+)://[^"]+', lambda url: stores[url[1]], parts))
     for name, value in {
         "ENDPOINT_URL": bucket.url,
@@ -122,7 +122,7 @@ async def test_tasks_with_servers(
     try:
         await run_tasks(mesh, WITH_SERVERS, addresses, then=[verify_finds_no_difference, backup_drill_succeeds])
     finally:
-        async with Queue(rabbitmq).channel() as channel:
+        async with ScratchQueue(rabbitmq).open_channel() as channel:
             await channel.queue_delete("collect.tasks")  # another test declares it with other arguments
-    (query,) = blocks(DOCS / "stores.md", "sql")
-    assert {"name": "sql-1", "runs": 1, "records": 1} in reports.rows(query)
+    (query,) = read_blocks(DOCS / "stores.md", "sql")
+    assert {"name": "sql-1", "runs": 1, "records": 1} in reports.fetch_rows(query)

@@ -1,5 +1,6 @@
-"""Very many hostile updates through the acceptance path, in child processes that may die without taking the
-count along: `python -m tests.fuzz.campaign --updates 1000000 --seed 1`.
+"""Send many hostile updates through the acceptance path, in child processes so that a crash can be counted.
+
+Usage: `python -m tests.fuzz.campaign --updates 1000000 --seed 1`.
 """
 
 import argparse
@@ -12,50 +13,49 @@ import time
 from collections import Counter
 from dataclasses import dataclass, field
 
-from tests.fuzz.acceptance import Life
+from tests.fuzz.acceptance import LedgerTrial
 
-UPDATES = 40
-"""In one life of a ledger."""
+UPDATES_PER_TRIAL = 40
 LIVES = 250
-"""In one child: a death is then one of a hundred children, and says which seed it was."""
-THOROUGH = 20
-"""Every so many lives the content is hashed before and after each refusal."""
-MEMORY = 2 << 30
+"""Trials per child: few enough that a crashed child narrows down the seed."""
+THOROUGH_EVERY = 20
+"""Every so many trials, the content is hashed before and after each refusal."""
+MAX_CHILD_MEMORY = 2 << 30
 """Bytes of address space of a child; an allocation without bound ends it."""
 
 
 @dataclass
-class Found:
-    """slowest: seconds of CPU of the slowest life, per update. failures: seeds of lives that broke a property."""
+class CampaignResult:
+    """`slowest`: CPU seconds per update in the slowest trial. `failures`: seeds of trials that broke a property."""
 
     counts: Counter[str] = field(default_factory=Counter)
     failures: list[tuple[int, str]] = field(default_factory=list)
     slowest: float = 0.0
 
 
-def live(first: int, lives: int) -> Found:
-    """Runs in the child: lives with the seeds from `first` on."""
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY, MEMORY))
-    found = Found()
+def live(first: int, lives: int) -> CampaignResult:
+    """Run trials with consecutive seeds from `first`, in a child process."""
+    resource.setrlimit(resource.RLIMIT_AS, (MAX_CHILD_MEMORY, MAX_CHILD_MEMORY))
+    result = CampaignResult()
     for seed in range(first, first + lives):
         started = time.process_time()
         try:
-            Life(random.Random(seed), found.counts).run(UPDATES, thorough=seed % THOROUGH == 0)
+            LedgerTrial(random.Random(seed), result.counts).run(UPDATES_PER_TRIAL, thorough=seed % THOROUGH_EVERY == 0)
         except BaseException as error:  # a panic of the library is no Exception
             if isinstance(error, KeyboardInterrupt):
                 raise
-            found.failures.append((seed, f"{type(error).__name__}: {error}"))
-        found.slowest = max(found.slowest, (time.process_time() - started) / UPDATES)
-    return found
+            result.failures.append((seed, f"{type(error).__name__}: {error}"))
+        result.slowest = max(result.slowest, (time.process_time() - started) / UPDATES_PER_TRIAL)
+    return result
 
 
-def campaign(updates: int, seed: int, processes: int) -> tuple[Found, list[int]]:
-    """All findings joined, and the first seeds of the children that died."""
-    total, deaths = Found(), list[int]()
-    lives = -(-updates // UPDATES)
-    chunks = [(seed + at, min(LIVES, lives - at)) for at in range(0, lives, LIVES)]
+def run_campaign(updates: int, seed: int, processes: int) -> tuple[CampaignResult, list[int]]:
+    """Return the merged results, and the first seed of each child that crashed."""
+    total, deaths = CampaignResult(), list[int]()
+    trials = -(-updates // UPDATES_PER_TRIAL)
+    chunks = [(seed + at, min(LIVES, trials - at)) for at in range(0, trials, LIVES)]
     context = multiprocessing.get_context("fork")
-    for group in _groups(chunks, processes):
+    for group in _group_chunks(chunks, processes):
         children = []
         for first, count in group:
             receiver, sender = context.Pipe(duplex=False)
@@ -65,7 +65,7 @@ def campaign(updates: int, seed: int, processes: int) -> tuple[Found, list[int]]
             children.append((first, child, receiver))
         for first, child, receiver in children:
             try:
-                part: Found = receiver.recv()
+                part: CampaignResult = receiver.recv()
             except EOFError:
                 deaths.append(first)
             else:
@@ -76,7 +76,7 @@ def campaign(updates: int, seed: int, processes: int) -> tuple[Found, list[int]]
     return total, deaths
 
 
-def _groups(chunks: list[tuple[int, int]], size: int) -> list[tuple[tuple[int, int], ...]]:
+def _group_chunks(chunks: list[tuple[int, int]], size: int) -> list[tuple[tuple[int, int], ...]]:
     return [tuple(chunks[at : at + size]) for at in range(0, len(chunks), size)]
 
 
@@ -86,7 +86,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1)
     options = parser.parse_args()
-    total, deaths = campaign(options.updates, options.seed, options.processes)
+    total, deaths = run_campaign(options.updates, options.seed, options.processes)
     for reason, count in total.counts.most_common():
         print(f"{count:>9}  {reason}")
     updates = total.counts.total() - total.counts["folds, not updates"]

@@ -1,27 +1,27 @@
-"""Sound input for each target, and input drawn from it with a part spoilt."""
+"""Valid input for each fuzz target, and corrupted input derived from it."""
 
 import random
 
 import msgspec
 
-from gossip.member import State
+from gossip.member import MemberState
 from gossip.messages import Ack, Nack, Ping, PingRequest, Sync
 from node.config import config
 from node.core.protocol import messages
-from node.core.protocol.jobs import Bundle, Counts, Job, JobKey
-from node.membership.join_server import Hello, Refusal, Welcome
-from node.membership.roster_sync import Entries, Offer
-from node.security.roster import Entry
+from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
+from node.membership.join_server import Hello, JoinRefusal, Welcome
+from node.membership.roster_sync import EntryUpdate, RosterDigest
+from node.security.roster import RosterEntry
 from state import envelope
 from state.envelope import Envelope, SegmentId, Writer
 from tests.fuzz import facts
-from tests.fuzz.damage import mutate, warp, warped
-from tests.fuzz.updates import Aim, Hostile
+from tests.fuzz.damage import mutate_bytes, mutate_msgpack, mutate_value
+from tests.fuzz.updates import HostileUpdates, KnownClocks
 from tests.gossip.peers import ME, Peer
 
 _KEY = JobKey("t", "0-submit", "shard", "0")
 _JOB = Job(key=_KEY, tenant="t", spec=b"{}", token=(1, "a", 1), hints={"a": [1]}, letters=({"x": 1},))
-_ENTRY = Entry(public_key=b"a" * 40, name="n", gossip="h:1", bulk="[::1]:2", join="h:3")
+_ENTRY = RosterEntry(public_key=b"a" * 40, name="n", gossip="h:1", bulk="[::1]:2", join="h:3")
 _A = Peer("a")
 _SPEC = {
     "name": "n",
@@ -53,92 +53,92 @@ _OPTIONS = [
     {"path": "out", "compression": "gzip"},
 ]
 
-SOUND: dict[str, list[bytes]] = {
+VALID_INPUTS: dict[str, list[bytes]] = {
     "message": [
-        messages.encode(one)
-        for one in (
+        messages.encode_message(sample)
+        for sample in (
             messages.Envelopes([b"x"]),
-            messages.Stored([(1, "a.1", 2)]),
+            messages.StoredAck([(1, "a.1", 2)]),
             messages.Digest(b"x" * 16),
             messages.SlotDigests({1: b"12345678"}),
             messages.Heads({1: {"a.1": 2}}),
             messages.NodeFacts("n", {"r": (True, "f")}, {"a": "1"}, ["s"], {"l": "m"}, "h:1", "1.0", load={"x": 1.0}),
-            messages.Lease([_JOB]),
-            messages.LeaseBundle(Bundle(_JOB, {_KEY: b"{}"})),
-            messages.Succeeded([_KEY], Counts(1, 1), (1, "a", 1)),
-            messages.Revoke([_KEY], (1, "a", 1)),
+            messages.LeaseJobs([_JOB]),
+            messages.LeaseBundle(JobBundle(_JOB, {_KEY: b"{}"})),
+            messages.BundleSucceeded([_KEY], JobCounts(1, 1), (1, "a", 1)),
+            messages.RevokeJobs([_KEY], (1, "a", 1)),
             messages.Rates([(_KEY, 2.5)], (1, "a", 1)),
             messages.Reports([], (1, 1)),
-            messages.Holding([_KEY]),
+            messages.HeldJobs([_KEY]),
             messages.Handover([1]),
-            messages.Call(1, "list", {"a": [1]}),
-            messages.Answer(1, True, {"a": 1.5}),
+            messages.RpcRequest(1, "list", {"a": [1]}),
+            messages.RpcResponse(1, True, {"a": 1.5}),
         )
     ],
     "gossip": [
-        _A.packet(Ping(1, ME), Ack(2), Nack(3), PingRequest(4, ME, "b:1")),
-        _A.packet(_A.alive(), _A.suspect(), _A.dead(), _A.departed()),
-        _A.packet(Sync(True, [_A.record(), Peer("b").record(State.DEAD, 5)])),
+        _A.make_packet(Ping(1, ME), Ack(2), Nack(3), PingRequest(4, ME, "b:1")),
+        _A.make_packet(_A.make_alive(), _A.make_suspect(), _A.make_dead(), _A.make_departed()),
+        _A.make_packet(Sync(True, [_A.make_record(), Peer("b").make_record(MemberState.DEAD, 5)])),
     ],
-    "envelopes": [envelope.encode(Envelope(1, SegmentId(3, Writer("a.1"), 1), Writer("a.1"), 1, b"\0\0"))],
+    "envelopes": [envelope.encode_envelope(Envelope(1, SegmentId(3, Writer("a.1"), 1), Writer("a.1"), 1, b"\0\0"))],
     "hello": [
-        msgspec.msgpack.encode(one) for one in (Hello(1, _ENTRY), Welcome(1, _ENTRY, [_ENTRY]), Refusal("c", "m"))
+        msgspec.msgpack.encode(sample)
+        for sample in (Hello(1, _ENTRY), Welcome(1, _ENTRY, [_ENTRY]), JoinRefusal("c", "m"))
     ],
     "rosters": [
         msgspec.msgpack.encode((1, [_ENTRY])),
-        msgspec.msgpack.encode(Offer((b"12345678",) * 16)),
-        msgspec.msgpack.encode(Entries([_ENTRY], 3)),
+        msgspec.msgpack.encode(RosterDigest((b"12345678",) * 16)),
+        msgspec.msgpack.encode(EntryUpdate([_ENTRY], 3)),
     ],
     "spec": [msgspec.json.encode(_SPEC)],
     "amounts": [text.encode() for text in _AMOUNTS],
     "toml": [
-        config.example_text().encode(),
+        config.read_example_config().encode(),
         b'[node]\nname="n"\nweight=2\nlabels={a="b"}\n[roots.d]\npath="."\n[mesh]\nseeds=["h:1","[::1]"]\n',
     ],
-    "options": [msgspec.json.encode(one) for one in _OPTIONS],
+    "options": [msgspec.json.encode(sample) for sample in _OPTIONS],
 }
 
 
-def draw(target: str, rng: random.Random) -> bytes:
-    """One input for the target."""
+def draw_input(target: str, rng: random.Random) -> bytes:
     match target:
         case "update":
-            made = Hostile(rng).update(Aim(7, 0, 9, 1), b"e|a.1", b"value")
-            return mutate(rng, made) if rng.random() < 0.3 else made
+            hostile_update = HostileUpdates(rng).draw_update(KnownClocks(7, 0, 9, 1), b"e|a.1", b"value")
+            return mutate_bytes(rng, hostile_update) if rng.random() < 0.3 else hostile_update
         case "fact":
-            key, encoded = facts.fact(rng, Writer("a.1"))
+            key, encoded = facts.draw_fact(rng, Writer("a.1"))
             return key[:1].encode() + encoded
         case "acceptance":
             return rng.randbytes(rng.randrange(400))
-    sound = rng.choice(SOUND[target])
+    valid = rng.choice(VALID_INPUTS[target])
     if rng.random() < 0.4:
-        return mutate(rng, sound)
+        return mutate_bytes(rng, valid)
     match target:
         case "spec" | "options":
-            return _json(rng, sound)
+            return _corrupt_json(rng, valid)
         case "amounts":
-            return rng.choice((b"-", b"", b"1e", b"9" * 400)) + mutate(rng, sound)
+            return rng.choice((b"-", b"", b"1e", b"9" * 400)) + mutate_bytes(rng, valid)
         case "toml":
-            return _line(rng, sound)
+            return _corrupt_toml_line(rng, valid)
         case "message" | "gossip":
-            return sound[:1] + warped(rng, sound[1:])
-    return warped(rng, sound)
+            return valid[:1] + mutate_msgpack(rng, valid[1:])
+    return mutate_msgpack(rng, valid)
 
 
-def _json(rng: random.Random, sound: bytes) -> bytes:
-    found = warp(rng, msgspec.json.decode(sound))
+def _corrupt_json(rng: random.Random, valid: bytes) -> bytes:
+    corrupted = mutate_value(rng, msgspec.json.decode(valid))
     try:
-        return msgspec.json.encode(found)
+        return msgspec.json.encode(corrupted)
     except (TypeError, ValueError, RecursionError, msgspec.MsgspecError):
-        return mutate(rng, sound)
+        return mutate_bytes(rng, valid)
 
 
-def _line(rng: random.Random, sound: bytes) -> bytes:
-    """One key of the file with an odd value."""
-    lines = [line.lstrip(b"# ") for line in sound.splitlines()]
+def _corrupt_toml_line(rng: random.Random, valid: bytes) -> bytes:
+    """Return one key of the file with an unusual value."""
+    lines = [line.lstrip(b"# ") for line in valid.splitlines()]
     keys = [at for at, line in enumerate(lines) if b"=" in line]
     at = rng.choice(keys)
-    odd = (
+    bad_values = (
         b"-1",
         b"1e999",
         b"nan",
@@ -153,4 +153,4 @@ def _line(rng: random.Random, sound: bytes) -> bytes:
     )
     name = lines[at].partition(b"=")[0]
     section = next((line for line in reversed(lines[:at]) if line.startswith(b"[")), b"")
-    return section + b"\n" + name + b"= " + rng.choice(odd) + b"\n"
+    return section + b"\n" + name + b"= " + rng.choice(bad_values) + b"\n"

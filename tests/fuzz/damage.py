@@ -1,4 +1,4 @@
-"""Bytes and values that went wrong: mutations of sound ones, all drawn from one generator."""
+"""Corrupt valid bytes and values, with one seeded random generator."""
 
 import random
 from typing import Any
@@ -57,29 +57,29 @@ RAW = (
 )
 
 
-def mutate(rng: random.Random, data: bytes, times: int = 3) -> bytes:
+def mutate_bytes(rng: random.Random, data: bytes, times: int = 3) -> bytes:
     """Flips, deletions, insertions, copies of parts, interesting numbers, and an early end."""
-    found = bytearray(data)
+    mutated = bytearray(data)
     for _ in range(rng.randint(1, times)):
-        at = rng.randrange(len(found) + 1)
+        at = rng.randrange(len(mutated) + 1)
         match rng.randrange(6):
-            case 0 if found:
-                found[at % len(found)] ^= 1 << rng.randrange(8)
+            case 0 if mutated:
+                mutated[at % len(mutated)] ^= 1 << rng.randrange(8)
             case 1:
-                del found[at : at + rng.choice((1, 1, 2, 8))]
+                del mutated[at : at + rng.choice((1, 1, 2, 8))]
             case 2:
-                found[at:at] = rng.randbytes(rng.choice((1, 1, 2, 8)))
+                mutated[at:at] = rng.randbytes(rng.choice((1, 1, 2, 8)))
             case 3:
-                found[at:at] = found[at : at + rng.randint(1, 16)]
+                mutated[at:at] = mutated[at : at + rng.randint(1, 16)]
             case 4:
-                found[at : at + 1] = rng.choice((b"\xff" * 9, b"\x00", b"\x7f", b"\x80", b"\xff\xff\xff\xff\x0f"))
+                mutated[at : at + 1] = rng.choice((b"\xff" * 9, b"\x00", b"\x7f", b"\x80", b"\xff\xff\xff\xff\x0f"))
             case _:
-                del found[at:]
-    return bytes(found)
+                del mutated[at:]
+    return bytes(mutated)
 
 
-def value(rng: random.Random, depth: int = 2) -> Any:
-    """Any MessagePack value, odd ones more often."""
+def draw_value(rng: random.Random, depth: int = 2) -> Any:
+    """Return a random MessagePack value, with a bias towards edge cases."""
     match rng.randrange(9 if depth else 6):
         case 0:
             return rng.choice(NUMBERS)
@@ -94,37 +94,37 @@ def value(rng: random.Random, depth: int = 2) -> Any:
         case 5:
             return msgspec.Raw(rng.choice(RAW))
         case 6:
-            return [value(rng, depth - 1) for _ in range(rng.randrange(4))]
+            return [draw_value(rng, depth - 1) for _ in range(rng.randrange(4))]
         case 7:
-            return {rng.choice(TEXTS): value(rng, depth - 1) for _ in range(rng.randrange(3))}
+            return {rng.choice(TEXTS): draw_value(rng, depth - 1) for _ in range(rng.randrange(3))}
         case _:
-            return {rng.choice(NUMBERS): value(rng, depth - 1)}
+            return {rng.choice(NUMBERS): draw_value(rng, depth - 1)}
 
 
-def warp(rng: random.Random, sound: Any) -> Any:
+def mutate_value(rng: random.Random, valid: Any) -> Any:
     """The value with one part, at a random place, replaced, dropped, repeated or added."""
-    if isinstance(sound, list) and sound and rng.random() < 0.8:
-        found, at = list(sound), rng.randrange(len(sound))
+    if isinstance(valid, list) and valid and rng.random() < 0.8:
+        mutated, at = list(valid), rng.randrange(len(valid))
         match rng.randrange(8):
             case 0:
-                del found[at]
+                del mutated[at]
             case 1:
-                found.append(value(rng))
+                mutated.append(draw_value(rng))
             case 2:
-                found[at] = [found[at]] * rng.choice((2, 20))
+                mutated[at] = [mutated[at]] * rng.choice((2, 20))
             case _:
-                found[at] = warp(rng, found[at])
-        return found
-    if isinstance(sound, dict) and sound and rng.random() < 0.8:
-        key = rng.choice(list(sound))
-        return {**sound, key: warp(rng, sound[key])}
-    return value(rng)
+                mutated[at] = mutate_value(rng, mutated[at])
+        return mutated
+    if isinstance(valid, dict) and valid and rng.random() < 0.8:
+        key = rng.choice(list(valid))
+        return {**valid, key: mutate_value(rng, valid[key])}
+    return draw_value(rng)
 
 
-def warped(rng: random.Random, sound: bytes) -> bytes:
-    """MessagePack bytes of a value like the one in `sound`, with a part changed."""
+def mutate_msgpack(rng: random.Random, valid: bytes) -> bytes:
+    """Decode the MessagePack value in `valid`, change one part, and encode it again."""
     try:
-        decoded = msgspec.msgpack.decode(sound)
+        decoded = msgspec.msgpack.decode(valid)
     except (ValueError, TypeError, RecursionError):  # it was odd before
-        return mutate(rng, sound)
-    return msgspec.msgpack.encode(warp(rng, decoded))
+        return mutate_bytes(rng, valid)
+    return msgspec.msgpack.encode(mutate_value(rng, decoded))

@@ -8,18 +8,18 @@ from pyroaring import BitMap
 
 from state import facts as model
 from state.envelope import Writer
-from tests.fuzz.damage import TEXTS, mutate, value, warped
+from tests.fuzz.damage import TEXTS, draw_value, mutate_bytes, mutate_msgpack
 
 BATCHES = ("p", "q")
 ODD_PARTS = ("", "x", "-1", "9" * 30, "9" * 5000, "²", "1_0", " 1", "é", "\x00")
 
 
-def sound(rng: random.Random, kind: str) -> model.Fact:
+def draw_valid_fact(rng: random.Random, kind: str) -> model.Fact:
     """A fact of this kind as a node could have written it."""
     token = (rng.randint(1, 3), rng.choice("abc"), rng.randint(1, 2))
     state = rng.choice(("running", "failed", "succeeded", "cancelled", "partial", "odd"))
-    ended = model.Ended("0", token, state, at_ms=1)
-    letter = model.Letter("i", "0", "s", 1, "sink", "code", "reason", 1, None)
+    ended = model.EndedShard("0", token, state, at_ms=1)
+    letter = model.LetterFact("i", "0", "s", 1, "sink", "code", "reason", 1, None)
     arguments: dict[str, Any] = rng.choice(
         (
             {},
@@ -28,8 +28,8 @@ def sound(rng: random.Random, kind: str) -> model.Fact:
             {"retry": {"attempts": 1}},
             {"spec": b"{}", "generation": 1},
             {"origin": "0-submit"},
-            {"priority": value(rng)},
-            {"generation": value(rng), "spec": value(rng)},
+            {"priority": draw_value(rng)},
+            {"generation": draw_value(rng), "spec": draw_value(rng)},
         )
     )
     wish = rng.choice(
@@ -48,21 +48,21 @@ def sound(rng: random.Random, kind: str) -> model.Fact:
         )
     )
     facts: dict[str, model.Fact] = {
-        "b": model.Part("t", "k", 1, rng.choice((0, 2)), 4, [b"{}", b"{}"], "a"),
-        "o": model.Outcomes(1, [model.Group(state, BitMap([0, 1]).serialize())]),
+        "b": model.SubmitPart("t", "k", 1, rng.choice((0, 2)), 4, [b"{}", b"{}"], "a"),
+        "o": model.Outcomes(1, [model.OutcomeGroup(state, BitMap([0, 1]).serialize())]),
         "w": model.CommandFact(rng.randint(0, 3), wish, 1, [rng.randrange(3)], "u", arguments, rng.choice(("", "1-r"))),
         "r": model.RunFact(token, state, 1, 1, published=rng.random() < 0.5),
-        "p": model.Plan(token, [model.PlannedShard("0", covers=rng.choice((None, (0, 5))))]),
-        "q": model.Progress({"0": model.Live(token, "running")}),
-        "d": model.Finished([ended]),
-        "l": model.Letters([letter]),
-        "x": model.Cleared(["i"]),
+        "p": model.RunPlan(token, [model.PlannedShard("0", covers=rng.choice((None, (0, 5))))]),
+        "q": model.RunProgress({"0": model.ShardProgress(token, "running")}),
+        "d": model.FinishedShards([ended]),
+        "l": model.LetterList([letter]),
+        "x": model.ClearedLetters(["i"]),
         "e": model.StewardClaim(rng.randint(1, 9)),
     }
     return facts[kind]
 
 
-def key(rng: random.Random, kind: str, author: Writer) -> str:
+def draw_key(rng: random.Random, kind: str, author: Writer) -> str:
     batch, index, run = rng.choice(BATCHES), str(rng.randrange(3)), rng.choice(("0-submit", "1-r"))
     parts: dict[str, list[str]] = {
         "b": [batch, index, author],
@@ -76,43 +76,43 @@ def key(rng: random.Random, kind: str, author: Writer) -> str:
         "x": [batch, index, run, author, index],
         "e": [author],
     }
-    found = parts[kind]
+    key_parts = parts[kind]
     if rng.random() < 0.15:
-        found[rng.randrange(len(found))] = rng.choice(ODD_PARTS)
+        key_parts[rng.randrange(len(key_parts))] = rng.choice(ODD_PARTS)
     if rng.random() < 0.05:
-        found = found[: rng.randrange(len(found) + 1)]
-    return model.key_of(kind, *found)
+        key_parts = key_parts[: rng.randrange(len(key_parts) + 1)]
+    return model.make_key(kind, *key_parts)
 
 
-def fact(rng: random.Random, author: Writer) -> tuple[str, bytes]:
-    """A key and its value: sound, warped, mutated, or bytes of anything."""
+def draw_fact(rng: random.Random, author: Writer) -> tuple[str, bytes]:
+    """Return a key and its value, which may be valid, corrupted or arbitrary bytes."""
     kind = rng.choice("bowrpqdlxe")
-    return key(rng, kind, author), fact_of(rng, kind)
+    return draw_key(rng, kind, author), draw_encoded_fact(rng, kind)
 
 
-def fact_of(rng: random.Random, kind: str) -> bytes:
-    encoded = model.encode(sound(rng, kind)) if kind != "o" else _outcomes(rng)
+def draw_encoded_fact(rng: random.Random, kind: str) -> bytes:
+    encoded = model.encode_fact(draw_valid_fact(rng, kind)) if kind != "o" else _draw_outcomes(rng)
     match rng.randrange(8):
         case 0:
-            encoded = mutate(rng, encoded)
+            encoded = mutate_bytes(rng, encoded)
         case 1:
-            encoded = msgspec.msgpack.encode(value(rng))
+            encoded = msgspec.msgpack.encode(draw_value(rng))
         case 2:
             encoded = rng.choice(TEXTS).encode()
         case 3 | 4 | 5:
-            encoded = warped(rng, encoded)
+            encoded = mutate_msgpack(rng, encoded)
         case _:
             pass
     return encoded
 
 
-def _outcomes(rng: random.Random) -> bytes:
-    """The bitmaps are another library's: damaged ones, and ones that claim four billion tasks."""
+def _draw_outcomes(rng: random.Random) -> bytes:
+    """Return outcomes whose bitmap may be damaged, or claim four billion tasks. A third-party library parses it."""
     bits = BitMap(rng.sample(range(5), 2)).serialize()
     if rng.random() < 0.5:
         big = BitMap()
         big.add_range(rng.choice((0, 2**16, 2**31, 2**32 - 2**16)), 2**32)
         big.run_optimize()
         bits = rng.choice((bits, big.serialize(), BitMap(range(0, 20_000, 3)).serialize()))
-        bits = mutate(rng, bits) if rng.random() < 0.7 else bits
-    return model.encode(model.Outcomes(1, [model.Group("succeeded", bits)]))
+        bits = mutate_bytes(rng, bits) if rng.random() < 0.7 else bits
+    return model.encode_fact(model.Outcomes(1, [model.OutcomeGroup("succeeded", bits)]))

@@ -15,18 +15,18 @@ from pathlib import Path
 import atheris
 
 with atheris.instrument_imports(include=["collect_node", "gossip", "state", "node", "plugins"]):
-    from tests.fuzz.corpus import SOUND, draw
+    from tests.fuzz.corpus import VALID_INPUTS, draw_input
     from tests.fuzz.targets import TARGETS, Target
 
 SLOW = 0.05
 CORPUS = Path(".fuzz")
-MEMORY = 1024
+MAX_MEMORY_MIB = 1024
 """MiB that one process may use."""
-DRAWN = 200
+INITIAL_INPUTS = 200
 """Inputs drawn by structure that the corpus begins with."""
 
 
-class Timed:
+class TimedTarget:
     """The target, with the slowest input seen (seconds of CPU)."""
 
     def __init__(self, target: Target) -> None:
@@ -44,12 +44,14 @@ class Timed:
                 print(f"slow: {taken * 1000:.0f} ms for {len(data)} bytes: {data[:80].hex()}")
 
 
-def seeded(name: str) -> Path:
-    """The folder of the target's corpus, with its sound input in it."""
+def seed_corpus(name: str) -> Path:
+    """Write the target's initial inputs into its corpus folder, and return the folder."""
     folder = CORPUS / name
     folder.mkdir(parents=True, exist_ok=True)
     rng = random.Random(1)
-    for number, data in enumerate((*SOUND.get(name, ()), *(draw(name, rng) for _ in range(DRAWN)))):
+    for number, data in enumerate(
+        (*VALID_INPUTS.get(name, ()), *(draw_input(name, rng) for _ in range(INITIAL_INPUTS)))
+    ):
         (folder / f"seed-{number}").write_bytes(data)
     return folder
 
@@ -59,16 +61,16 @@ def main() -> None:
     parser.add_argument("target", choices=sorted(TARGETS))
     parser.add_argument("--seconds", type=int, default=60)
     options = parser.parse_args()
-    timed = Timed(TARGETS[options.target])
+    timed = TimedTarget(TARGETS[options.target])
     arguments = [
         sys.argv[0],
         f"-max_total_time={options.seconds}",
-        f"-rss_limit_mb={MEMORY}",
+        f"-rss_limit_mb={MAX_MEMORY_MIB}",
         "-timeout=10",
         "-print_final_stats=1",
         "-verbosity=0",
         f"-artifact_prefix={CORPUS}{os.sep}",
-        str(seeded(options.target)),
+        str(seed_corpus(options.target)),
     ]
     atheris.Setup(arguments, timed)
     atheris.Fuzz()

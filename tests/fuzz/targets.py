@@ -1,7 +1,7 @@
-"""What reads bytes from outside, each as a function of bytes that raises nothing.
+"""Fuzz targets: each wraps a decoder of untrusted bytes, and must not raise.
 
-A target calls the decoder and takes only the error that its docstring promises; anything else comes out and
-is a find. The hypothesis tests and the coverage-guided runs share them.
+A target catches only the error that the decoder documents. Any other error is a bug. The hypothesis tests and the
+coverage-guided runs share these targets.
 """
 
 import io
@@ -14,7 +14,7 @@ from typing import Any, Self
 import msgspec
 
 from gossip.codec import Packet
-from gossip.codec import unpack as gossip_unpack
+from gossip.codec import decode_packet as gossip_unpack
 from gossip.effects import Received, Tick
 from gossip.errors import Malformed as GossipMalformed
 from gossip.identity import NodeId
@@ -22,8 +22,8 @@ from node.config import config
 from node.config.sources import ConfigError
 from node.core.protocol import messages
 from node.membership import join_server as joining
-from node.membership.join_client import _read
-from node.membership.roster_sync import Exchange
+from node.membership.join_client import _decode_reply
+from node.membership.roster_sync import RosterExchange
 from node.security import join_tokens, roster
 from node.security.access_tokens import AccessTokens
 from node.spec import schedule, units
@@ -36,21 +36,21 @@ from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.source import SqlSource
 from state import envelope
 from state import facts as model
-from state.document import Document, Malformed, inspect
-from state.index import UNREADABLE
-from tests.fuzz.acceptance import Life
-from tests.gossip.peers import acquainted, machine
-from tests.node.fake_plugins import facts, registry
+from state.document import Document, MalformedUpdate, parse_update
+from state.index import DECODE_ERRORS
+from tests.fuzz.acceptance import LedgerTrial
+from tests.gossip.peers import add_peers, make_swim
+from tests.node.fake_plugins import make_spec_context, registry
 
 Target = Callable[[bytes], None]
 
 
 def message(data: bytes) -> None:
     try:
-        decoded = messages.decode(data)
+        decoded = messages.decode_message(data)
     except messages.BadMessage:
         return
-    assert isinstance(decoded, messages.Message)
+    assert isinstance(decoded, messages.ReplicaMessage)
 
 
 def gossip(data: bytes) -> None:
@@ -59,30 +59,30 @@ def gossip(data: bytes) -> None:
         assert isinstance(gossip_unpack(data), Packet)
     except GossipMalformed:
         pass
-    swim = machine()
-    acquainted(swim, "a", "b")
+    swim = make_swim()
+    add_peers(swim, "a", "b")
     swim.handle(Received(NodeId("a"), data), 1.0)
     swim.handle(Tick(), 60.0)
 
 
 def envelopes(data: bytes) -> None:
     try:
-        item = envelope.decode(data)
+        item = envelope.decode_envelope(data)
     except envelope.BadEnvelope:
         return
-    assert envelope.decode(envelope.encode(item)) == item
+    assert envelope.decode_envelope(envelope.encode_envelope(item)) == item
 
 
 def update(data: bytes) -> None:
     """The pre-pass and the document; what is taken can be encoded again."""
     document = Document(8)
     try:
-        shape = inspect(data)
-    except Malformed:
+        shape = parse_update(data)
+    except MalformedUpdate:
         shape = None
     try:
-        document.apply(data, author="a.1")
-    except Malformed:
+        document.apply_update(data, author="a.1")
+    except MalformedUpdate:
         assert len(document) == 0
         return
     assert shape is not None
@@ -92,18 +92,18 @@ def update(data: bytes) -> None:
 def fact(data: bytes) -> None:
     kind = chr(data[0]) if data else "?"
     try:
-        model.decode(f"{kind}|p|0|r|a.1", data[1:])
-    except UNREADABLE:
+        model.decode_fact(f"{kind}|p|0|r|a.1", data[1:])
+    except DECODE_ERRORS:
         return
 
 
 def acceptance(data: bytes) -> None:
     """The bytes choose what the hostile authors do."""
-    Life(_Chosen(data)).run(4)
+    LedgerTrial(_ScriptedRandom(data)).run(4)
 
 
-class _Chosen(random.Random):
-    """Chance drawn from given bytes, then zeros: so that a guided fuzzer steers each decision."""
+class _ScriptedRandom(random.Random):
+    """A random generator that reads from given bytes first, so that a guided fuzzer controls each decision."""
 
     def __new__(cls, data: bytes) -> Self:
         return super().__new__(cls)
@@ -125,18 +125,18 @@ class _Chosen(random.Random):
 def hello(data: bytes) -> None:
     """What a join server does with a body, and a newcomer with the answer."""
     try:
-        said = joining.decode_hello(data)
-        said.entry.check()
-    except (*joining.UNREADABLE, roster.BadRoster):
+        greeting = joining.decode_hello(data)
+        greeting.entry.validate()
+    except (*joining.DECODE_ERRORS, roster.BadRoster):
         pass
     try:
-        _read(data)
+        _decode_reply(data)
     except joining.JoinFailed:
         pass
 
 
 def rosters(data: bytes) -> None:
-    for read in (roster.decode, Exchange(roster.Roster(), commons=[AccessTokens()]).receive):
+    for read in (roster.decode_roster, RosterExchange(roster.Roster(), shared_records=[AccessTokens()]).handle_message):
         try:
             read(data)
         except roster.BadRoster:
@@ -149,7 +149,7 @@ def rosters(data: bytes) -> None:
 
 def spec(data: bytes) -> None:
     """A task's specification: canonical bytes that decode, or errors that each name where."""
-    checker = SpecChecker(registry(), facts())
+    checker = SpecChecker(registry(), make_spec_context())
     try:
         checked = checker.check_line(data)
     except InvalidSpec as error:
@@ -163,8 +163,8 @@ def spec(data: bytes) -> None:
 def amounts(data: bytes) -> None:
     """Durations, sizes, rates, schedules and time zones as text or number."""
     text: Any = data.decode("utf-8", "surrogateescape")
-    calls: list[Callable[[Any], Any]] = [units.duration, units.size, units.rate]
-    texts: list[Callable[[Any], Any]] = [*calls, schedule.zone, schedule.check_schedule]
+    calls: list[Callable[[Any], Any]] = [units.parse_duration, units.parse_size, units.parse_rate]
+    texts: list[Callable[[Any], Any]] = [*calls, schedule.load_timezone, schedule.check_schedule]
     for call in texts:
         try:
             call(text)
@@ -189,7 +189,7 @@ def toml(data: bytes) -> None:
         text = data.decode("utf-8", "replace").replace("\x00", "")
         for file, environ in ((path, {}), (None, {"COLLECT_NODE__NAME": text, "COLLECT_MESH__SEEDS": text})):
             try:
-                config.load(file, environ, {}, cwd=Path(folder))
+                config.load_config(file, environ, {}, cwd=Path(folder))
             except ConfigError as error:
                 assert error.items
                 assert all(item.where and item.message for item in error.items)

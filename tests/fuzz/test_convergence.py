@@ -1,4 +1,4 @@
-"""I10, I11 as a state machine: ledgers that hear of each other in any order, twice, or not at all for long."""
+"""I10, I11 as a state machine: ledgers get each other's updates in any order, twice, or very late."""
 
 import itertools
 import random
@@ -16,11 +16,11 @@ from hypothesis.stateful import (
 
 from state import envelope as envelopes
 from state.envelope import Envelope, Writer
-from state.ledger import Gap, Ledger
+from state.ledger import Ledger, SequenceGap
 from state.replication import antientropy
-from tests.state.test_ledger import World, meaning
+from tests.state.test_ledger import RandomWriters, describe_ledger
 
-WHICH = st.integers(0, 4)
+REPLICA_INDEXES = st.integers(0, 4)
 
 
 class Replica:
@@ -29,29 +29,29 @@ class Replica:
     def __init__(self, name: str, ids: "itertools.count[int]") -> None:
         self.name, self.boot, self.log = name, 1, list[Envelope]()
         self._ids = ids
-        self.ledger = self.empty()
+        self.ledger = self.new_ledger()
         self.inbox: list[bytes] = []
 
-    def empty(self) -> Ledger:
+    def new_ledger(self) -> Ledger:
         return Ledger(3, lambda: next(self._ids))
 
     @property
     def author(self) -> Writer:
         return Writer(f"{self.name}.{self.boot}")
 
-    def take(self, item: Envelope) -> None:
+    def receive_envelope(self, item: Envelope) -> None:
         try:
-            if self.ledger.apply(item) is not None:
+            if self.ledger.apply_envelope(item) is not None:
                 self.log.append(item)
-        except Gap as gap:
+        except SequenceGap as gap:
             assert item.seq > gap.expected
 
     def restart(self) -> None:
         self.boot += 1
         self.inbox.clear()
-        self.ledger = self.empty()
+        self.ledger = self.new_ledger()
         for item in self.log:
-            assert self.ledger.apply(item) is not None, "the log holds an envelope twice"
+            assert self.ledger.apply_envelope(item) is not None, "the log holds an envelope twice"
 
 
 class Convergence(RuleBasedStateMachine):
@@ -60,64 +60,64 @@ class Convergence(RuleBasedStateMachine):
     @initialize(count=st.integers(3, 5), seed=st.integers(0, 2**32))
     def begin(self, count: int, seed: int) -> None:
         ids = itertools.count(1)
-        self.world = World(seed)
+        self.world = RandomWriters(seed)
         self.rng = random.Random(seed)
         self.replicas = [Replica(chr(ord("a") + number), ids) for number in range(count)]
 
-    def pick(self, which: int) -> Replica:
+    def pick_replica(self, which: int) -> Replica:
         return self.replicas[which % len(self.replicas)]
 
-    @rule(which=WHICH, facts=st.integers(1, 4), lost=st.sets(WHICH, max_size=4))
+    @rule(which=REPLICA_INDEXES, facts=st.integers(1, 4), lost=st.sets(REPLICA_INDEXES, max_size=4))
     def write(self, which: int, facts: int, lost: set[int]) -> None:
         """Durable here, then sent to everybody; some never get it."""
-        writer = self.pick(which)
-        produced, _ = writer.ledger.write(writer.author, [self.world.fact(writer.author) for _ in range(facts)])
+        writer = self.pick_replica(which)
+        produced, _ = writer.ledger.write(writer.author, [self.world.draw_fact(writer.author) for _ in range(facts)])
         writer.log += produced
         for number, other in enumerate(self.replicas):
             if other is not writer and number not in lost:
-                other.inbox += [envelopes.encode(item) for item in produced]
+                other.inbox += [envelopes.encode_envelope(item) for item in produced]
 
-    @rule(which=WHICH, twice=st.booleans())
+    @rule(which=REPLICA_INDEXES, twice=st.booleans())
     def deliver(self, which: int, twice: bool) -> None:
         """One of the envelopes under way, any of them; perhaps it comes again."""
-        replica = self.pick(which)
+        replica = self.pick_replica(which)
         if replica.inbox:
             at = self.rng.randrange(len(replica.inbox))
             data = replica.inbox[at] if twice else replica.inbox.pop(at)
-            replica.take(envelopes.decode(data))
+            replica.receive_envelope(envelopes.decode_envelope(data))
 
-    @rule(which=WHICH)
+    @rule(which=REPLICA_INDEXES)
     def lose(self, which: int) -> None:
-        self.pick(which).inbox.clear()
+        self.pick_replica(which).inbox.clear()
 
-    @rule(which=WHICH)
+    @rule(which=REPLICA_INDEXES)
     def restart(self, which: int) -> None:
-        replica = self.pick(which)
-        before = meaning(replica.ledger)
+        replica = self.pick_replica(which)
+        before = describe_ledger(replica.ledger)
         replica.restart()
-        assert meaning(replica.ledger) == before, "I11: the log gives another content"
+        assert describe_ledger(replica.ledger) == before, "I11: the log gives another content"
 
-    @rule(source=WHICH, receiver=WHICH)
+    @rule(source=REPLICA_INDEXES, receiver=REPLICA_INDEXES)
     def resync(self, source: int, receiver: int) -> None:
-        self.bring(self.pick(source), self.pick(receiver))
+        self.send_missing(self.pick_replica(source), self.pick_replica(receiver))
 
     @staticmethod
-    def bring(source: Replica, target: Replica) -> None:
+    def send_missing(source: Replica, target: Replica) -> None:
         """What `sync` says is missing, from the log, verbatim, in the author's order."""
-        for author, first, last in antientropy.missing(source.ledger.heads, target.ledger.heads):
-            held = {item.seq: item for item in source.log if item.author == author}
+        for author, first, last in antientropy.find_missing_ranges(source.ledger.heads, target.ledger.heads):
+            by_seq = {item.seq: item for item in source.log if item.author == author}
             for seq in range(first, last + 1):
-                target.take(envelopes.decode(envelopes.encode(held[seq])))
+                target.receive_envelope(envelopes.decode_envelope(envelopes.encode_envelope(by_seq[seq])))
 
     @rule()
     def heal(self) -> None:
         """Everybody tells everybody, and all are one (I10)."""
         for source, target in itertools.permutations(self.replicas, 2):
-            self.bring(source, target)
+            self.send_missing(source, target)
         for source, target in itertools.permutations(self.replicas, 2):
-            self.bring(source, target)
-        first, *others = [meaning(one.ledger) for one in self.replicas]
-        assert all(one == first for one in others), "I10: replicas differ"
+            self.send_missing(source, target)
+        first, *others = [describe_ledger(replica.ledger) for replica in self.replicas]
+        assert all(replica == first for replica in others), "I10: replicas differ"
 
     @invariant()
     @precondition(lambda self: hasattr(self, "replicas"))

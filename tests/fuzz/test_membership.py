@@ -1,7 +1,7 @@
-"""The membership machine against a reference: what it believes after each claim is the larger of two.
+"""Compare the membership state machine with a reference model: after each claim, it holds the larger belief.
 
-I14: (incarnation, state) of another never moves backwards, but where it speaks itself in an earlier life than others
-told of; and nobody but the subject raises an incarnation.
+I14: a member's (incarnation, state) never moves backwards, unless the member itself speaks from an earlier boot than
+others reported. Only the member itself raises its incarnation.
 """
 
 import contextlib
@@ -11,33 +11,35 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
-from gossip.codec import unpack
+from gossip.codec import decode_packet
 from gossip.effects import Contact, Effect, Forget, Lagged, Leave, Received, SetAddress, SetMeta, Tick
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
-from gossip.member import MAX_JUMP, RANK, State, encode_meta, first_incarnation
-from gossip.messages import Ack, Alive, Dead, Departed, Nack, Ping, PingRequest, Record, Suspect, Sync
-from tests.fuzz.damage import mutate
-from tests.gossip.peers import ME, Peer, machine, meta
+from gossip.member import MAX_INCARNATION_JUMP, RANK, MemberState, encode_meta, first_incarnation
+from gossip.messages import Ack, Alive, Dead, Departed, MemberRecord, Nack, Ping, PingRequest, Suspect, Sync
+from tests.fuzz.damage import mutate_bytes
+from tests.gossip.peers import ME, Peer, make_meta, make_swim
 
 NAMES = st.sampled_from(["a", "b", "c", "d"])
 BOOTS = st.integers(1, 3)
-STEPS = st.sampled_from([0, 1, 2, 5, MAX_JUMP, MAX_JUMP + 7])
+STEPS = st.sampled_from([0, 1, 2, 5, MAX_INCARNATION_JUMP, MAX_INCARNATION_JUMP + 7])
 ANY = st.one_of(NAMES, st.just(str(ME)))
 Belief = tuple[int, int, int]
 """Boot, incarnation, rank."""
 
 
-def told(known: Belief | None, boot: int, incarnation: int, state: State, *, itself: bool = False) -> Belief | None:
-    """The reference: what is believed after one claim of gossip. `itself`: by its subject."""
+def expected_belief(
+    known: Belief | None, boot: int, incarnation: int, state: MemberState, *, itself: bool = False
+) -> Belief | None:
+    """Return what the reference model believes after one claim. `itself`: the claim comes from its subject."""
     claim = (boot, incarnation, RANK[state])
     lives_differ = known is None or known[0] != boot
-    if not lives_differ and known is not None and incarnation - known[1] > MAX_JUMP:
+    if not lives_differ and known is not None and incarnation - known[1] > MAX_INCARNATION_JUMP:
         return known
-    if state is State.ALIVE:
+    if state is MemberState.ALIVE:
         if incarnation >> 32 != boot:
             return known
-        if known is not None and known[2] <= RANK[State.SUSPECT] and boot > known[0] and not itself:
+        if known is not None and known[2] <= RANK[MemberState.SUSPECT] and boot > known[0] and not itself:
             return known  # a later life of who lives here
         return claim if known is None or incarnation > known[1] else known
     if lives_differ or known is None:
@@ -49,7 +51,7 @@ class Membership(RuleBasedStateMachine):
     @initialize(seed=st.integers(0, 2**32))
     def begin(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.swim = machine(seed=seed, boot=2)
+        self.swim = make_swim(seed=seed, boot=2)
         self.now = 0.0
         self.raised = dict.fromkeys("abcd", -1)
         self.forgotten: set[str] = set()
@@ -58,90 +60,92 @@ class Membership(RuleBasedStateMachine):
         self.own = self.swim.members[ME].incarnation
         self.gone = False
 
-    def belief(self, name: str) -> Belief | None:
+    def get_belief(self, name: str) -> Belief | None:
         member = self.swim.members.get(NodeId(name))
         return None if member is None else (member.boot, member.incarnation, RANK[member.state])
 
-    def handle(self, event: object, *, speaker: str = "") -> list[Effect]:
+    def handle_event(self, event: object, *, speaker: str = "") -> list[Effect]:
         """Nothing raises; each belief stays or grows, but that in the life of the `speaker`; only our own events raise
         our incarnation.
         """
-        before = {name: self.belief(name) for name in "abcd" if name != speaker}
+        before = {name: self.get_belief(name) for name in "abcd" if name != speaker}
         self.now += self.rng.random() * 0.3
         effects = self.swim.handle(event, self.now)  # type: ignore[arg-type]  # the rules make events only
         for name, old in before.items():
-            new = self.belief(name)
+            new = self.get_belief(name)
             if old is not None and new is not None:
                 assert new[1:] >= old[1:], f"I14: {name} from {old} to {new}"
         for name in "abcd":
-            if (new := self.belief(name)) is not None:
+            if (new := self.get_belief(name)) is not None:
                 assert new[1] <= self.raised[name], f"I14: {name} at {new[1]}, said was {self.raised[name]}"
         own = self.swim.members[ME].incarnation
         assert own >= self.own
         self.own = own
         return effects
 
-    def say(self, sender: str, *messages: object) -> list[Effect]:
+    def send_messages(self, sender: str, *messages: object) -> list[Effect]:
         # The sender speaks under an incarnation that nobody holds, so that its packet head says nothing.
-        packet = Peer(sender, boot=9).packet(*messages)  # type: ignore[arg-type]
-        return self.handle(Received(NodeId(sender), packet))
+        packet = Peer(sender, boot=9).make_packet(*messages)  # type: ignore[arg-type]
+        return self.handle_event(Received(NodeId(sender), packet))
 
-    @rule(sender=NAMES, name=NAMES, boot=BOOTS, step=STEPS, state=st.sampled_from(State), odd=st.booleans())
-    def claim(self, sender: str, name: str, boot: int, step: int, state: State, odd: bool) -> None:
+    @rule(sender=NAMES, name=NAMES, boot=BOOTS, step=STEPS, state=st.sampled_from(MemberState), odd=st.booleans())
+    def claim(self, sender: str, name: str, boot: int, step: int, state: MemberState, odd: bool) -> None:
         incarnation = first_incarnation(Boot(boot)) + step + ((1 << 32) if odd and step == 5 else 0)
         self.raised[name] = max(self.raised[name], incarnation)
-        before = self.belief(name)
+        before = self.get_belief(name)
         match state:
-            case State.ALIVE:
-                message: object = Alive(NodeId(name), Boot(boot), incarnation, f"{name}:1", encode_meta(meta(name)))
-            case State.SUSPECT:
+            case MemberState.ALIVE:
+                message: object = Alive(
+                    NodeId(name), Boot(boot), incarnation, f"{name}:1", encode_meta(make_meta(name))
+                )
+            case MemberState.SUSPECT:
                 message = Suspect(NodeId(name), Boot(boot), incarnation, NodeId(sender))
-            case State.DEAD:
+            case MemberState.DEAD:
                 message = Dead(NodeId(name), Boot(boot), incarnation)
             case _:
                 message = Departed(NodeId(name), Boot(boot), incarnation)
-        self.say(sender, message)
+        self.send_messages(sender, message)
         heard = not (self.gone or {sender, name} & self.forgotten)
-        found = self.belief(name)
-        if heard and state is State.DEAD:  # one member's word alone buries nobody: taken as a suspicion at first
-            suspected = told(before, boot, incarnation, State.SUSPECT)
-            assert found in (before, suspected, told(before, boot, incarnation, state))
-        elif heard and state is State.LEFT and sender != name:  # nor does it send anyone away
+        after = self.get_belief(name)
+        if heard and state is MemberState.DEAD:  # one member's word alone buries nobody: taken as a suspicion at first
+            suspected = expected_belief(before, boot, incarnation, MemberState.SUSPECT)
+            assert after in (before, suspected, expected_belief(before, boot, incarnation, state))
+        elif heard and state is MemberState.LEFT and sender != name:  # nor does it send anyone away
             again = name in self.parted
             self.parted.add(name)
-            assert found == before or (
-                (again or (before is not None and before[2] == RANK[State.DEAD]))
-                and found == told(before, boot, incarnation, state)
+            assert after == before or (
+                (again or (before is not None and before[2] == RANK[MemberState.DEAD]))
+                and after == expected_belief(before, boot, incarnation, state)
             )
         else:
-            expected = told(before, boot, incarnation, state, itself=sender == name)
-            assert found == (expected if heard else before)
+            expected = expected_belief(before, boot, incarnation, state, itself=sender == name)
+            assert after == (expected if heard else before)
 
-    @rule(sender=NAMES, about=st.lists(st.tuples(ANY, BOOTS, STEPS, st.sampled_from(State)), max_size=4))
-    def sync(self, sender: str, about: list[tuple[str, int, int, State]]) -> None:
+    @rule(sender=NAMES, about=st.lists(st.tuples(ANY, BOOTS, STEPS, st.sampled_from(MemberState)), max_size=4))
+    def sync(self, sender: str, about: list[tuple[str, int, int, MemberState]]) -> None:
         records = []
         for name, boot, step, state in about:
-            records.append(Peer(name, boot=boot, step=step).record(state, self.rng.randrange(100)))
+            records.append(Peer(name, boot=boot, step=step).make_record(state, self.rng.randrange(100)))
             if name in self.raised:
                 self.raised[name] = max(self.raised[name], records[-1].incarnation)
-        self.say(sender, Sync(self.rng.random() < 0.5, records))
+        self.send_messages(sender, Sync(self.rng.random() < 0.5, records))
 
-    @rule(sender=NAMES, boot=BOOTS, step=STEPS, kind=st.sampled_from([Suspect, Dead, Departed, Alive, Record]))
+    @rule(sender=NAMES, boot=BOOTS, step=STEPS, kind=st.sampled_from([Suspect, Dead, Departed, Alive, MemberRecord]))
     def accuse(self, sender: str, boot: int, step: int, kind: type) -> None:
         """Claims about the machine itself; only it answers by raising, and not beyond reason."""
         incarnation, before = first_incarnation(Boot(boot)) + step, self.own
         if kind is Suspect:
-            self.say(sender, Suspect(ME, Boot(boot), incarnation, NodeId(sender)))
-        elif kind in (Alive, Record):
-            self.say(sender, Peer("me", boot=boot, step=step, address="elsewhere:1").alive())
+            self.send_messages(sender, Suspect(ME, Boot(boot), incarnation, NodeId(sender)))
+        elif kind in (Alive, MemberRecord):
+            self.send_messages(sender, Peer("me", boot=boot, step=step, address="elsewhere:1").make_alive())
         else:
-            self.say(sender, kind(ME, Boot(boot), incarnation))
-        assert self.own - before <= MAX_JUMP + 1
+            self.send_messages(sender, kind(ME, Boot(boot), incarnation))
+        assert self.own - before <= MAX_INCARNATION_JUMP + 1
         assert self.own >> 32 == 2, "another's claim took us out of our own life"
 
     @rule(sender=NAMES, whom=ANY, sequence=st.integers(0, 5))
     def probe(self, sender: str, whom: str, sequence: int) -> None:
-        self.say(
+        self.send_messages(
             sender,
             Ping(sequence, NodeId(whom)),
             Ack(sequence),
@@ -151,47 +155,47 @@ class Membership(RuleBasedStateMachine):
 
     @rule(sender=st.sampled_from(["a", "b", "stranger", "me"]))
     def junk(self, sender: str) -> None:
-        sound = Peer("zz", boot=1).packet(Peer("zz").alive(), Peer("zz").suspect(), Ack(1))
-        damaged = mutate(self.rng, sound)
+        sound = Peer("zz", boot=1).make_packet(Peer("zz").make_alive(), Peer("zz").make_suspect(), Ack(1))
+        damaged = mutate_bytes(self.rng, sound)
         with contextlib.suppress(Malformed):
-            self.raised[sender] = max(self.raised.get(sender, -1), unpack(damaged).incarnation)
-        self.handle(Received(NodeId(sender), damaged), speaker=sender)
+            self.raised[sender] = max(self.raised.get(sender, -1), decode_packet(damaged).incarnation)
+        self.handle_event(Received(NodeId(sender), damaged), speaker=sender)
 
     @rule(seconds=st.sampled_from([0.05, 0.5, 1.0, 10.0, 100.0, 90_000.0]))
     def wait(self, seconds: float) -> None:
         end = self.now + seconds
         for _ in range(30):
-            due = self.swim.due()
+            due = self.swim.next_deadline()
             if due is None or due > end:
                 break
             self.now = max(self.now, due)
-            self.handle(Tick())
+            self.handle_event(Tick())
         self.now = end
 
     @rule(seconds=st.floats(0, 20))
     def lag(self, seconds: float) -> None:
-        self.handle(Lagged(seconds))
+        self.handle_event(Lagged(seconds))
 
     @rule(weight=st.integers(1, 3), address=st.sampled_from(["me:1", "me:2"]))
     def change(self, weight: int, address: str) -> None:
-        self.handle(SetMeta(meta("me", weight=float(weight))))
-        self.handle(SetAddress(address))
+        self.handle_event(SetMeta(make_meta("me", weight=float(weight))))
+        self.handle_event(SetAddress(address))
 
     @rule(name=st.sampled_from(["a", "e", "me"]))
     def contact(self, name: str) -> None:
-        self.handle(Contact(NodeId(name), f"{name}:1"))
+        self.handle_event(Contact(NodeId(name), f"{name}:1"))
 
     @rule(name=st.sampled_from(["d", "me", "unknown"]), really=st.integers(0, 9))
     def forget(self, name: str, really: int) -> None:
         if really == 0:
-            self.handle(Forget(NodeId(name)))
+            self.handle_event(Forget(NodeId(name)))
             if name != "me" and not self.gone:
                 self.forgotten.add(name)
 
     @rule(really=st.integers(0, 19))
     def leave(self, really: int) -> None:
         if really == 0:
-            self.handle(Leave())
+            self.handle_event(Leave())
             self.gone = self.swim._left
 
     @invariant()
@@ -199,7 +203,9 @@ class Membership(RuleBasedStateMachine):
         if hasattr(self, "swim"):
             self.gone = self.gone or self.swim._left
             table = self.swim._core.table
-            assert table.live == sum(one.state in (State.ALIVE, State.SUSPECT) for one in table.members.values())
+            assert table.live_count == sum(
+                member.state in (MemberState.ALIVE, MemberState.SUSPECT) for member in table.members.values()
+            )
 
 
 def test_the_machine_follows_the_reference_order() -> None:

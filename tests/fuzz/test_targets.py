@@ -1,4 +1,4 @@
-"""Each decoder and parser with input made to hurt; a short form of `make fuzz`, the same each time."""
+"""Feed hostile input to each decoder and parser: a short, deterministic version of `make fuzz`."""
 
 import random
 
@@ -6,35 +6,35 @@ import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
-from gossip.codec import unpack
+from gossip.codec import decode_packet
 from node.core.protocol import messages
 from node.spec.check import SpecChecker
 from state import envelope
-from tests.fuzz.corpus import SOUND, draw
+from tests.fuzz.corpus import VALID_INPUTS, draw_input
 from tests.fuzz.targets import TARGETS
-from tests.node.fake_plugins import facts, registry
+from tests.node.fake_plugins import make_spec_context, registry
 
 COSTLY = {"acceptance": 20, "toml": 60}
 
 
-def test_the_sound_input_is_sound() -> None:
+def test_the_valid_inputs_decode() -> None:
     """Else nothing beyond the first check would ever be reached."""
-    for data in SOUND["message"]:
-        assert messages.encode(messages.decode(data)) == data
-    for data in SOUND["gossip"]:
-        assert unpack(data).messages
-    for data in SOUND["envelopes"]:
-        assert envelope.decode(data).seq == 1
-    checker = SpecChecker(registry(), facts())
-    for data in SOUND["spec"]:
+    for data in VALID_INPUTS["message"]:
+        assert messages.encode_message(messages.decode_message(data)) == data
+    for data in VALID_INPUTS["gossip"]:
+        assert decode_packet(data).messages
+    for data in VALID_INPUTS["envelopes"]:
+        assert envelope.decode_envelope(data).seq == 1
+    checker = SpecChecker(registry(), make_spec_context())
+    for data in VALID_INPUTS["spec"]:
         assert checker.check_line(data).data
 
 
 @pytest.mark.parametrize("name", sorted(TARGETS))
-def test_nothing_but_the_documented_error(name: str) -> None:
+def test_a_target_raises_only_its_documented_error(name: str) -> None:
     rng, target = random.Random(name), TARGETS[name]
     for _ in range(COSTLY.get(name, 400)):
-        data = draw(name, rng)
+        data = draw_input(name, rng)
         try:
             target(data)
         except BaseException as error:
@@ -45,7 +45,7 @@ def test_nothing_but_the_documented_error(name: str) -> None:
 @seed(1)
 @settings(max_examples=60, deadline=None, database=None, derandomize=False)
 @given(data=st.binary(max_size=120))
-def test_any_bytes(name: str, data: bytes) -> None:
+def test_a_target_survives_arbitrary_bytes(name: str, data: bytes) -> None:
     TARGETS[name](data)
 
 
@@ -59,5 +59,5 @@ def test_any_bytes(name: str, data: bytes) -> None:
         ("envelopes", b"\x96\x01\x93\x01\xa3a.1\x01\xa3a.1\x01\xc4\x02xx" + b"\x91" * 3000),
     ],
 )
-def test_found_before(name: str, data: bytes) -> None:
+def test_inputs_that_once_failed_now_pass(name: str, data: bytes) -> None:
     TARGETS[name](data)

@@ -1,20 +1,20 @@
-"""Which news go first: the queue against a list that is sorted anew for each packet."""
+"""The order of broadcasts: the queue is compared with a list that is sorted again for each packet."""
 
 import random
 
 import pytest
 
-from gossip.broadcast import LEAST_NEWS, Broadcasts
+from gossip.broadcast import MIN_MESSAGE_BYTES, BroadcastQueue
 from gossip.identity import NodeId
 
 Plain = dict[NodeId, tuple[int, int, int, bytes, bool]]
 
 
-def plainly(news: Plain, room: int, limit: int, dead: NodeId | None) -> list[bytes]:
-    """Takes as the docstring says, with no thought of speed."""
+def take_naively(news: Plain, room: int, limit: int, dead: NodeId | None) -> list[bytes]:
+    """A slow reference implementation of `Broadcasts.take`."""
     taken = []
     for about, (times, length, age, encoded, accuses) in sorted(news.items(), key=lambda item: item[1][:3]):
-        if room < LEAST_NEWS:
+        if room < MIN_MESSAGE_BYTES:
             break
         if len(encoded) > room or (accuses and dead not in (None, about)):
             continue
@@ -29,7 +29,7 @@ def plainly(news: Plain, room: int, limit: int, dead: NodeId | None) -> list[byt
 @pytest.mark.parametrize("seed", range(5))
 def test_news_go_in_order_of_their_rank(seed: int) -> None:
     rng = random.Random(seed)
-    broadcasts, plain, limit = Broadcasts(), Plain(), rng.choice([1, 4, 12])
+    broadcasts, plain, limit = BroadcastQueue(), Plain(), rng.choice([1, 4, 12])
     nodes = [NodeId(f"n{number}") for number in range(40)]
     for step in range(2000):
         about, accuses = rng.choice(nodes), rng.random() < 0.5
@@ -40,9 +40,9 @@ def test_news_go_in_order_of_their_rank(seed: int) -> None:
                 plain[about] = 0, -len(encoded), -step, encoded, accuses
             case "t":
                 room, dead = rng.randrange(600), rng.choice([None, about])
-                assert broadcasts.take(room, limit, dead) == plainly(plain, room, limit, dead)
+                assert broadcasts.take_messages(room, limit, dead) == take_naively(plain, room, limit, dead)
             case _:
-                broadcasts.drop(about)
+                broadcasts.discard(about)
                 plain.pop(about, None)
         assert len(broadcasts) == len(plain)
         assert (about in broadcasts) == (about in plain)

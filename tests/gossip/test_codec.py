@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip.codec import MAX_PACKET, VERSION, encode, head, pack, unpack
+from gossip.codec import MAX_PACKET, VERSION, decode_packet, encode, encode_header, encode_packet
 from gossip.effects import Received, Tick
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
-from gossip.member import State
+from gossip.member import MemberState
 from gossip.messages import Ack, Message, Nack, Ping, PingRequest, Sync
-from tests.gossip.peers import ME, Peer, acquainted, machine
+from tests.gossip.peers import ME, Peer, add_peers, make_swim
 
 A = Peer("a")
 MESSAGES: list[Message] = [
@@ -20,18 +20,20 @@ MESSAGES: list[Message] = [
     Ack(2),
     Nack(3),
     PingRequest(4, NodeId("b"), "b:1"),
-    A.alive(),
-    A.suspect(),
-    A.dead(),
-    A.departed(),
-    Sync(True, [A.record(), Peer("b").record(State.DEAD, 5)]),
+    A.make_alive(),
+    A.make_suspect(),
+    A.make_dead(),
+    A.make_departed(),
+    Sync(True, [A.make_record(), Peer("b").make_record(MemberState.DEAD, 5)]),
 ]
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 200])
-def test_a_packet_comes_back_as_it_went(count: int) -> None:
+def test_a_packet_survives_a_round_trip(count: int) -> None:
     messages = [MESSAGES[number % len(MESSAGES)] for number in range(count)]
-    packet = unpack(pack(head(Boot(3), 3 << 32, "a:1"), [encode(one) for one in messages]))
+    packet = decode_packet(
+        encode_packet(encode_header(Boot(3), 3 << 32, "a:1"), [encode(message) for message in messages])
+    )
     assert (packet.boot, packet.incarnation, packet.address) == (3, 3 << 32, "a:1")
     assert packet.messages == messages
 
@@ -40,27 +42,27 @@ def test_a_packet_comes_back_as_it_went(count: int) -> None:
     "payload",
     [
         b"",
-        bytes([VERSION + 1]) + A.packet()[1:],
-        A.packet()[:-1],
-        A.packet() + b"\0",
+        bytes([VERSION + 1]) + A.make_packet()[1:],
+        A.make_packet()[:-1],
+        A.make_packet() + b"\0",
         bytes([VERSION]) + b"\x91" * 50_000,
         bytes(MAX_PACKET + 1),
-        pack(head(Boot(1), 2**63, "a:1"), []),
-        pack(head(Boot(-1), 0, "a:1"), []),
-        pack(head(Boot(1), 0, "a" * 300), []),
+        encode_packet(encode_header(Boot(1), 2**63, "a:1"), []),
+        encode_packet(encode_header(Boot(-1), 0, "a:1"), []),
+        encode_packet(encode_header(Boot(1), 0, "a" * 300), []),
     ],
 )
 def test_what_is_no_packet_is_counted_and_dropped(payload: bytes) -> None:
     with pytest.raises(Malformed):
-        unpack(payload)
-    swim = machine()
+        decode_packet(payload)
+    swim = make_swim()
     assert swim.handle(Received(NodeId("a"), payload), 1.0) == []
     assert swim.rejected == 1
 
 
 @given(st.binary(max_size=200))
 def test_junk_never_raises(junk: bytes) -> None:
-    swim = machine()
+    swim = make_swim()
     swim.handle(Received(NodeId("a"), bytes([VERSION]) + junk), 1.0)
     swim.handle(Received(NodeId("a"), junk), 1.0)
 
@@ -69,27 +71,27 @@ def test_junk_never_raises(junk: bytes) -> None:
 @given(st.integers(0, 2**32))
 def test_damaged_packets_never_raise_nor_stop_the_machine(seed: int) -> None:
     rng = random.Random(seed)
-    swim = machine(seed=seed)
-    acquainted(swim, "a", "b", "c")
+    swim = make_swim(seed=seed)
+    add_peers(swim, "a", "b", "c")
     now = 0.0
     for _ in range(100):
-        sound = bytearray(A.packet(*rng.sample(MESSAGES, k=rng.randint(1, 4))))
+        sound = bytearray(A.make_packet(*rng.sample(MESSAGES, k=rng.randint(1, 4))))
         for _ in range(rng.randint(0, 3)):
             sound[rng.randrange(len(sound))] = rng.randrange(256)
         now += rng.random() / 10
         swim.handle(Received(NodeId(rng.choice("abc")), bytes(sound[: rng.randint(1, len(sound) + 40)])), now)
         swim.handle(Tick(), now)
-    due = swim.due()
+    due = swim.next_deadline()
     assert due is not None
     assert now < due <= now + 8.0, "the longest probe interval, at the worst local health"
 
 
 def test_one_bad_message_does_not_take_the_others_with_it() -> None:
-    swim = machine()
+    swim = make_swim()
     liar = Peer("liar")
     forged = Peer("a", boot=1, step=0)
-    wrong = forged.alive().__class__(forged.id, Boot(1), 7, "a:1", b"\xc1")
-    liar.says(swim, wrong, Peer("b").alive())
+    wrong = forged.make_alive().__class__(forged.id, Boot(1), 7, "a:1", b"\xc1")
+    liar.send(swim, wrong, Peer("b").make_alive())
     assert NodeId("a") not in swim.members
     assert NodeId("b") in swim.members
     assert swim.rejected == 1

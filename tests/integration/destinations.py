@@ -12,7 +12,7 @@ from typing import Any
 from pymongo import MongoClient
 from redis import Redis
 
-from tests.plugins.databases import Base
+from tests.plugins.databases import ScratchDatabase
 from tests.servers import open_bucket
 
 
@@ -21,11 +21,11 @@ class Destination:
 
     sink: dict[str, Any]
 
-    def ids(self) -> list[int]:
+    def read_ids(self) -> list[int]:
         """Return the sorted ids of the visible records."""
         raise NotImplementedError
 
-    def backup(self) -> Any:
+    def take_backup(self) -> Any:
         raise NotImplementedError
 
     def restore(self, backup: Any) -> None:
@@ -41,9 +41,9 @@ class Destination:
         raise NotImplementedError
 
 
-class Files(Destination):
-    def ids(self) -> list[int]:
-        parts = [data for name, data in self.backup().items() if name.endswith(".jsonl")]
+class FileDestination(Destination):
+    def read_ids(self) -> list[int]:
+        parts = [data for name, data in self.take_backup().items() if name.endswith(".jsonl")]
         return sorted(json.loads(line)["id"] for data in parts for line in data.splitlines())
 
     def delete_published(self) -> None:
@@ -53,17 +53,17 @@ class Files(Destination):
         self._delete_first(".tmp")
 
     def _delete_first(self, suffix: str) -> None:
-        files = self.backup()
+        files = self.take_backup()
         del files[min(name for name in files if name.endswith(suffix))]
         self.restore(files)
 
 
-class Folder(Files):
+class FolderDestination(FileDestination):
     def __init__(self, root: Path) -> None:
         self.path = root / uuid.uuid4().hex
         self.sink = {"plugin": "jsonl", "path": self.path.name}
 
-    def backup(self) -> dict[str, bytes]:
+    def take_backup(self) -> dict[str, bytes]:
         files = (file for file in self.path.rglob("*") if file.is_file())
         return {str(file.relative_to(self.path)): file.read_bytes() for file in files}
 
@@ -74,132 +74,132 @@ class Folder(Files):
             (self.path / name).write_bytes(data)
 
 
-class Bucket(Files):
+class BucketDestination(FileDestination):
     def __init__(self, url: str) -> None:
         self._store, self._prefix = open_bucket(url), uuid.uuid4().hex
         access = {"endpoint": url, "access_key": "me", "secret_key": {"secret": "S3_KEY"}}
         self.sink = {"plugin": "jsonl", "path": f"s3://files/{self._prefix}", "s3": access}
 
-    def backup(self) -> dict[str, bytes]:
+    def take_backup(self) -> dict[str, bytes]:
         names = [meta["path"] for meta in self._store.list(self._prefix).collect()]
         return {name: bytes(self._store.get(name).bytes()) for name in names}
 
     def restore(self, backup: dict[str, bytes]) -> None:
-        present = self.backup()
+        present = self.take_backup()
         self._store.delete(sorted(present.keys() - backup.keys()))
         for name, data in backup.items() - present.items():
             self._store.put(name, data)
 
 
-class Tables(Destination):
-    def _run(self, statement: str) -> list[Any]:
+class SqlDestination(Destination):
+    def _run_statement(self, statement: str) -> list[Any]:
         """Return the first column of the result."""
         raise NotImplementedError
 
-    def _tables(self) -> list[str]:
+    def _list_tables(self) -> list[str]:
         raise NotImplementedError
 
-    def ids(self) -> list[int]:
-        return sorted(self._run("SELECT id FROM orders")) if "orders" in self._tables() else []
+    def read_ids(self) -> list[int]:
+        return sorted(self._run_statement("SELECT id FROM orders")) if "orders" in self._list_tables() else []
 
-    def backup(self) -> dict[str, str]:
-        copies = {name: f"backup_{uuid.uuid4().hex}" for name in self._tables()}
+    def take_backup(self) -> dict[str, str]:
+        copies = {name: f"backup_{uuid.uuid4().hex}" for name in self._list_tables()}
         for name, copy in copies.items():
-            self._run(f"CREATE TABLE {copy} AS SELECT * FROM {name}")
+            self._run_statement(f"CREATE TABLE {copy} AS SELECT * FROM {name}")
         return copies
 
     def restore(self, backup: dict[str, str]) -> None:
-        for name in self._tables():
-            self._run(f"DELETE FROM {name}" if name in backup else f"DROP TABLE {name}")
+        for name in self._list_tables():
+            self._run_statement(f"DELETE FROM {name}" if name in backup else f"DROP TABLE {name}")
         for name, copy in backup.items():
-            self._run(f"INSERT INTO {name} SELECT * FROM {copy}")
+            self._run_statement(f"INSERT INTO {name} SELECT * FROM {copy}")
 
     def delete_published(self) -> None:
-        self._run("DELETE FROM orders")
+        self._run_statement("DELETE FROM orders")
 
     def delete_staged(self) -> None:
-        for name in self._run("SELECT staging FROM _collect_tables"):
-            self._run(f"DROP TABLE {name or 'orders'}")
+        for name in self._run_statement("SELECT staging FROM _collect_tables"):
+            self._run_statement(f"DROP TABLE {name or 'orders'}")
 
 
-class Sqlite(Tables):
+class SqliteDestination(SqlDestination):
     def __init__(self, root: Path) -> None:
         self.path = root / f"{uuid.uuid4().hex}.db"
         self.sink = {"plugin": "sql", "path": self.path.name, "table": "orders"}
 
-    def _run(self, statement: str) -> list[Any]:
+    def _run_statement(self, statement: str) -> list[Any]:
         with contextlib.closing(sqlite3.connect(self.path, isolation_level=None, timeout=60)) as db:
             return [row[0] for row in db.execute(statement)]
 
-    def _tables(self) -> list[str]:
-        return self._run("SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'backup%'")
+    def _list_tables(self) -> list[str]:
+        return self._run_statement("SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'backup%'")
 
 
-class Server(Tables):
+class DatabaseServerDestination(SqlDestination):
     def __init__(self, url: str) -> None:
-        self._base = Base(url)
+        self._base = ScratchDatabase(url)
         self.sink = {"plugin": "sql", "url": self._base.url, "table": "orders"}
 
-    def _run(self, statement: str) -> list[Any]:
-        return [next(iter(row.values())) for row in self._base.rows(statement)]
+    def _run_statement(self, statement: str) -> list[Any]:
+        return [next(iter(row.values())) for row in self._base.fetch_rows(statement)]
 
-    def _tables(self) -> list[str]:
+    def _list_tables(self) -> list[str]:
         schemas = f"table_schema IN ('public', '{self._base.name}')"
-        names = self._run(f"SELECT table_name FROM information_schema.tables WHERE {schemas}")
+        names = self._run_statement(f"SELECT table_name FROM information_schema.tables WHERE {schemas}")
         return [name for name in names if not name.startswith("backup")]
 
 
-class Collection(Destination):
+class MongoDestination(Destination):
     def __init__(self, url: str) -> None:
         self._url = f"{url}/{uuid.uuid4().hex}?directConnection=true"
         self.sink = {"plugin": "mongodb", "url": self._url, "collection": "orders"}
 
     @contextlib.contextmanager
-    def _database(self) -> Iterator[Any]:
+    def _open_database(self) -> Iterator[Any]:
         with MongoClient[dict[str, Any]](self._url) as client:
             yield client.get_default_database()
 
-    def ids(self) -> list[int]:
-        return sorted(document["id"] for document in self.backup().get("orders", ()))
+    def read_ids(self) -> list[int]:
+        return sorted(document["id"] for document in self.take_backup().get("orders", ()))
 
-    def backup(self) -> dict[str, list[Any]]:
-        with self._database() as db:
+    def take_backup(self) -> dict[str, list[Any]]:
+        with self._open_database() as db:
             return {name: list(db[name].find()) for name in db.list_collection_names()}
 
     def restore(self, backup: dict[str, list[Any]]) -> None:
-        with self._database() as db:
+        with self._open_database() as db:
             db.client.drop_database(db.name)
             for name, documents in backup.items():
                 if documents:
                     db[name].insert_many(documents)
 
     def delete_published(self) -> None:
-        with self._database() as db:
+        with self._open_database() as db:
             db.orders.drop()
 
     def delete_staged(self) -> None:
-        with self._database() as db:
+        with self._open_database() as db:
             for name in db.list_collection_names():
                 if name == "orders" or "staged" in name:
                     db[name].drop()
 
 
-class RedisList(Destination):
+class RedisListDestination(Destination):
     def __init__(self, url: str) -> None:
         self._url, self._list = url, uuid.uuid4().hex
         self.sink = {"plugin": "redis", "url": url, "list": self._list}
 
-    def _run(self, *command: Any) -> Any:
+    def _run_command(self, *command: Any) -> Any:
         with Redis.from_url(self._url) as redis:
             return redis.execute_command(*command)
 
-    def ids(self) -> list[int]:
-        return sorted(json.loads(element)["id"] for element in self._run("LRANGE", self._list, 0, -1))
+    def read_ids(self) -> list[int]:
+        return sorted(json.loads(element)["id"] for element in self._run_command("LRANGE", self._list, 0, -1))
 
-    def backup(self) -> dict[bytes, bytes]:
-        return {key: self._run("DUMP", key) for key in self._run("KEYS", f"*{self._list}")}
+    def take_backup(self) -> dict[bytes, bytes]:
+        return {key: self._run_command("DUMP", key) for key in self._run_command("KEYS", f"*{self._list}")}
 
     def restore(self, backup: dict[bytes, bytes]) -> None:
-        self._run("DEL", self._list, *self.backup())
+        self._run_command("DEL", self._list, *self.take_backup())
         for key, data in backup.items():
-            self._run("RESTORE", key, 0, data)
+            self._run_command("RESTORE", key, 0, data)

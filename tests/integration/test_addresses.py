@@ -20,38 +20,38 @@ def has_ipv6() -> bool:
     return True
 
 
-async def told_address(tmp_path: Path, http: str, mesh: str, **environ: str) -> str:
+async def read_printed_url(tmp_path: Path, http: str, mesh: str, **environ: str) -> str:
     """The line `http  URL` of a node that is started and stopped."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "node", "--data-dir", str(tmp_path / "data"), "--http", http, "--mesh", mesh, "--no-mdns",
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT, env={**os.environ, **environ},
     )  # fmt: skip
     assert process.stdout is not None
-    said = b""
+    line = b""
     try:
         async with asyncio.timeout(60):
-            while not said.startswith(b"http "):
-                said = await process.stdout.readline()
-                assert said, "it has ended"
-                assert b"collect-node:" not in said, said
+            while not line.startswith(b"http "):
+                line = await process.stdout.readline()
+                assert line, "it has ended"
+                assert b"collect-node:" not in line, line
     finally:
         if process.returncode is None:
             process.terminate()
         await process.communicate()
-    return said.decode().split()[1]
+    return line.decode().split()[1]
 
 
 @pytest.mark.skipif(not has_ipv6(), reason="no IPv6 here")
-async def test_loopback_of_ipv6_is_loopback(tmp_path: Path) -> None:
+async def test_the_ipv6_loopback_address_needs_no_tls(tmp_path: Path) -> None:
     """It was refused, as an address that can be reached from elsewhere."""
-    assert (await told_address(tmp_path, "[::1]:0", "[::1]:0")).startswith("http://[::1]:")
+    assert (await read_printed_url(tmp_path, "[::1]:0", "[::1]:0")).startswith("http://[::1]:")
 
 
-async def test_a_wildcard_is_told_as_an_address_that_others_can_dial(tmp_path: Path) -> None:
+async def test_a_wildcard_is_printed_as_a_reachable_address(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("0123456789abcdef\n")
     token.chmod(0o600)
     environ = {"COLLECT_HTTP__TOKEN_FILE": str(token), "COLLECT_HTTP__INSECURE": "true"}
-    told = await told_address(tmp_path, "0.0.0.0:0", "127.0.0.1:0", **environ)
-    assert told.startswith("http://")
-    assert "0.0.0.0" not in told
+    url = await read_printed_url(tmp_path, "0.0.0.0:0", "127.0.0.1:0", **environ)
+    assert url.startswith("http://")
+    assert "0.0.0.0" not in url

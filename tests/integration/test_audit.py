@@ -9,34 +9,34 @@ import pytest
 from aiohttp import ClientSession
 
 from collect_node import Client, ProblemError
-from gossip.member import State
-from node.app import App
-from node.services.audit.chain import Chain
-from tests.node.running import local_config, ready, token_of
-from tests.node.transport.kit import until
+from gossip.member import MemberState
+from node.app import NodeApp
+from node.services.audit.chain import AuditChain
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.node.transport.kit import wait_until
 
 TASK = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[list[App]]:
+async def nodes(tmp_path: Path) -> AsyncIterator[list[NodeApp]]:
     async with AsyncExitStack() as stack:
-        apps: list[App] = []
+        apps: list[NodeApp] = []
         for name in ("first", "second"):
-            token = token_of(apps[0]) if apps else None
-            apps.append(App(local_config(tmp_path, name), join=token))
+            token = get_join_token(apps[0]) if apps else None
+            apps.append(NodeApp(make_local_config(tmp_path, name), join=token))
             await apps[-1].start()
             stack.push_async_callback(apps[-1].stop)
-        await ready(*apps)
+        await wait_until_ready(*apps)
         yield apps
 
 
-async def test_who_did_what_is_known_on_all_nodes(nodes: list[App]) -> None:
+async def test_the_audit_log_combines_the_entries_of_all_nodes(nodes: list[NodeApp]) -> None:
     first, second = nodes
     async with Client([first.url]) as client, Client([second.url]) as other:
         task = await other.submit_task(TASK)
-        made = await client.create_access_token("grafana", role="viewer")
-        async with ClientSession(headers={"Authorization": f"Bearer {made.token}"}) as http:
+        issued = await client.create_access_token("grafana", role="viewer")
+        async with ClientSession(headers={"Authorization": f"Bearer {issued.token}"}) as http:
             async with http.get(f"{first.url}/v1/tasks") as response:
                 assert response.status == 200
             async with http.delete(f"{first.url}/v1/tasks/{task.id}") as response:
@@ -48,14 +48,14 @@ async def test_who_did_what_is_known_on_all_nodes(nodes: list[App]) -> None:
 
         audit = await client.read_audit_log()
         assert audit.missing == {}
-        told = [(each.node, each.who, each.operation, each.on, each.status) for each in audit.entries]
-        assert told[:3] == [
+        entries = [(each.node, each.who, each.operation, each.on, each.status) for each in audit.entries]
+        assert entries[:3] == [
             ("second", "api.token", "create_task", f"/v1/tasks/{task.id}", 201),
             ("first", "api.token", "create_access_token", "/v1/access-tokens/grafana", 201),
             ("first", "grafana", "delete_task", f"/v1/tasks/{task.id}", 403),
         ]
-        assert told[3] == ("second", None, "list_tasks", "/v1/tasks", 401)
-        assert 20 <= len(told[3:]) <= 25, "strangers cannot fill the disk"
+        assert entries[3] == ("second", None, "list_tasks", "/v1/tasks", 401)
+        assert 20 <= len(entries[3:]) <= 25, "strangers cannot fill the disk"
         assert {each.address for each in audit.entries} == {"127.0.0.1"}
 
         assert len((await client.read_audit_log(refused=True, limit=5)).entries) == 5
@@ -69,7 +69,7 @@ async def test_who_did_what_is_known_on_all_nodes(nodes: list[App]) -> None:
             await client.read_audit_log(since="soon")
 
 
-async def test_a_rewritten_entry_is_found(nodes: list[App]) -> None:
+async def test_a_rewritten_entry_is_found(nodes: list[NodeApp]) -> None:
     async with Client([nodes[0].url]) as client, Client([nodes[1].url]) as other:
         await client.submit_task(TASK)
         await other.submit_task(TASK)
@@ -78,12 +78,12 @@ async def test_a_rewritten_entry_is_found(nodes: list[App]) -> None:
         ]  # fmt: skip
         (path,) = (nodes[1].config.node.data_dir / "audit").iterdir()
         path.write_bytes(path.read_bytes().replace(b"api.token", b"mallory"))
-        found = {each.node: each for each in await client.check_audit_logs()}
-        assert (found["first"].sound, found["second"].sound) == (True, False)
-        assert found["second"].reason == "entry 1 was changed"
+        checks = {each.node: each for each in await client.check_audit_logs()}
+        assert (checks["first"].sound, checks["second"].sound) == (True, False)
+        assert checks["second"].reason == "entry 1 was changed"
 
 
-async def test_a_log_made_anew_after_a_stop_is_found(nodes: list[App]) -> None:
+async def test_a_log_rewritten_while_the_node_was_down_is_detected(nodes: list[NodeApp]) -> None:
     """The other node remembers the last entry."""
     first, second = nodes
     async with Client([first.url]) as client, Client([second.url]) as other:
@@ -92,27 +92,27 @@ async def test_a_log_made_anew_after_a_stop_is_found(nodes: list[App]) -> None:
         folder = second.config.node.data_dir
         (path,) = (folder / "audit").iterdir()
         path.write_bytes(path.read_bytes().replace(b"api.token", b"mallory"))
-        back = App(second.config)
+        back = NodeApp(second.config)
         await back.start()
         try:
-            await ready(first, back)
-            (found,) = [each for each in await client.check_audit_logs() if each.node == "second"]
-            assert "other nodes remember another" in found.reason
+            await wait_until_ready(first, back)
+            (check,) = [each for each in await client.check_audit_logs() if each.node == "second"]
+            assert "other nodes remember another" in check.reason
         finally:
             await back.stop()
 
 
-async def test_a_dead_node_is_named(nodes: list[App]) -> None:
+async def test_a_dead_node_is_named(nodes: list[NodeApp]) -> None:
     first, second = nodes
     await second.stop(leave=False)
-    await until(lambda: first.core.ownership.members[second.me].state is State.DEAD, "the node is dead")
+    await wait_until(lambda: first.core.ownership.members[second.me].state is MemberState.DEAD, "the node is dead")
     async with Client([first.url]) as client:
         assert (await client.read_audit_log()).missing == {"second": "it is dead"}
         assert [each.sound for each in await client.check_audit_logs()] == [True, None]
 
 
 @pytest.mark.parametrize("alone", [False, True])
-async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes: list[App], *, alone: bool) -> None:
+async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes: list[NodeApp], *, alone: bool) -> None:
     """In a mesh it does not help to remove the node's own copy of the heads too."""
     first, app = nodes
     if alone:
@@ -126,10 +126,10 @@ async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes:
     if not alone:
         (config.node.data_dir / "audit.heads").unlink()
     for start in range(2):
-        app = App(config)
+        app = NodeApp(config)
         await app.start()
         try:
-            await ready(app)
+            await wait_until_ready(app)
             async with Client([app.url]) as client:
                 for number in range(2):
                     await client.create_access_token(f"forged-{start}-{number}", role="viewer")
@@ -139,18 +139,18 @@ async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes:
     assert "other nodes remember another" in checks[config.node.name].reason
 
 
-async def test_a_viewer_cannot_flood_the_log(nodes: list[App]) -> None:
+async def test_a_viewer_cannot_flood_the_log(nodes: list[NodeApp]) -> None:
     first, _ = nodes
     async with Client([first.url]) as client:
-        made = await client.create_access_token("flood", role="viewer")
-        async with ClientSession(first.url, headers={"Authorization": f"Bearer {made.token}"}) as http:
+        issued = await client.create_access_token("flood", role="viewer")
+        async with ClientSession(first.url, headers={"Authorization": f"Bearer {issued.token}"}) as http:
             for _ in range(30):
                 for method, path in (("GET", "/v1/audit"), ("POST", "/none"), ("POST", "/v1/sessions/codes")):
                     async with http.request(method, path):
                         pass
         await client.create_access_token("later", role="viewer")
     await first.stop()
-    entries = list(Chain(first.config.node.data_dir / "audit", 1e9).newest_first())
+    entries = list(AuditChain(first.config.node.data_dir / "audit", 1e9).iter_newest_first())
     flood = [entry for entry in entries if entry.who == "flood"]
     assert len(flood) < 30
     assert sum(1 + entry.skipped for entry in flood) == 90

@@ -11,19 +11,19 @@ from msgspec import structs
 from collect_node import Client
 from collect_node.plugin import Retryable
 from node.execution.plugins import Cadence
-from node.execution.progress import Progress
-from node.problems import Refused, refuse
+from node.execution.progress import ShardProgress
+from node.problems import Refused, build_refusal
 from node.services.tasks.dead_letters import LetterWrites, WriteDeadLetters
 from plugins.registry import Registry
-from tests.node.execution.samples import STORES, CountSource, MemorySink, Store
-from tests.node.running import RunningNode, over, ready
+from tests.node.execution.samples import STORES, CountSource, MemorySink, MemoryStore
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
 
-class SteadySource(CountSource):
+class DeterministicSource(CountSource):
     sharded = False
 
 
-class UnsteadySource(SteadySource):
+class NondeterministicSource(DeterministicSource):
     """Each reading has other batches, as with a crawl or a program."""
 
     deterministic = False
@@ -33,39 +33,39 @@ class UnsteadySource(SteadySource):
         return super().collect(context)
 
 
-class ShardedSource(UnsteadySource):
+class ShardedSource(NondeterministicSource):
     sharded = True
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     registry = Registry()
-    registry.add("collector", "steady", SteadySource)
-    registry.add("collector", "unsteady", UnsteadySource)
+    registry.add("collector", "steady", DeterministicSource)
+    registry.add("collector", "unsteady", NondeterministicSource)
     registry.add("collector", "sharded", ShardedSource)
     registry.add("sink", "memory", MemorySink)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Registry, "installed", lambda: registry)
+        patch.setattr(Registry, "from_entry_points", lambda: registry)
         patch.setattr("node.execution.runner.Cadence", lambda: Cadence(commit_seconds=600))
-        made = RunningNode(tmp_path_factory.mktemp("node"))
-    with closing(made):
-        made.run(ready(made.app))
-        yield made
+        new_node = RunningNode(tmp_path_factory.mktemp("node"))
+    with closing(new_node):
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node
 
 
 @pytest.fixture
 async def client(node: RunningNode) -> AsyncIterator[Client]:
-    async with Client([node.url]) as made:
-        yield made
+    async with Client([node.url]) as api_client:
+        yield api_client
 
 
 @pytest.fixture
-def store() -> Store:
-    STORES["letters"] = Store()
+def store() -> MemoryStore:
+    STORES["letters"] = MemoryStore()
     return STORES["letters"]
 
 
-def fail_once(store: Store, step: str) -> None:
+def fail_once(store: MemoryStore, step: str) -> None:
     def before(reached: str, position: object) -> None:
         if reached == step and position == 6 and step not in store.events:
             store.events.append(step)
@@ -74,7 +74,7 @@ def fail_once(store: Store, step: str) -> None:
     store.before = before
 
 
-async def submit(client: Client, plugin: str, *, attempts: int = 2, room: int = 100, **more: Any) -> str:
+async def submit_task(client: Client, plugin: str, *, attempts: int = 2, room: int = 100, **more: Any) -> str:
     task = {
         "source": {"plugin": plugin, "total": 6, "size": 2, "bad": [2]},
         "sink": {"plugin": "memory", "store": "letters", "refuse": [4], "room": room},
@@ -83,73 +83,77 @@ async def submit(client: Client, plugin: str, *, attempts: int = 2, room: int = 
     return (await client.submit_task(task | more)).id
 
 
-async def check(client: Client, task: str, store: Store) -> None:
-    ended = await over(client, task)
+async def assert_each_letter_once(client: Client, task: str, store: MemoryStore) -> None:
+    ended = await wait_for_task(client, task)
     letters = (await client.list_dead_letters(task)).items
     assert sorted(str(letter.record) for letter in letters) == ["bad 2 ", "{'n': 4}"]
-    assert store.all() == [1, 3, 5, 6]
+    assert store.all_records() == [1, 3, 5, 6]
     assert ended.run is not None
     assert (ended.state, ended.run.records.read, ended.run.records.dead) == ("partial", 6, 2)
 
 
 @pytest.mark.parametrize("step", ["commit", "committed"])
 @pytest.mark.parametrize("plugin", ["steady", "unsteady"])
-async def test_an_attempt_ends_at_its_commit(client: Client, store: Store, plugin: str, step: str) -> None:
+async def test_letters_are_listed_once_if_an_attempt_fails_at_its_commit(
+    client: Client, store: MemoryStore, plugin: str, step: str
+) -> None:
     fail_once(store, step)
-    await check(client, await submit(client, plugin), store)
+    await assert_each_letter_once(client, await submit_task(client, plugin), store)
 
 
-async def test_a_planned_run_counts_letters_that_were_not_reported(client: Client, store: Store) -> None:
+async def test_a_planned_run_counts_letters_that_were_not_reported(client: Client, store: MemoryStore) -> None:
     fail_once(store, "committed")
-    await check(client, await submit(client, "sharded", limits={"shards": 1}), store)
+    await assert_each_letter_once(client, await submit_task(client, "sharded", limits={"shards": 1}), store)
 
 
 @pytest.mark.parametrize("step", ["commit", "committed"])
-async def test_letters_that_are_found_again_count_once(client: Client, store: Store, step: str) -> None:
+async def test_letters_that_are_found_again_count_once(client: Client, store: MemoryStore, step: str) -> None:
     fail_once(store, step)
-    await check(client, await submit(client, "steady", errors={"max": 2}), store)
+    await assert_each_letter_once(client, await submit_task(client, "steady", errors={"max": 2}), store)
 
 
 @pytest.mark.usefixtures("store")
 async def test_a_simple_task_obeys_its_limit_of_letters(client: Client) -> None:
-    ended = await over(client, await submit(client, "steady", errors={"max": 1}))
+    ended = await wait_for_task(client, await submit_task(client, "steady", errors={"max": 1}))
     assert ended.state == "failed"
 
 
-async def test_a_run_fails_at_its_commit_and_is_retried(client: Client, store: Store) -> None:
+async def test_a_run_fails_at_its_commit_and_is_retried(client: Client, store: MemoryStore) -> None:
     fail_once(store, "commit")
-    task = await submit(client, "unsteady", attempts=1)
-    assert (await over(client, task)).state == "failed"
+    task = await submit_task(client, "unsteady", attempts=1)
+    assert (await wait_for_task(client, task)).state == "failed"
     await client.control_task(task, "retry")
-    await check(client, task, store)
+    await assert_each_letter_once(client, task, store)
 
 
-async def test_progress_reports_are_lost(client: Client, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_letters_are_listed_once_if_progress_reports_are_lost(
+    client: Client, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """So it is while the steward is dead, and the shard goes on at another node."""
-    monkeypatch.setattr(Progress, "_send", lambda *_: None)
-    await check(client, await submit(client, "steady", room=1), store)
+    monkeypatch.setattr(ShardProgress, "_emit_report", lambda *_: None)
+    await assert_each_letter_once(client, await submit_task(client, "steady", room=1), store)
 
 
 async def test_no_commit_while_no_replica_takes_the_letters(
-    client: Client, store: Store, monkeypatch: pytest.MonkeyPatch
+    client: Client, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def disk_is_full(*_: object) -> None:
-        raise refuse(507, "disk", "the disk is full")
+        raise build_refusal(507, "disk", "the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr("node.services.tasks.dead_letters.LetterWrites._record", disk_is_full)
-        task = await submit(client, "unsteady")
+        patch.setattr("node.services.tasks.dead_letters.LetterWrites._write_fact", disk_is_full)
+        task = await submit_task(client, "unsteady")
         async with asyncio.timeout(60):
             while "the disk is full" not in str(await client.list_errors(task)):
                 await asyncio.sleep(0.02)
         assert not store.commits
-    await check(client, task, store)
+    await assert_each_letter_once(client, task, store)
 
 
 async def test_a_node_that_has_lost_the_shard_adds_no_letter(
-    client: Client, store: Store, monkeypatch: pytest.MonkeyPatch
+    client: Client, store: MemoryStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send, refusals = LetterWrites._send, []
+    send, refusals = LetterWrites._send_to_replica, []
 
     async def after_a_stale_node(self: LetterWrites, call: WriteDeadLetters) -> None:
         delivered = structs.replace(call.letters[0], id="stale", record={"n": 1})
@@ -159,6 +163,6 @@ async def test_a_node_that_has_lost_the_shard_adds_no_letter(
             refusals.append(refused.problem.status)
         await send(self, call)
 
-    monkeypatch.setattr(LetterWrites, "_send", after_a_stale_node)
-    await check(client, await submit(client, "sharded", limits={"shards": 1}), store)
+    monkeypatch.setattr(LetterWrites, "_send_to_replica", after_a_stale_node)
+    await assert_each_letter_once(client, await submit_task(client, "sharded", limits={"shards": 1}), store)
     assert refusals == [409]

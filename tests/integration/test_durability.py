@@ -7,33 +7,33 @@ from pathlib import Path
 import pytest
 
 from collect_node import Client
-from node.app import App
+from node.app import NodeApp
 from state.replication import replicator
-from state.replication.messages import Stored
-from tests.node.running import local_config, ready, token_of
+from state.replication.messages import StoredAck
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
 
 TASK = b'{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "every 1d"}'
 
 
 @pytest.mark.parametrize(("setting", "asked", "disks"), [(2, None, 2), (2, 1, 1), (1, None, 1), (1, 2, 2)])
-async def test_the_request_or_else_the_setting_decides(
+async def test_the_durability_of_a_request_overrides_the_setting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: int, asked: int | None, disks: int
 ) -> None:
     """If one disk must do, the other node never confirms a write. So a submit that waits for it fails."""
     monkeypatch.setattr(replicator, "ACK_TIMEOUT", 3600.0)
     async with AsyncExitStack() as stack:
-        apps: list[App] = []
+        apps: list[NodeApp] = []
         for name in ("first", "second"):
-            config = local_config(tmp_path, name, {"state.durability": str(setting)})
-            app = App(config, join=token_of(apps[0]) if apps else None)
+            config = make_local_config(tmp_path, name, {"state.durability": str(setting)})
+            app = NodeApp(config, join=get_join_token(apps[0]) if apps else None)
             await app.start()
             stack.push_async_callback(app.stop)
             apps.append(app)
-        await ready(*apps)
+        await wait_until_ready(*apps)
         send = apps[1].driver.send
         if disks == 1:
             monkeypatch.setattr(
-                apps[1].driver, "send", lambda to, message: isinstance(message, Stored) or send(to, message)
+                apps[1].driver, "send", lambda to, message: isinstance(message, StoredAck) or send(to, message)
             )
         async with Client([apps[0].url], timeout=120) as client, asyncio.timeout(60):  # no second try
             assert (await client.submit_batch(TASK, durability=asked)).durability == disks

@@ -19,10 +19,10 @@ from msgspec.json import encode
 
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Task
-from tests.node.running import RunningNode, over, ready
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
 SECRET = 'Zq7/kP+x "w"&<é>~Vb41'
-KEY = {"secret": "KEY"}
+SECRET_REFERENCE = {"secret": "KEY"}
 TOKEN = "token-made-with-the-key"
 ENCODINGS: dict[str, Callable[[str], str]] = {
     "plain": str,
@@ -38,13 +38,13 @@ ENCODINGS: dict[str, Callable[[str], str]] = {
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     settings = {"network.allow": "127.0.0.0/8", "network.max_download": "4MiB"}
-    with closing(RunningNode(tmp_path_factory.mktemp("node"), settings=settings)) as made:
-        made.run(ready(made.app))
-        yield made
+    with closing(RunningNode(tmp_path_factory.mktemp("node"), settings=settings)) as new_node:
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node
 
 
 @dataclass
-class Lab:
+class AttackHarness:
     client: Client
     root: Path
     url: str = ""
@@ -56,11 +56,11 @@ class Lab:
         """The task when it has ended, and the records in its sink."""
         folder = f"out{len(list(self.root.glob('out*')))}"
         spec = {"source": source, "sink": {"plugin": "jsonl", "path": folder}, "retry": {"attempts": 1}}
-        task = await over(self.client, (await self.client.submit_task(spec | more)).id)
+        task = await wait_for_task(self.client, (await self.client.submit_task(spec | more)).id)
         lines = [line for file in (self.root / folder).rglob("*.jsonl") for line in file.read_text().splitlines()]
         return task, list(map(json.loads, lines))
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def handle_request(self, request: web.Request) -> web.StreamResponse:
         self.hosts.append(request.host)
         query = request.query
         key = query.get("key", request.headers.get("X-Key", ""))
@@ -88,26 +88,26 @@ class Lab:
 
 
 @pytest.fixture
-async def lab(node: RunningNode) -> AsyncIterator[Lab]:
+async def lab(node: RunningNode) -> AsyncIterator[AttackHarness]:
     async with Client([node.url]) as client:
-        made, app = Lab(client, node.root), web.Application()
-        app.router.add_route("*", "/{path:.*}", made.answer)
+        new_lab, app = AttackHarness(client, node.root), web.Application()
+        app.router.add_route("*", "/{path:.*}", new_lab.handle_request)
         body = encode({"value": SECRET, "hosts": ["127.0.0.1", "*.example.com"]})
         await client.request("PUT", "/v1/secrets/KEY", dict, body=body)
         async with TestServer(app) as server:
-            made.url = f"http://127.0.0.1:{server.port}"
-            yield made
+            new_lab.url = f"http://127.0.0.1:{server.port}"
+            yield new_lab
 
 
-async def test_an_invalid_or_foreign_host_is_refused_at_submit(lab: Lab) -> None:
+async def test_an_invalid_or_foreign_host_is_refused_at_submit(lab: AttackHarness) -> None:
     for source, reason in (
         (
-            {"plugin": "redis", "url": "redis://127.0.0.2\0.example.com/0", "password": KEY, "keys": "*"},
+            {"plugin": "redis", "url": "redis://127.0.0.2\0.example.com/0", "password": SECRET_REFERENCE, "keys": "*"},
             "valid host",
         ),
         ({"plugin": "sql", "url": "postgresql://ann@127.0.0.2\0.example.com/a", "table": "t"}, "valid host"),
         (
-            {"plugin": "http", "url": lab.url, "headers": {"Host": "example.net", "X-Key": KEY}},
+            {"plugin": "http", "url": lab.url, "headers": {"Host": "example.net", "X-Key": SECRET_REFERENCE}},
             "not to example.net",
         ),
     ):
@@ -117,9 +117,11 @@ async def test_an_invalid_or_foreign_host_is_refused_at_submit(lab: Lab) -> None
 
 
 @pytest.mark.parametrize("params", [{"status": 400}, {"status": 200}, {"status": 500, "charset": "utf-16"}], ids=str)
-async def test_an_expression_never_sees_a_secret_that_the_server_repeats(lab: Lab, params: dict[str, Any]) -> None:
+async def test_an_expression_never_sees_a_secret_that_the_server_repeats(
+    lab: AttackHarness, params: dict[str, Any]
+) -> None:
     _, (record,) = await lab.run({
-        "plugin": "http", "url": f"{lab.url}/echo", "params": {"key": KEY, **params},
+        "plugin": "http", "url": f"{lab.url}/echo", "params": {"key": SECRET_REFERENCE, **params},
         "answers": [{"status": params["status"], "means": "records"}],
         "records": "{reversed: reverse(join('|', values(@)))}",
     })  # fmt: skip
@@ -129,30 +131,30 @@ async def test_an_expression_never_sees_a_secret_that_the_server_repeats(lab: La
     assert "kP" not in record["reversed"][::-1]
 
 
-async def test_a_token_that_was_obtained_with_a_bound_secret_is_masked_too(lab: Lab) -> None:
-    auth = {"type": "oauth2", "token_url": f"{lab.url}/token", "client_secret": KEY}
+async def test_a_token_that_was_obtained_with_a_bound_secret_is_masked_too(lab: AttackHarness) -> None:
+    auth = {"type": "oauth2", "token_url": f"{lab.url}/token", "client_secret": SECRET_REFERENCE}
     _, (record,) = await lab.run(
         {"plugin": "http", "url": f"{lab.url}/echo?", "params": {"key": "{token}"}, "auth": auth}
     )
     assert record["plain"] == "***"
 
 
-async def test_a_token_cannot_be_cut_out_of_a_quoted_secret(lab: Lab) -> None:
-    auth = {"type": "login", "url": f"{lab.url}/echo", "headers": {"X-Key": KEY}, "take": "reverse(url)"}
+async def test_a_token_cannot_be_cut_out_of_a_quoted_secret(lab: AttackHarness) -> None:
+    auth = {"type": "login", "url": f"{lab.url}/echo", "headers": {"X-Key": SECRET_REFERENCE}, "take": "reverse(url)"}
     source = {"plugin": "http", "url": f"{lab.url}/echo", "params": {"key": "{token}"}, "auth": auth}
     _, (record,) = await lab.run(source)
     assert record["plain"] == "***"
     assert [key for key in lab.keys if "7qZ" in key] == []
 
 
-async def test_a_secret_is_no_user_name_just_because_auth_says_so(lab: Lab) -> None:
-    source = {"plugin": "http", "url": f"{lab.url}/echo", "params": {"key": KEY}}
-    _, (record,) = await lab.run(source | {"auth": {"type": "basic", "user": KEY}})
+async def test_a_secret_is_no_user_name_just_because_auth_says_so(lab: AttackHarness) -> None:
+    source = {"plugin": "http", "url": f"{lab.url}/echo", "params": {"key": SECRET_REFERENCE}}
+    _, (record,) = await lab.run(source | {"auth": {"type": "basic", "user": SECRET_REFERENCE}})
     assert record["plain"] == "***"
 
 
-async def test_pages_and_files_do_not_repeat_a_secret(lab: Lab) -> None:
-    headers = {"X-Key": KEY}
+async def test_pages_and_files_do_not_repeat_a_secret(lab: AttackHarness) -> None:
+    headers = {"X-Key": SECRET_REFERENCE}
     crawl = {"plugin": "crawl", "urls": [f"{lab.url}/page.html"], "fields": {"h": "h1"}, "robots": False}
     _, (record,) = await lab.run(crawl | {"headers": headers})
     assert record["h"] == "***"
@@ -161,20 +163,22 @@ async def test_pages_and_files_do_not_repeat_a_secret(lab: Lab) -> None:
     assert "contains a secret" in str(task.reason)
 
 
-async def test_links_to_the_next_page_may_repeat_the_secret(lab: Lab) -> None:
-    source = {"plugin": "http", "url": f"{lab.url}/pages", "params": {"key": KEY}}
+async def test_links_to_the_next_page_may_repeat_the_secret(lab: AttackHarness) -> None:
+    source = {"plugin": "http", "url": f"{lab.url}/pages", "params": {"key": SECRET_REFERENCE}}
     _, records = await lab.run(source | {"records": "items", "next": "next"})
     assert records == [{"page": 0}, {"page": 1}, {"page": 2}]
 
 
 @pytest.mark.parametrize(("host", "reason"), [("localhost", "may not go there"), ("0x7f.1", "valid host")])
-async def test_a_redirect_takes_no_bound_secret_to_another_host(lab: Lab, host: str, reason: str) -> None:
-    task, _ = await lab.run({"plugin": "http", "url": f"{lab.url}/moved", "params": {"key": KEY, "to": host}})
+async def test_a_redirect_takes_no_bound_secret_to_another_host(lab: AttackHarness, host: str, reason: str) -> None:
+    task, _ = await lab.run(
+        {"plugin": "http", "url": f"{lab.url}/moved", "params": {"key": SECRET_REFERENCE, "to": host}}
+    )
     assert reason in str(task.reason)
     assert set(lab.hosts) == {lab.url.removeprefix("http://")}
 
 
-async def test_a_download_ends_at_the_limit_of_the_node_or_of_the_tenant(lab: Lab) -> None:
+async def test_a_download_ends_at_the_limit_of_the_node_or_of_the_tenant(lab: AttackHarness) -> None:
     policy = encode({"storage": "1MiB", "networks": ["127.0.0.1/32"]})
     await lab.client.request("POST", "/v1/tenants/small", dict, body=policy)
     for tenant, kib, limit in (("default", 2048, None), ("default", 4097, 4 << 20), ("small", 2048, 1 << 20)):
@@ -184,7 +188,7 @@ async def test_a_download_ends_at_the_limit_of_the_node_or_of_the_tenant(lab: La
         assert limit is None or f"more than {limit:,} bytes" in str(task.reason)
 
 
-async def test_size_options_have_upper_bounds(lab: Lab) -> None:
+async def test_size_options_have_upper_bounds(lab: AttackHarness) -> None:
     for source in (
         {"plugin": "bench", "records": 1, "record_bytes": 1 << 40},
         {"plugin": "feed", "url": lab.url, "max_bytes": 1 << 40},
@@ -195,7 +199,7 @@ async def test_size_options_have_upper_bounds(lab: Lab) -> None:
         assert refused.value.problem.errors[0].pointer.endswith("_bytes")
 
 
-async def test_a_compressed_file_cannot_fill_the_folder_of_a_tenant(lab: Lab) -> None:
+async def test_a_compressed_file_cannot_fill_the_folder_of_a_tenant(lab: AttackHarness) -> None:
     await lab.client.request("POST", "/v1/tenants/bomb", dict, body=encode({"storage": "1MiB"}))
     folder = lab.root / "tenants" / "bomb"
     folder.mkdir(parents=True, exist_ok=True)

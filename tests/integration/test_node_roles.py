@@ -7,9 +7,9 @@ from pathlib import Path
 from aiohttp import ClientSession
 
 from collect_node import Client
-from tests.node.running import RunningNode, over, ready
-from tests.node.transport.kit import until
-from tests.scenarios.mesh import until as answered
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.transport.kit import wait_until
+from tests.scenarios.mesh import wait_until as answered
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
@@ -21,7 +21,7 @@ async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
             return stack.enter_context(closing(RunningNode(tmp_path, role, join=join, settings={"node.roles": role})))
 
         api = start("api")
-        await ready(api.app)
+        await wait_until_ready(api.app)
         async with (
             Client([api.url]) as client,
             ClientSession(headers=api.headers) as http,
@@ -30,13 +30,13 @@ async def test_each_node_does_only_what_its_role_says(tmp_path: Path) -> None:
             early = await client.submit_task(TASK)
             assert "does not have the role collect" in repr(await client.explain_task(early.id))
             store, collect = start("store", api.token), start("collect", api.token)
-            await ready(api.app, store.app, collect.app)
-            await until(lambda: not api.app.core.table.mine, "the first node has handed over its slots")
+            await wait_until_ready(api.app, store.app, collect.app)
+            await wait_until(lambda: not api.app.core.scheduler.owned_slots, "the first node has handed over its slots")
             for task in (early, await client.submit_task(TASK)):
-                ended = await over(client, task.id)
+                ended = await wait_for_task(client, task.id)
                 assert (ended.state, ended.steward) == ("succeeded", store.app.me)
             assert not any(ledger.heads for ledger in list(collect.app.core.replicator.ledgers.values()))
-            await until(lambda: store.app.core.leases.maps.settled, "the node that stores votes")
+            await wait_until(lambda: store.app.core.leases.electorates.settled, "the node that stores votes")
             await answered(lambda: client.acquire_lock("any", ttl=1), "a node without a vote gets a lock")
             assert all(node.roles == [node.name] and not node.draining for node in (await client.get_cluster()).nodes)
             for path, status in (("/v1/tasks", 503), ("/", 503), ("/healthz", 200), ("/metrics", 200)):

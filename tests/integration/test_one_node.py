@@ -14,7 +14,7 @@ from aiohttp import web
 
 from collect_node import ProblemError
 from collect_node.schema.tasks import Task
-from tests.scenarios.mesh import Mesh, finished, set_rate, submit, until
+from tests.scenarios.mesh import Mesh, set_rate, submit_task, wait_for_end, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -46,7 +46,7 @@ async def api() -> AsyncIterator[tuple[str, list[str]]]:
     await runner.cleanup()
 
 
-def spec(url: str) -> dict[str, Any]:
+def make_spec(url: str) -> dict[str, Any]:
     source = {
         "plugin": "http",
         "url": url,
@@ -58,7 +58,7 @@ def spec(url: str) -> dict[str, Any]:
     return {"name": "items", "source": source, "sink": sink, "retry": {"strategy": "fixed", "delay": "200ms"}}
 
 
-def leaks(folder: Path, value: str = CANARY) -> list[str]:
+def find_leaks(folder: Path, value: str = CANARY) -> list[str]:
     """Files below the folder, the published rows apart, that hold the value."""
     files = [path for path in folder.rglob("*") if path.is_file()]
     kept = [path for path in files if "out" not in path.relative_to(folder).parts]
@@ -75,31 +75,31 @@ async def test_a_json_api_is_collected_and_its_secret_leaks_nowhere(
     mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
     async with mesh:
         node = mesh.nodes[0]
-        plain = spec(url)
+        plain = make_spec(url)
         plain["source"]["auth"]["token"] = CANARY
         with pytest.raises(ProblemError) as refused:
-            await submit(node, plain)
+            await submit_task(node, plain)
         assert CANARY not in str(refused.value) + json.dumps(str(refused.value.problem))
-        task = await submit(node, spec(url))
-        done = await finished(node, task.id)
+        task = await submit_task(node, make_spec(url))
+        done = await wait_for_end(node, task.id)
         assert done.state == "succeeded", done
         assert done.run is not None
         assert done.run.records.written == 40
         assert heard.count(f"Bearer {CANARY}") == len(heard) >= 6
-        async with node.client() as client:
-            asked = [
+        async with node.open_client() as client:
+            getters = [
                 client.get_task,
                 client.list_runs,
                 client.list_shards,
                 client.list_errors,
                 client.explain_task,
             ]
-            answers = [await ask("items") for ask in asked]
+            answers = [await ask("items") for ask in getters]
             assert CANARY not in repr([*answers, await client.list_plugins(), await client.get_cluster()])
-    assert leaks(tmp_path) == []
+    assert find_leaks(tmp_path) == []
 
 
-async def test_a_failing_source_shows_and_its_secret_does_not(
+async def test_a_source_error_is_shown_without_its_secret(
     tmp_path: Path, api: tuple[str, list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     url, _ = api
@@ -108,25 +108,25 @@ async def test_a_failing_source_shows_and_its_secret_does_not(
     mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
     async with mesh:
         node = mesh.nodes[0]
-        task = await submit(node, spec(url))
-        done = await finished(node, task.id)
+        task = await submit_task(node, make_spec(url))
+        done = await wait_for_end(node, task.id)
         assert done.state == "failed"
-        async with node.client() as client:
+        async with node.open_client() as client:
             errors = await client.list_errors("items")
         assert errors
         assert "401" in errors[0].reason
         assert f"{CANARY}-wrong" not in repr(errors)
-    assert leaks(tmp_path, f"{CANARY}-wrong") == []
+    assert find_leaks(tmp_path, f"{CANARY}-wrong") == []
 
 
-async def test_without_the_allowance_a_private_address_is_refused(tmp_path: Path, api: tuple[str, list[str]]) -> None:
+async def test_a_private_address_is_refused_without_network_allow(tmp_path: Path, api: tuple[str, list[str]]) -> None:
     url, heard = api
     async with Mesh(tmp_path, ["a"]) as mesh:
         node = mesh.nodes[0]
-        plain = spec(url)
+        plain = make_spec(url)
         del plain["source"]["auth"]
-        task = await submit(node, plain)
-        done = await finished(node, task.id)
+        task = await submit_task(node, plain)
+        done = await wait_for_end(node, task.id)
         assert done.state == "failed"
         assert "[network] allow" in (done.reason or "")
         assert heard == []
@@ -140,27 +140,27 @@ async def test_pause_stops_writing_and_resume_goes_on(tmp_path: Path) -> None:
         node = mesh.nodes[0]
         sink = {"plugin": "sqlite", "path": "rows.db", "table": "rows", "key": ["id"], "mode": "upsert"}
         source = {"plugin": "csv", "path": "rows.csv"}
-        task = await submit(node, {"name": "p", "source": source, "sink": sink, "limits": {"rate": "200/s"}})
-        async with node.client() as client:
+        task = await submit_task(node, {"name": "p", "source": source, "sink": sink, "limits": {"rate": "200/s"}})
+        async with node.open_client() as client:
 
-            async def begun() -> bool:
+            async def has_begun() -> bool:
                 seen = await client.get_task(task.id)
                 return seen.run is not None and seen.run.records.read > 0
 
-            await until(begun, "first records")
+            await wait_until(has_begun, "first records")
             await client.control_task(task.id, "pause")
 
-            async def still() -> bool:
+            async def is_idle() -> bool:
                 seen = await client.list_shards(task.id)
                 return all(shard.state in ("pending", "succeeded") for shard in seen)
 
-            await until(still, "no shard runs any more", within=10)
+            await wait_until(is_idle, "no shard runs any more", within=10)
             before = (await client.get_task(task.id)).run
             assert before is not None
             assert 0 < before.records.written < 6000
             await set_rate(node, task.id, 6000)
             await client.control_task(task.id, "resume")
-        done = await finished(node, task.id)
+        done = await wait_for_end(node, task.id)
         assert done.state == "succeeded"
         assert done.run is not None
         assert done.run.records.written == 6000
@@ -169,7 +169,7 @@ async def test_pause_stops_writing_and_resume_goes_on(tmp_path: Path) -> None:
 async def test_a_delete_whose_answer_was_lost_can_be_sent_again(tmp_path: Path) -> None:
     """Through any node, under its Idempotency-Key; to anybody else the task is gone."""
     later = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
-    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
+    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:
         path = f"/v1/tasks/{(await client.submit_task(later)).id}"
         first = await client.request("DELETE", path, Task, key="mine")
         again = await client.request("DELETE", path, Task, key="mine")
@@ -184,18 +184,18 @@ async def test_dead_letters_are_edited_and_replayed_into_the_sink(tmp_path: Path
         (mesh.root / "rows.csv").write_text("id,value\n1,one\n2\n3,three\n")
         node = mesh.nodes[0]
         sink = {"plugin": "sqlite", "path": "rows.db", "table": "rows", "key": ["id"], "mode": "upsert"}
-        task = await submit(node, {"name": "l", "source": {"plugin": "csv", "path": "rows.csv"}, "sink": sink})
-        assert (await finished(node, task.id)).state == "partial"
-        async with node.client() as client:
+        task = await submit_task(node, {"name": "l", "source": {"plugin": "csv", "path": "rows.csv"}, "sink": sink})
+        assert (await wait_for_end(node, task.id)).state == "partial"
+        async with node.open_client() as client:
             (letter,) = (await client.list_dead_letters(task.id)).items
             edited = dict(msgspec.to_builtins(letter))
             edited["record"] = {"id": "2", "value": "two"}
             await client.control_task(task.id, "retry", {"letters": [edited]})
 
-            async def empty() -> bool:
+            async def has_no_letters() -> bool:
                 return not (await client.list_dead_letters(task.id)).items
 
-            await until(empty, "what succeeds leaves the list")
+            await wait_until(has_no_letters, "what succeeds leaves the list")
         with contextlib.closing(sqlite3.connect(mesh.root / "rows.db")) as db:
             rows = sorted(db.execute("SELECT id, value FROM rows"))
         assert rows == [("1", "one"), ("2", "two"), ("3", "three")]

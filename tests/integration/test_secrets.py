@@ -11,49 +11,49 @@ from aiohttp.test_utils import BaseTestServer, TestServer
 
 from collect_node import Client, ProblemError
 from collect_node.schema.access import Secret
-from gossip.member import State
-from node.app import App
-from tests.node.running import local_config, over, ready, token_of
-from tests.node.transport.kit import until
+from gossip.member import MemberState
+from node.app import NodeApp
+from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
+from tests.node.transport.kit import wait_until
 
 CANARY = "canary-77d0c1e4"
-BOUND = "may go only to api.example.com, not to 127.0.0.1"
+BINDING_ERROR = "may go only to api.example.com, not to 127.0.0.1"
 
 
 @pytest.fixture
-async def nodes(tmp_path: Path) -> AsyncIterator[list[App]]:
+async def nodes(tmp_path: Path) -> AsyncIterator[list[NodeApp]]:
     (tmp_path / "node.toml").write_text('[network]\nallow = ["127.0.0.0/8"]\n')
     async with AsyncExitStack() as stack:
-        apps: list[App] = []
+        apps: list[NodeApp] = []
         for name in ("first", "second"):
-            token = token_of(apps[0]) if apps else None
-            app = App(local_config(tmp_path, name), join=token)
+            token = get_join_token(apps[0]) if apps else None
+            app = NodeApp(make_local_config(tmp_path, name), join=token)
             await app.start()
             stack.push_async_callback(app.stop)
             apps.append(app)
-        await ready(*apps)
+        await wait_until_ready(*apps)
         yield apps
 
 
 @pytest.fixture
-async def clients(nodes: list[App]) -> AsyncIterator[list[Client]]:
+async def clients(nodes: list[NodeApp]) -> AsyncIterator[list[Client]]:
     """One for each node."""
     async with Client([nodes[0].url]) as first, Client([nodes[1].url]) as second:
         yield [first, second]
 
 
-class Listener:
-    """A server that wants the secret. `heard`: the tokens that it was sent."""
+class TokenRecordingServer:
+    """A server that wants the secret. `tokens`: the tokens that it was sent."""
 
     def __init__(self) -> None:
-        self.heard: list[str | None] = []
+        self.tokens: list[str | None] = []
         self.server: BaseTestServer
 
-    async def answer(self, request: web.Request) -> web.Response:
-        self.heard.append(request.headers.get("Authorization"))
+    async def handle_request(self, request: web.Request) -> web.Response:
+        self.tokens.append(request.headers.get("Authorization"))
         return web.json_response([{"id": 1}])
 
-    def task(self, **more: Any) -> dict[str, Any]:
+    def make_task(self, **more: Any) -> dict[str, Any]:
         source = {
             "plugin": "http",
             "url": f"http://127.0.0.1:{self.server.port}/",
@@ -63,24 +63,24 @@ class Listener:
 
 
 @pytest.fixture
-async def listener() -> AsyncIterator[Listener]:
-    made, app = Listener(), web.Application()
-    app.router.add_get("/", made.answer)
-    async with TestServer(app, host="127.0.0.1") as made.server:
-        yield made
+async def listener() -> AsyncIterator[TokenRecordingServer]:
+    server, app = TokenRecordingServer(), web.Application()
+    app.router.add_get("/", server.handle_request)
+    async with TestServer(app, host="127.0.0.1") as server.server:
+        yield server
 
 
 async def test_a_secret_stored_through_one_node_is_used_by_the_other(
-    nodes: list[App], clients: list[Client], listener: Listener, capfd: pytest.CaptureFixture[str]
+    nodes: list[NodeApp], clients: list[Client], listener: TokenRecordingServer, capfd: pytest.CaptureFixture[str]
 ) -> None:
     first, second = clients
     change = await first.store_secret("API", CANARY, hosts=["127.0.0.1"])
     assert (sorted(change.nodes), change.failed) == (["first", "second"], {})
     known = await first.list_secrets()
     assert known == [Secret(name="API", hosts=["127.0.0.1"], nodes=["first", "second"])]
-    task = await first.submit_task(listener.task(placement={"nodes": ["second"]}))
-    assert (await over(first, task.id)).state == "succeeded"
-    assert listener.heard == [f"Bearer {CANARY}"]
+    task = await first.submit_task(listener.make_task(placement={"nodes": ["second"]}))
+    assert (await wait_for_task(first, task.id)).state == "succeeded"
+    assert listener.tokens == [f"Bearer {CANARY}"]
     for node in nodes:
         assert (node.config.node.data_dir / "secrets" / "API").stat().st_mode & 0o777 == 0o600
 
@@ -93,34 +93,36 @@ async def test_a_secret_stored_through_one_node_is_used_by_the_other(
     assert CANARY not in logged + str(change) + str(known)
 
 
-async def test_a_bound_secret_is_refused_to_another_host_at_submit(clients: list[Client], listener: Listener) -> None:
+async def test_a_bound_secret_is_refused_to_another_host_at_submit(
+    clients: list[Client], listener: TokenRecordingServer
+) -> None:
     await clients[0].store_secret("API", CANARY, hosts=["api.example.com"])
     for client in clients:
-        with pytest.raises(ProblemError, match=BOUND) as refused:
-            await client.submit_task(listener.task())
+        with pytest.raises(ProblemError, match=BINDING_ERROR) as refused:
+            await client.submit_task(listener.make_task())
         (item,) = refused.value.problem.errors
         assert (item.pointer, item.allowed) == ("/source", ["api.example.com"])
         assert "--host" in str(item.remedy)
         assert CANARY not in str(refused.value.problem)
-    assert listener.heard == []
+    assert listener.tokens == []
 
 
 async def test_a_task_from_before_the_binding_does_not_get_the_secret(
-    clients: list[Client], listener: Listener, capfd: pytest.CaptureFixture[str]
+    clients: list[Client], listener: TokenRecordingServer, capfd: pytest.CaptureFixture[str]
 ) -> None:
     client = clients[0]
     await client.store_secret("API", CANARY)
     for node in ("first", "second"):
         await client.control_node(node, "pause")
-    task = await client.submit_task(listener.task())
+    task = await client.submit_task(listener.make_task())
     await client.store_secret("API", CANARY, hosts=["api.example.com"])
     for node in ("first", "second"):
         await client.control_node(node, "resume")
-    ended = await over(client, task.id)
+    ended = await wait_for_task(client, task.id)
     assert ended.state == "failed"
     errors = str(await client.list_errors(task.id))
-    assert BOUND in errors
-    assert listener.heard == []
+    assert BINDING_ERROR in errors
+    assert listener.tokens == []
     assert CANARY not in errors + "".join(capfd.readouterr())
 
 
@@ -133,13 +135,13 @@ async def test_no_error_repeats_a_value(clients: list[Client], body: str) -> Non
     assert "7700141" not in str(refused.value.problem)
 
 
-async def test_a_dead_node_is_named(nodes: list[App], clients: list[Client], tmp_path: Path) -> None:
-    third = App(local_config(tmp_path, "third"), join=token_of(nodes[0]))
+async def test_a_dead_node_is_named(nodes: list[NodeApp], clients: list[Client], tmp_path: Path) -> None:
+    third = NodeApp(make_local_config(tmp_path, "third"), join=get_join_token(nodes[0]))
     await third.start()
-    await ready(*nodes, third)
+    await wait_until_ready(*nodes, third)
     await third.stop(leave=False)
     known = nodes[0].core.ownership
-    await until(lambda: known.members[third.me].state is State.DEAD, "the third node is dead")
+    await wait_until(lambda: known.members[third.me].state is MemberState.DEAD, "the third node is dead")
     change = await clients[0].store_secret("API", CANARY)
     assert (sorted(change.nodes), [*change.failed]) == (["first", "second"], ["third"])
     assert "when it is back" in change.failed["third"]

@@ -11,15 +11,15 @@ import pytest
 
 from collect_node import Client, ProblemError
 from node.api.route import get
-from node.app import App
+from node.app import NodeApp
 from node.calls import Call, find_handlers, handles
-from node.problems import refuse
-from node.security.shared_records import Commons
-from node.service import Host, Service
+from node.problems import build_refusal
+from node.security.shared_records import SharedRecords
+from node.service import Service, ServiceHost
 from node.services import SERVICES
 from node.spec.effective import decode_spec
-from tests.node.running import local_config, ready, token_of
-from tests.node.transport.kit import until
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.node.transport.kit import wait_until
 
 
 class ReadNote(Call[str], name="note"):
@@ -32,26 +32,26 @@ class Author(msgspec.Struct, frozen=True):
     key: bytes
     kept_until: float = math.inf
 
-    def joined(self, _other: "Author") -> "Author":
+    def merge(self, _other: "Author") -> "Author":
         return self
 
-    def check(self, _now: float) -> None:
+    def validate(self, _now: float) -> None:
         pass
 
 
-class Authors(Commons[Author]):
-    name = about = file = "authors"
-    kind = Author
-    most = 10
+class Authors(SharedRecords[Author]):
+    name = label = file = "authors"
+    record_type = Author
+    max_records = 10
 
 
 class Notes(Service):
     """Each node keeps a note. Any node shows the notes of all."""
 
-    commons = (Authors,)
+    shared_records = (Authors,)
     tag = "notes"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.calls = find_handlers(self)
         self.checks = (self._check,)
@@ -68,32 +68,32 @@ class Notes(Service):
 
     async def _check(self, _tenant: str, specs: Sequence[bytes]) -> None:
         if any(decode_spec(spec).name == "notes" for spec in specs):
-            raise refuse(403, "reserved-name", "no task may be called notes")
+            raise build_refusal(403, "reserved-name", "no task may be called notes")
 
     async def run(self) -> None:
         me = Author(self.host.config.node.name.encode())
-        await self.host.share_records(self.host.shared(Authors), me)
+        await self.host.share_records(self.host.get_shared_records(Authors), me)
 
-    def warnings(self) -> Iterable[str]:
-        return [f"notes are an example with {len(self.host.shared(Authors).all(0))} authors"]
+    def list_warnings(self) -> Iterable[str]:
+        return [f"notes are an example with {len(self.host.get_shared_records(Authors).list_records(0))} authors"]
 
 
 @pytest.fixture
-async def other(tmp_path: Path) -> AsyncIterator[App]:
+async def other(tmp_path: Path) -> AsyncIterator[NodeApp]:
     """The second of two nodes."""
     async with AsyncExitStack() as stack:
-        apps: list[App] = []
+        apps: list[NodeApp] = []
         for name in ("first", "second"):
-            token = token_of(apps[0]) if apps else None
-            app = App(local_config(tmp_path, name), join=token, services=(*SERVICES, Notes))
+            token = get_join_token(apps[0]) if apps else None
+            app = NodeApp(make_local_config(tmp_path, name), join=token, services=(*SERVICES, Notes))
             await app.start()
             stack.push_async_callback(app.stop)
             apps.append(app)
-        await ready(*apps)
+        await wait_until_ready(*apps)
         yield apps[1]
 
 
-async def test_a_service_of_ones_own(other: App) -> None:
+async def test_a_custom_service_adds_routes_checks_and_shared_records(other: NodeApp) -> None:
     async with Client([other.url]) as client:
         notes = await client.request("GET", "/v1/notes", list[str])
         assert notes == ["this is node first", "this is node second"]
@@ -107,5 +107,5 @@ async def test_a_service_of_ones_own(other: App) -> None:
         async with asyncio.timeout(60):
             while "notes are an example with 2 authors" not in "\n".join((await client.get_cluster()).warnings):
                 await asyncio.sleep(0.05)
-        await until((other.config.node.data_dir / "authors").exists, "the authors are saved")
+        await wait_until((other.config.node.data_dir / "authors").exists, "the authors are saved")
         assert "/v1/notes" in (await client.get_openapi())["paths"]

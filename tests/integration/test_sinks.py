@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
-from tests.plugins.databases import Base
-from tests.plugins.sample_data import parquet_stored
-from tests.ports import free_ports
-from tests.scenarios.mesh import Mesh, look, until
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.sample_data import read_published_parquet
+from tests.ports import reserve_ports
+from tests.scenarios.mesh import Mesh, fetch_task, wait_until
 from tests.servers import run_postgresql
 
 pytestmark = pytest.mark.processes
 
 
-def spec(url: str) -> dict[str, Any]:
+def make_spec(url: str) -> dict[str, Any]:
     return {
         "name": "sales",
         "mode": "incremental",
@@ -32,23 +32,23 @@ def spec(url: str) -> dict[str, Any]:
 
 @pytest.mark.slow
 async def test_a_sink_that_is_down_holds_up_no_other_and_catches_up(tmp_path: Path) -> None:
-    port, count = free_ports(1), 0
+    port, count = reserve_ports(1), 0
     with tempfile.TemporaryDirectory() as folder:
         with run_postgresql(Path(folder), port=port) as server:
-            shop = Base(server)
+            shop = ScratchDatabase(server)
         mesh = Mesh(tmp_path, ["a"])
         with mesh.config.open("a") as config:
             config.write('[network]\nallow = ["127.0.0.1"]\n')
 
         async def in_lake() -> bool:
             lake = mesh.root / "lake"
-            return (lake / "_manifest.json").exists() and len(parquet_stored(lake)) >= count
+            return (lake / "_manifest.json").exists() and len(read_published_parquet(lake)) >= count
 
         async def in_shop() -> bool:
-            return len(shop.table("sales")) >= count
+            return len(shop.read_table("sales")) >= count
 
-        async def stuck() -> bool:
-            task = await look(mesh.nodes[0], "sales.shop")
+        async def is_waiting_for_database() -> bool:
+            task = await fetch_task(mesh.nodes[0], "sales.shop")
             return task.state == "running" and "cannot connect" in (task.reason or "")
 
         async with mesh:
@@ -57,13 +57,13 @@ async def test_a_sink_that_is_down_holds_up_no_other_and_catches_up(tmp_path: Pa
                     file.writelines(f"{json.dumps({'id': count + n})}\n" for n in range(100))
                 count += 100
                 if turn == 0:
-                    async with mesh.nodes[0].client() as client:
-                        await client.submit_with_sinks(spec(shop.url))
-                await until(in_lake, f"{count} rows in Parquet")
-                await until(stuck, "a run that waits for PostgreSQL")
+                    async with mesh.nodes[0].open_client() as client:
+                        await client.submit_with_sinks(make_spec(shop.url))
+                await wait_until(in_lake, f"{count} rows in Parquet")
+                await wait_until(is_waiting_for_database, "a run that waits for PostgreSQL")
                 if turn > 0:
                     with run_postgresql(Path(folder), port=port):
-                        await until(in_shop, f"{count} rows in PostgreSQL")
-                        rows = shop.table("sales")
-                    for stored in (rows, parquet_stored(mesh.root / "lake")):
+                        await wait_until(in_shop, f"{count} rows in PostgreSQL")
+                        rows = shop.read_table("sales")
+                    for stored in (rows, read_published_parquet(mesh.root / "lake")):
                         assert sorted(row["id"] for row in stored) == list(range(count))

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from tests.plugins.sample_data import jsonl_stored
-from tests.scenarios.mesh import Mesh, finished, submit
+from tests.plugins.sample_data import read_published_jsonl
+from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
 pytestmark = pytest.mark.processes
 
@@ -22,11 +22,11 @@ async def test_an_incremental_task_that_ended_with_dead_letters_goes_on(tmp_path
     async with Mesh(tmp_path, ["a"]) as mesh:
         node, rows = mesh.nodes[0], mesh.root / "rows.jsonl"
         rows.write_text('{"id": 1}\nbroken\n{"id": 2}\n')
-        first = await finished(node, (await submit(node, spec)).id)
+        first = await wait_for_end(node, (await submit_task(node, spec)).id)
         assert first.state == "partial", first
         rows.write_text('{"id": 1}\n{"id": 2}\n{"id": 3}\n')
-        await submit(node, spec)
-        second = await finished(node, first.id)
+        await submit_task(node, spec)
+        second = await wait_for_end(node, first.id)
         assert first.run is not None
         assert second.run is not None
         assert second.run.id != first.run.id
@@ -42,16 +42,16 @@ async def test_an_incremental_task_collects_all_again_if_it_is_forced_to(tmp_pat
         "source": {"plugin": "jsonl", "path": "rows.jsonl"},
         "sink": {"plugin": "jsonl", "path": "out"},
     }
-    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
+    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:
         node, rows = mesh.nodes[0], mesh.root / "rows.jsonl"
         rows.write_text('{"id": 1, "v": 1}\n')
-        await finished(node, (await submit(node, spec)).id)
+        await wait_for_end(node, (await submit_task(node, spec)).id)
         rows.write_text('{"id": 1, "v": 2}\n')
-        await finished(node, (await client.submit_task(spec, force=True)).id)
-        assert jsonl_stored(mesh.root / "out") == [{"id": 1, "v": 2}]
+        await wait_for_end(node, (await client.submit_task(spec, force=True)).id)
+        assert read_published_jsonl(mesh.root / "out") == [{"id": 1, "v": 2}]
         rows.write_text('{"id": 1, "v": 3}\n{"id": 2, "v": 3}\n')
-        await finished(node, (await submit(node, spec)).id)
-        assert [row["v"] for row in jsonl_stored(mesh.root / "out")] == [2, 3]
+        await wait_for_end(node, (await submit_task(node, spec)).id)
+        assert [row["v"] for row in read_published_jsonl(mesh.root / "out")] == [2, 3]
 
 
 async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: Path) -> None:
@@ -60,9 +60,9 @@ async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: P
         "source": {"plugin": "jsonl", "path": "rows.jsonl"},
         "sink": {"plugin": "jsonl", "path": "out"},
     }
-    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
+    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:
         (mesh.root / "rows.jsonl").write_text('{"id": 1}\n')
-        await submit(mesh.nodes[0], spec)
+        await submit_task(mesh.nodes[0], spec)
         slight = await client.replace_task("put", {**spec, "priority": 7})
         assert slight.warnings == []
         other = {**spec, "source": {**spec["source"], "stream": "label"}}
@@ -73,7 +73,7 @@ async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: P
         assert (await client.replace_task("put", {**spec, "source": {**source, "timeout": 60}})).warnings == []
 
 
-async def test_what_is_covered_of_one_field_is_not_of_another(tmp_path: Path) -> None:
+async def test_changing_the_range_field_resets_the_coverage(tmp_path: Path) -> None:
     spec: dict[str, Any] = {
         "name": "r",
         "mode": "range",
@@ -81,15 +81,15 @@ async def test_what_is_covered_of_one_field_is_not_of_another(tmp_path: Path) ->
         "source": {"plugin": "jsonl", "path": "rows.jsonl"},
         "sink": {"plugin": "jsonl", "path": "out"},
     }
-    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
+    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:
         node = mesh.nodes[0]
         (mesh.root / "rows.jsonl").write_text('{"id": 1, "day": 20}\n{"id": 20, "day": 1}\n')
-        await finished(node, (await submit(node, spec)).id)
+        await wait_for_end(node, (await submit_task(node, spec)).id)
         other = {**spec, "range": {"field": "day", "from": 0, "to": 10}}
         (warning,) = (await client.replace_task("r", other)).warnings
         assert "replaces everything collected" in warning
-        await finished(node, (await submit(node, other)).id)
-        assert [row["id"] for row in jsonl_stored(mesh.root / "out")] == [20]
+        await wait_for_end(node, (await submit_task(node, other)).id)
+        assert [row["id"] for row in read_published_jsonl(mesh.root / "out")] == [20]
 
 
 async def test_respelling_an_option_changes_nothing(tmp_path: Path) -> None:
@@ -102,16 +102,16 @@ async def test_respelling_an_option_changes_nothing(tmp_path: Path) -> None:
         "sink": {**sink, "gone": "mark"},
     }
     new = {**old, "sink": {**sink, "on_delete": "soft_delete"}}
-    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].client() as client:
+    async with Mesh(tmp_path, ["a"]) as mesh, mesh.nodes[0].open_client() as client:
         (mesh.root / "rows.jsonl").write_text('{"id": 1}\n{"id": 2}\n')
         first = await client.submit_task(old)
         assert "old spelling of on_delete" in first.warnings[0]
-        await finished(mesh.nodes[0], first.id)
+        await wait_for_end(mesh.nodes[0], first.id)
         (plan,) = await client.plan_task(old)
         assert (plan.changes, plan.warnings) == ({}, first.warnings)
         assert (await client.replace_task("spelled", old)).warnings == first.warnings
         for task in (await client.replace_task("spelled", new), await client.submit_task(new)):
             assert (task.id, task.spec, task.warnings) == (first.id, first.spec, [])
-        last = await finished(mesh.nodes[0], first.id)
+        last = await wait_for_end(mesh.nodes[0], first.id)
         assert last.run is not None
         assert last.run.records.written <= 1, "it continues at its cursor"

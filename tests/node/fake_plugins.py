@@ -36,7 +36,7 @@ class InertSink(Sink):
     async def commit(self, expected: Any, to: Any) -> None: ...
 
 
-class Files(InertSource):
+class FakeFileSource(InertSource):
     Options = FileOptions
     modes = frozenset({"full", "range", "incremental"})
 
@@ -45,11 +45,11 @@ class Files(InertSource):
         return (options.path,)
 
 
-class Api(InertSource):
+class FakeApiSource(InertSource):
     Options = ApiOptions
 
 
-class Queue(InertSource):
+class FakeQueueSource(InertSource):
     class Options(PluginOptions, kw_only=True):
         pass
 
@@ -58,18 +58,18 @@ class Queue(InertSource):
     replayable = False
 
 
-class Store(InertSink):
+class FakeStoreSink(InertSink):
     Options = FileOptions
     modes = frozenset({"append", "upsert"})
-    list_paths = staticmethod(Files.list_paths)
+    list_paths = staticmethod(FakeFileSource.list_paths)
 
 
-class Log(InertSink):
+class FakeLogSink(InertSink):
     class Options(PluginOptions, kw_only=True):
         quiet: bool = True
 
 
-class Rename(Transform):
+class FakeRenameTransform(Transform):
     class Options(PluginOptions, kw_only=True):
         fields: dict[str, str]
 
@@ -77,18 +77,18 @@ class Rename(Transform):
 
 
 def registry() -> Registry:
-    made = Registry()
-    made.add("collector", "files", Files)
-    made.add("collector", "api", Api)
-    made.add("collector", "queue", Queue)
-    made.add("sink", "store", Store)
-    made.add("sink", "log", Log)
-    made.add("transform", "rename", Rename)
-    made.add("transform", "fields", FieldsTransform)
-    return made
+    plugins = Registry()
+    plugins.add("collector", "files", FakeFileSource)
+    plugins.add("collector", "api", FakeApiSource)
+    plugins.add("collector", "queue", FakeQueueSource)
+    plugins.add("sink", "store", FakeStoreSink)
+    plugins.add("sink", "log", FakeLogSink)
+    plugins.add("transform", "rename", FakeRenameTransform)
+    plugins.add("transform", "fields", FieldsTransform)
+    return plugins
 
 
-def facts(**changes: Any) -> SpecContext:
+def make_spec_context(**changes: Any) -> SpecContext:
     known = SpecContext(
         roots={"default": False, "lake": True},
         secrets=frozenset({"API_PASSWORD"}),

@@ -1,4 +1,4 @@
-"""A real `Host` around the core of a desk, for tests of services.
+"""A real `ServiceHost` around the core of a desk, for tests of services.
 
 The desk keeps time and carries out the core's effects, so a test decides what happens, and when. Log, archive and
 data directory are real.
@@ -15,13 +15,13 @@ from typing import Any, cast
 from gossip.identity import NodeId
 from node.api.app import create_app
 from node.api.server import HttpServer
-from node.config.config import load
+from node.config.config import load_config
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from node.execution.watchdog import MemoryLimits
 from node.files import DataDirectory
 from node.membership.membership import Membership
-from node.runtime.compaction import Compactor, Pace
+from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
@@ -31,107 +31,107 @@ from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
-from node.security.keys import new_cluster_key
+from node.security.keys import generate_cluster_key
 from node.security.revisions import Revisions
 from node.security.roster import Roster
-from node.security.shared_records import Commons, R
-from node.service import Background, Host, Service, make_services
+from node.security.shared_records import R, SharedRecords
+from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services import SERVICES
 from plugins.net import NetworkRules
-from state.storage.archive import Row, packed
-from tests.node.core.harness import Desk
+from state.storage.archive import ArchiveRow, compress_facts
+from tests.node.core.harness import CoreHarness
 from tests.node.fake_plugins import registry
-from tests.node.wire import Wire
+from tests.node.wire import FakeRpcNetwork
 
 
-class DeskDriver(CoreDriver):
+class HarnessDriver(CoreDriver):
     """`wait`: what happens while a write waits for disks."""
 
-    def __init__(self, desk: Desk, data: Path, wire: Wire, wait: Callable[[], None]) -> None:
+    def __init__(self, desk: CoreHarness, data: Path, wire: FakeRpcNetwork, wait: Callable[[], None]) -> None:
         """Call it on the running loop."""
         storage = Storage(data)
         super().__init__(
-            desk.core, storage, Pace(), on_notice=desk.notices.append,
+            desk.core, storage, CompactionPolicy(), on_notice=desk.notices.append,
             send=partial(wire.send, desk.name),
         )  # fmt: skip
         wire.nodes[desk.name] = self.rpc
-        desk.core._archived = storage.batches.load
+        desk.core._read_archived = storage.batches.take_intact_facts
         self._desk, self._wait = desk, wait
         self._loop = asyncio.get_running_loop()
-        self.load(data)
+        self.load_state(data)
         storage.start()
 
     def flush(self) -> None:
         self._desk.flush()
 
-    def write(self, slot: int, facts: Iterable[Any], *, disks: int = 2) -> "asyncio.Future[int]":
-        write_id = self.core.write(slot, list(facts), self._desk.now, self._desk.wall, disks=disks)
+    def write_facts(self, slot: int, facts: Iterable[Any], *, disks: int = 2) -> "asyncio.Future[int]":
+        write_id = self.core.write_facts(slot, list(facts), self._desk.now, self._desk.wall, disks=disks)
         self.flush()
-        return self._loop.create_task(self._settled(write_id))
+        return self._loop.create_task(self._wait_until_settled(write_id))
 
-    async def _settled(self, write_id: int) -> int:
+    async def _wait_until_settled(self, write_id: int) -> int:
         while write_id not in self._desk.levels:
             await asyncio.sleep(0)
             self._wait()
         return self._desk.levels[write_id]
 
 
-class Alone:
-    """The membership of a node that has nobody to tell of a change."""
+class FakeMembership:
+    """The membership of a node without peers."""
 
     alive = True
 
     def __init__(self, retire: Callable[[NodeId], None] | None = None) -> None:
         self.retire = retire
 
-    async def keep(self, act: Callable[["Alone"], Any]) -> Any:
+    async def keep(self, act: Callable[["FakeMembership"], Any]) -> Any:
         return await act(self)
 
-    async def share(self, commons: Commons[R], *records: R) -> None:
-        commons.join(records, time.time())
+    async def share(self, commons: SharedRecords[R], *records: R) -> None:
+        commons.merge_records(records, time.time())
 
 
-def archive(compactor: Compactor, slot: int, batch: str) -> None:
+def archive_batch(compactor: Compactor, slot: int, batch: str) -> None:
     """Move a batch into the archive, in whatever state its tasks are."""
-    tenant = compactor.core.replicator.ledger(slot).batches[batch].tenant
-    facts = compactor.core.replicator.compact(slot, [batch], [])[batch]
-    compactor.batches.put(slot, Row(batch, 1, False, tenant, None, {"succeeded": 1}, packed(facts)))
+    tenant = compactor.core.replicator.ensure_ledger(slot).batches[batch].tenant
+    facts = compactor.core.replicator.compact_slot(slot, [batch], [])[batch]
+    compactor.batches.put(slot, ArchiveRow(batch, 1, False, tenant, None, {"succeeded": 1}, compress_facts(facts)))
 
 
 @asynccontextmanager
-async def host_of(
-    desk: Desk,
+async def open_host(
+    desk: CoreHarness,
     folder: Path,
-    wire: Wire | None = None,
+    wire: FakeRpcNetwork | None = None,
     *,
     wait: Callable[[], None] | None = None,
     retire: Callable[[NodeId], None] | None = None,
-) -> AsyncIterator[Host]:
-    """`folder`: the root of its tasks. `wait`: see `DeskDriver`; by default time passes. `retire`: called for each
+) -> AsyncIterator[ServiceHost]:
+    """`folder`: the root of its tasks. `wait`: see `HarnessDriver`; by default time passes. `retire`: called for each
     node that membership is to retire; membership itself needs sockets, so the host has none.
     """
-    config = load(None, {}, {"node.data_dir": str(folder / f".{desk.name}")}, cwd=folder)
+    config = load_config(None, {}, {"node.data_dir": str(folder / f".{desk.name}")}, cwd=folder)
     with closing(DataDirectory(config.node.data_dir)) as data:
-        driver = DeskDriver(desk, data.path, wire or Wire(), wait or desk.step)
+        driver = HarnessDriver(desk, data.path, wire or FakeRpcNetwork(), wait or desk.advance)
         plugins, roots, roster = registry(), FolderRoots({"default": folder}), Roster()
         secrets = Secrets(data.path / "secrets")
         health = NodeHealth(
             config, "1.2.3", "", registry=plugins, roots=roots, secrets=secrets,
-            driver=driver, data=data, members=lambda: len(roster.entries()),
+            driver=driver, data=data, members=lambda: len(roster.list_entries()),
         )  # fmt: skip
         try:
-            yield Host(
+            yield ServiceHost(
                 config=config,
-                settings=MeshSettings(desk.name, Revisions(), cast(Membership, Alone())),
+                settings=MeshSettings(desk.name, Revisions(), cast(Membership, FakeMembership())),
                 version="1.2.3",
                 mesh_id="mesh",
                 data=data.path,
                 core=desk.core,
                 driver=driver,
                 counts=TaskCounts(desk.core, driver.storage.batches.archive.counts),
-                membership=cast(Membership, Alone(retire)),
+                membership=cast(Membership, FakeMembership(retire)),
                 roster=roster,
-                ring=KeyRing(new_cluster_key()),
+                ring=KeyRing(generate_cluster_key()),
                 health=health,
                 events=EventStream(),
                 locks=Locks(desk.core, driver),
@@ -139,9 +139,9 @@ async def host_of(
                 roots=roots,
                 secrets=secrets,
                 access=AccessTokens(),
-                commons={kind: kind() for service in SERVICES for kind in service.commons},
+                commons={kind: kind() for service in SERVICES for kind in service.shared_records},
                 rules=NetworkRules(),
-                refused=lambda: 0,
+                count_refused=lambda: 0,
                 notices=tuple,
                 run_in_worker=cast(Any, None),  # a desk runs no plugins
                 plugin_counts=dict,
@@ -152,12 +152,12 @@ async def host_of(
 
 
 @asynccontextmanager
-async def serve(host: Host, services: Iterable[type[Service]] = SERVICES) -> AsyncIterator[HttpServer]:
+async def serve_services(host: ServiceHost, services: Iterable[type[Service]] = SERVICES) -> AsyncIterator[HttpServer]:
     """Run these services on the host, and answer HTTP requests on loopback."""
     make_services(services, host)
-    background = Background()
+    background = BackgroundTasks()
     for service in host.services:
-        background.run(service.run())
+        background.spawn_task(service.run())
     app = create_app(
         [route for service in host.services for route in service.list_routes()],
         node_id=host.core.me, version=host.version,
@@ -171,5 +171,5 @@ async def serve(host: Host, services: Iterable[type[Service]] = SERVICES) -> Asy
         await background.stop()
 
 
-def url_of(server: HttpServer) -> str:
+def get_server_url(server: HttpServer) -> str:
     return f"http://127.0.0.1:{server.address[1]}"

@@ -27,7 +27,7 @@ RULES = [
 ]
 
 
-class Provider:
+class FakeOidcProvider:
     """A test may change `claims`, `user_info`, and the key and algorithm in `signing`."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Provider:
         self.signing: tuple[Any, str] = (KEY, "RS256")
         self._codes: dict[str, Mapping[str, str]] = {}
 
-    async def describe(self, request: web.Request) -> web.Response:
+    async def describe_endpoints(self, request: web.Request) -> web.Response:
         paths = {
             "issuer": "",
             "authorization_endpoint": "/authorize",
@@ -46,27 +46,27 @@ class Provider:
         }
         return web.json_response({name: f"{request.url.origin()}{path}" for name, path in paths.items()})
 
-    async def keys(self, _: web.Request) -> web.Response:
+    async def list_keys(self, _: web.Request) -> web.Response:
         return web.json_response({"keys": [{**RSAAlgorithm.to_jwk(KEY.public_key(), as_dict=True), "kid": "1"}]})
 
     async def authorize(self, request: web.Request) -> web.Response:
-        asked, code = request.query, secrets.token_hex()
-        assert (asked["response_type"], asked["code_challenge_method"]) == ("code", "S256")
-        self._codes[code] = asked
-        raise web.HTTPFound(URL(asked["redirect_uri"]).with_query(code=code, state=asked["state"]))
+        query, code = request.query, secrets.token_hex()
+        assert (query["response_type"], query["code_challenge_method"]) == ("code", "S256")
+        self._codes[code] = query
+        raise web.HTTPFound(URL(query["redirect_uri"]).with_query(code=code, state=query["state"]))
 
-    async def token(self, request: web.Request) -> web.Response:
+    async def issue_token(self, request: web.Request) -> web.Response:
         assert request.headers["Authorization"] == f"Basic {base64.b64encode(b'collect:hush').decode()}"
         form = await request.post()
-        asked = self._codes.pop(str(form["code"]), {})
+        query = self._codes.pop(str(form["code"]), {})
         proof = base64.urlsafe_b64encode(hashlib.sha256(str(form["code_verifier"]).encode()).digest()).decode()[:-1]
-        if (asked.get("code_challenge"), asked.get("redirect_uri")) != (proof, form["redirect_uri"]):
+        if (query.get("code_challenge"), query.get("redirect_uri")) != (proof, form["redirect_uri"]):
             return web.json_response({"error": "invalid_grant"}, status=400)
         claims = {
             "iss": str(request.url.origin()),
-            "aud": asked["client_id"],
+            "aud": query["client_id"],
             "sub": "7",
-            "nonce": asked["nonce"],
+            "nonce": query["nonce"],
         }
         times = {"iat": int(time.time()), "exp": int(time.time()) + 300}
         return web.json_response(
@@ -82,11 +82,17 @@ class Provider:
 
 
 @asynccontextmanager
-async def provider_of(node: RunningNode) -> AsyncIterator[Provider]:
-    made, app = Provider(), web.Application()
-    app.router.add_get("/.well-known/openid-configuration", made.describe)
-    app.router.add_get("/me", made.describe_user)
-    app.add_routes([web.get("/keys", made.keys), web.get("/authorize", made.authorize), web.post("/token", made.token)])
+async def serve_provider(node: RunningNode) -> AsyncIterator[FakeOidcProvider]:
+    fake_provider, app = FakeOidcProvider(), web.Application()
+    app.router.add_get("/.well-known/openid-configuration", fake_provider.describe_endpoints)
+    app.router.add_get("/me", fake_provider.describe_user)
+    app.add_routes(
+        [
+            web.get("/keys", fake_provider.list_keys),
+            web.get("/authorize", fake_provider.authorize),
+            web.post("/token", fake_provider.issue_token),
+        ]
+    )
     async with TestServer(app) as server, Client([node.url]) as client:
         value = {
             "issuer": f"http://127.0.0.1:{server.port}",
@@ -96,6 +102,6 @@ async def provider_of(node: RunningNode) -> AsyncIterator[Provider]:
         }
         await client.request("PUT", "/v1/config/access.oidc", dict, body=encode({"value": value}))
         try:
-            yield made
+            yield fake_provider
         finally:
             await client.request("DELETE", "/v1/config/access.oidc", dict)

@@ -15,19 +15,19 @@ import structlog
 
 from collect_node import Client
 from collect_node.schema.tasks import TERMINAL, Task
-from node.app import App
-from node.config.config import KEYS, Config, load
+from node.app import NodeApp
+from node.config.config import KEYS, Config, load_config
 from node.service import Service
 from node.services import SERVICES
-from tests.node.transport.kit import until
-from tests.scenarios.mesh import member_token
+from tests.node.transport.kit import wait_until
+from tests.scenarios.mesh import make_member_token
 
 T = TypeVar("T")
 FLAGS = {name for name, key in KEYS.items() if key.flag}
 
 
-def local_config(root: Path, name: str, settings: Mapping[str, str] = MappingProxyType({})) -> Config:
-    """Of a node on free ports of this host. Its tasks read and write below `root`. `settings`: more of them."""
+def make_local_config(root: Path, name: str, settings: Mapping[str, str] = MappingProxyType({})) -> Config:
+    """Configure a node on free local ports. Its tasks read and write below `root`. `settings` override the defaults."""
     flags = {
         "node.name": name,
         "node.data_dir": str(root / f".{name}"),
@@ -38,21 +38,21 @@ def local_config(root: Path, name: str, settings: Mapping[str, str] = MappingPro
     }
     given = {"resources.workers": "1", **flags, **settings}
     environ = {f"COLLECT_{key.replace('.', '__').upper()}": str(given[key]) for key in given.keys() - FLAGS}
-    return load(None, environ, {key: given[key] for key in given.keys() & FLAGS}, cwd=root)
+    return load_config(None, environ, {key: given[key] for key in given.keys() & FLAGS}, cwd=root)
 
 
-def token_of(app: App) -> str:
+def get_join_token(app: NodeApp) -> str:
     """A token with which other nodes join."""
-    return member_token(app.config.node.data_dir, app.membership.join_address)
+    return make_member_token(app.config.node.data_dir, app.membership.join_address)
 
 
-async def ready(*apps: App) -> None:
+async def wait_until_ready(*apps: NodeApp) -> None:
     """Wait until all of these nodes take work, and each sees that the others do."""
 
-    def sees_all(app: App) -> bool:
-        return app.health.readiness()[0] and all(app.core.ownership.ready(other.me) for other in apps)
+    def sees_all(app: NodeApp) -> bool:
+        return app.health.check_readiness()[0] and all(app.core.ownership.is_ready(other.me) for other in apps)
 
-    await until(lambda: all(map(sees_all, apps)), "all nodes are ready")
+    await wait_until(lambda: all(map(sees_all, apps)), "all nodes are ready")
 
 
 class RunningNode:
@@ -70,7 +70,7 @@ class RunningNode:
         # What a node logs must not stand in what a command prints, so not in the `sys.stderr` of a test.
         structlog.configure(logger_factory=structlog.WriteLoggerFactory(sys.__stderr__))
         self.root, self.name = root, name
-        self.app = App(local_config(root, name, settings), join=join, services=services)
+        self.app = NodeApp(make_local_config(root, name, settings), join=join, services=services)
         started: Future[asyncio.AbstractEventLoop] = Future()
         self._thread = threading.Thread(target=asyncio.run, args=(self._serve(started),), daemon=True)
         self._thread.start()
@@ -78,10 +78,10 @@ class RunningNode:
         self.url = self.app.url
         self.headers = {"Authorization": f"Bearer {self.app.api_token.path.read_text().strip()}"}
         """For a bare request. `Client` finds the token."""
-        self.head = f"Host: localhost\r\nAuthorization: {self.headers['Authorization']}\r\n"
+        self.raw_headers = f"Host: localhost\r\nAuthorization: {self.headers['Authorization']}\r\n"
         """The same, for a request that is written by hand."""
-        self.token = token_of(self.app)
-        """With it others join."""
+        self.token = get_join_token(self.app)
+        """The join token for other nodes."""
 
     async def _serve(self, started: "Future[asyncio.AbstractEventLoop]") -> None:
         self._stopping = asyncio.Event()
@@ -94,9 +94,9 @@ class RunningNode:
         await self._stopping.wait()
         await self.app.stop()
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run this on the loop of the node."""
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(30)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(30)
 
     def close(self) -> None:
         """Leave the mesh and end."""
@@ -105,8 +105,8 @@ class RunningNode:
             self._thread.join(30)
 
 
-async def over(client: Client, ref: str) -> Task:
-    """The task when it has ended."""
+async def wait_for_task(client: Client, ref: str) -> Task:
+    """Wait until the task has ended, and return it."""
     async with asyncio.timeout(30):
         while (task := await client.get_task(ref)).state not in TERMINAL:
             await asyncio.sleep(0.01)
@@ -116,6 +116,6 @@ async def over(client: Client, ref: str) -> Task:
 @pytest.fixture(scope="package")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     """The node that all tests of a folder share."""
-    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as made:
-        made.run(ready(made.app))
-        yield made
+    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as new_node:
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node

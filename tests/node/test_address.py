@@ -5,7 +5,15 @@ import psutil
 import pytest
 
 from node import address as addresses
-from node.address import BadAddress, advertised, join, local_addresses, outward, shifted, split
+from node.address import (
+    BadAddress,
+    choose_advertised_address,
+    find_outward_address,
+    join_address,
+    list_local_addresses,
+    shift_port,
+    split_address,
+)
 
 
 @pytest.mark.parametrize(
@@ -17,8 +25,8 @@ from node.address import BadAddress, advertised, join, local_addresses, outward,
     ],
 )
 def test_split_and_join_are_inverse(address: str, parts: tuple[str, int]) -> None:
-    assert split(address) == parts
-    assert join(*parts) == address
+    assert split_address(address) == parts
+    assert join_address(*parts) == address
 
 
 @pytest.mark.parametrize(
@@ -28,14 +36,14 @@ def test_split_and_join_are_inverse(address: str, parts: tuple[str, int]) -> Non
 )  # fmt: skip
 def test_an_invalid_address_is_named(address: str) -> None:
     with pytest.raises(BadAddress, match="is not an address: expected host:port"):
-        split(address)
+        split_address(address)
 
 
 def test_shifted_keeps_zero_and_refuses_to_overflow() -> None:
-    assert shifted("host:8701", 2) == "host:8703"
-    assert shifted("[::1]:0", 2) == "[::1]:0"
+    assert shift_port("host:8701", 2) == "host:8703"
+    assert shift_port("[::1]:0", 2) == "[::1]:0"
     with pytest.raises(BadAddress):
-        shifted("host:65535", 1)
+        shift_port("host:65535", 1)
 
 
 @pytest.mark.parametrize(
@@ -47,14 +55,16 @@ def test_shifted_keeps_zero_and_refuses_to_overflow() -> None:
         ("[::1]:9", "[fd00::1]", 0, "[fd00::1]:9"),
     ],
 )
-def test_advertised(bound: str, advertise: str | None, offset: int, told: str) -> None:
-    assert advertised(bound, advertise, offset) == told
+def test_the_advertise_setting_replaces_the_bound_host_and_port(
+    bound: str, advertise: str | None, offset: int, told: str
+) -> None:
+    assert choose_advertised_address(bound, advertise, offset) == told
 
 
 def test_a_wildcard_is_never_advertised() -> None:
-    assert advertised("0.0.0.0:9", None) == f"{outward()}:9"
-    assert outward() not in ("0.0.0.0", "::")
-    assert outward() in local_addresses(socket.AF_INET)
+    assert choose_advertised_address("0.0.0.0:9", None) == f"{find_outward_address()}:9"
+    assert find_outward_address() not in ("0.0.0.0", "::")
+    assert find_outward_address() in list_local_addresses(socket.AF_INET)
 
 
 @pytest.mark.parametrize(
@@ -68,17 +78,22 @@ def test_a_wildcard_is_never_advertised() -> None:
         ({"lo": ["127.0.0.1", "::1"], "eth0": ["fe80::1%eth0", "fd00::5"]}, "127.0.0.1"),
     ],
 )
-def test_a_network_without_a_gateway(monkeypatch: pytest.MonkeyPatch, own: dict[str, list[str]], told: str) -> None:
+def test_an_interface_address_is_advertised_without_a_gateway(
+    monkeypatch: pytest.MonkeyPatch, own: dict[str, list[str]], told: str
+) -> None:
     """Without a route to the outside, it is the address of an interface: IPv4 if there is one."""
 
     def family(address: str) -> socket.AddressFamily:
         return socket.AF_INET6 if ":" in address else socket.AF_INET
 
-    found = {name: [SimpleNamespace(address=each, family=family(each)) for each in held] for name, held in own.items()}
-    monkeypatch.setattr(addresses, "_routed", lambda *_: "")
-    monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
+    interfaces = {
+        name: [SimpleNamespace(address=each, family=family(each)) for each in own_addresses]
+        for name, own_addresses in own.items()
+    }
+    monkeypatch.setattr(addresses, "_find_route_source", lambda *_: "")
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: interfaces)
     states = {name: SimpleNamespace(isup=name != "down0") for name in own}
     monkeypatch.setattr(psutil, "net_if_stats", lambda: states)
-    assert advertised("0.0.0.0:9", None) == f"{told}:9"
+    assert choose_advertised_address("0.0.0.0:9", None) == f"{told}:9"
     v6 = "fd00::5" in own.get("eth0", [])
-    assert advertised("[::]:9", None) == ("[fd00::5]:9" if v6 else f"{told}:9")
+    assert choose_advertised_address("[::]:9", None) == ("[fd00::5]:9" if v6 else f"{told}:9")

@@ -7,11 +7,11 @@ import pytest
 from node.files import FORMAT, CannotStart, DataDirectory
 
 
-def contents(folder: Path) -> dict[str, bytes]:
+def read_files(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir() if path.name != "lock"}
 
 
-def test_a_folder_has_one_process(tmp_path: Path) -> None:
+def test_a_data_directory_is_locked_against_a_second_node(tmp_path: Path) -> None:
     first = DataDirectory(tmp_path)
     with pytest.raises(CannotStart, match="is in use by another collect-node"):
         DataDirectory(tmp_path)
@@ -29,7 +29,7 @@ def test_a_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 def test_the_format_is_written_and_read_again(tmp_path: Path) -> None:
     for version in ("1.0.0", "1.0.1"):
         data = DataDirectory(tmp_path)
-        data.used_by(version)
+        data.record_version(version)
         assert (tmp_path / "format").read_text() == f"format = {FORMAT}\nversion = {version}\n"
         data.close()
 
@@ -40,7 +40,7 @@ def test_the_format_rises_only_when_the_mesh_is_upgraded_and_never_falls(
     monkeypatch.setattr("node.files.FORMAT", FORMAT + 1)
     for upgraded, number in ((False, FORMAT), (True, FORMAT + 1), (False, FORMAT + 1)):
         data = DataDirectory(tmp_path)
-        data.used_by("1.0.0", upgraded=upgraded)
+        data.record_version("1.0.0", upgraded=upgraded)
         assert (tmp_path / "format").read_text().startswith(f"format = {number}")
         data.close()
 
@@ -55,19 +55,19 @@ def test_both_formats_that_version_1_0_0_writes_are_read(tmp_path: Path, number:
 
 def test_a_directory_of_version_0_1_0_is_refused(tmp_path: Path) -> None:
     (tmp_path / "format").write_text("format = 1\nversion = 0.1.0\n")
-    before = contents(tmp_path)
+    before = read_files(tmp_path)
     with pytest.raises(CannotStart, match=r"upgrade all nodes to 1\.0\.0 first"):
         DataDirectory(tmp_path)
-    assert contents(tmp_path) == before
+    assert read_files(tmp_path) == before
 
 
 def test_a_later_format_is_refused_with_the_version_to_start(tmp_path: Path) -> None:
     (tmp_path / "format").write_text(f"format = {FORMAT + 1}\nversion = 9.8.7\n")
-    before = contents(tmp_path)
+    before = read_files(tmp_path)
     for _ in range(2):  # the refusal leaves no lock either
         with pytest.raises(CannotStart, match=r"start 9\.8\.7 or later, or restore the backup"):
             DataDirectory(tmp_path)
-    assert contents(tmp_path) == before
+    assert read_files(tmp_path) == before
 
 
 @pytest.mark.parametrize("text", ["", "format = x\nversion = 1\n", "format = 1", "format = 0\nversion = 1\n", "\0"])
@@ -77,7 +77,7 @@ def test_a_damaged_format_is_refused_by_name(tmp_path: Path, text: str) -> None:
         DataDirectory(tmp_path)
 
 
-def test_a_folder_that_others_can_read_is_closed(tmp_path: Path) -> None:
+def test_a_world_readable_data_directory_is_made_private(tmp_path: Path) -> None:
     """A volume or the service manager may have made it."""
     tmp_path.chmod(0o777)
     DataDirectory(tmp_path).close()

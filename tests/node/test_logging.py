@@ -7,9 +7,9 @@ import pytest
 
 SCRIPT = """
 import logging, structlog
-from node.__main__ import set_logging
-from node.config.config import load
-set_logging(load(None, {"COLLECT_LOG__FORMAT": CHOSEN}, {}))
+from node.__main__ import configure_logging
+from node.config.config import load_config
+configure_logging(load_config(None, {"COLLECT_LOG__FORMAT": CHOSEN}, {}))
 def fail():
     password = "-".join(("canary", "99"))
     raise ValueError("oops")
@@ -22,7 +22,7 @@ for log in (logging.getLogger("other"), structlog.get_logger()):
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_no_local_variables_they_may_be_secrets(form: str) -> None:
+def test_tracebacks_show_no_local_variables(form: str) -> None:
     script = SCRIPT.replace("CHOSEN", repr(form))
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert done.stderr.count("it failed") == 2

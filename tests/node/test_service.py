@@ -4,7 +4,7 @@ import asyncio
 
 from structlog.testing import capture_logs
 
-from node.service import Background
+from node.service import BackgroundTasks
 
 
 async def test_background_work_that_fails_is_logged_and_work_that_ends_is_not() -> None:
@@ -14,10 +14,10 @@ async def test_background_work_that_fails_is_logged_and_work_that_ends_is_not() 
     async def fails() -> None:
         raise OSError(5, "Input/output error")
 
-    background = Background()
+    background = BackgroundTasks()
     with capture_logs() as logged:
-        for work in (ends(), fails(), asyncio.sleep(3600)):
-            background.run(work)
+        for coroutine in (ends(), fails(), asyncio.sleep(3600)):
+            background.spawn_task(coroutine)
         await asyncio.sleep(0)
         await background.stop()
     (entry,) = logged

@@ -4,16 +4,14 @@ import signal
 
 import pytest
 
-from node.__main__ import stop_signals
+from node.__main__ import list_stop_signals
 
 
 @pytest.mark.parametrize(("handler", "obeyed"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])
-def test_a_terminal_that_closes_ends_it_unless_it_was_started_to_outlive_it(
-    handler: signal.Handlers, *, obeyed: bool
-) -> None:
+def test_sighup_stops_a_node_unless_it_is_ignored(handler: signal.Handlers, *, obeyed: bool) -> None:
     before = signal.signal(signal.SIGHUP, handler)
     try:
-        assert (signal.SIGHUP in stop_signals()) == obeyed
-        assert {signal.SIGTERM, signal.SIGINT} <= set(stop_signals())
+        assert (signal.SIGHUP in list_stop_signals()) == obeyed
+        assert {signal.SIGTERM, signal.SIGINT} <= set(list_stop_signals())
     finally:
         signal.signal(signal.SIGHUP, before)

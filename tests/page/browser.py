@@ -13,25 +13,25 @@ from collect_node import Client
 if TYPE_CHECKING:
     from playwright.async_api import Browser, Page
 
-COMMAND = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
-BROWSER = pytest.mark.skipif(COMMAND is None, reason="needs Chromium")
-PATIENCE_MS = 120_000
+CHROMIUM_PATH = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+NEEDS_BROWSER = pytest.mark.skipif(CHROMIUM_PATH is None, reason="needs Chromium")
+TIMEOUT_MS = 120_000
 
 
-class Tab:
+class BrowserTab:
     """`complaints`: messages of the console, exceptions, and what the page's policy forbade."""
 
     def __init__(self, page: "Page") -> None:
         self.page = page
         self.complaints: list[str] = []
-        page.set_default_timeout(PATIENCE_MS)
+        page.set_default_timeout(TIMEOUT_MS)
         page.on("console", lambda message: self.complaints.append(message.text))
         page.on("pageerror", lambda error: self.complaints.append(str(error)))
 
     async def sign_in(self, url: str, client: Client) -> None:
         """With the link of `collect open`."""
         await self.page.goto(f"{url}/#code={(await client.create_session_code()).code}")
-        await self.sees("Sign out")
+        await self.wait_for_text("Sign out")
 
     async def visit(self, address: str) -> None:
         """Open another view, and wait until it is drawn."""
@@ -40,15 +40,15 @@ class Tab:
         )
         await self.page.locator("[aria-busy]").wait_for(state="detached")
 
-    async def text(self) -> str:
+    async def read_text(self) -> str:
         return await self.page.inner_text("body")
 
-    async def sees(self, text: str) -> None:
+    async def wait_for_text(self, text: str) -> None:
         from playwright.async_api import expect
 
         body, exactly = self.page.locator("body"), re.compile(re.escape(text))
         try:
-            await expect(body).to_contain_text(exactly, use_inner_text=True, timeout=PATIENCE_MS)
+            await expect(body).to_contain_text(exactly, use_inner_text=True, timeout=TIMEOUT_MS)
         except AssertionError as error:
             error.add_note(f"Complaints of the browser: {self.complaints}")
             raise
@@ -64,18 +64,18 @@ class Tab:
 
 
 @asynccontextmanager
-async def chromium() -> AsyncIterator["Browser"]:
+async def launch_chromium() -> AsyncIterator["Browser"]:
     from playwright.async_api import async_playwright
 
     async with (
         async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path=COMMAND, args=["--disable-gpu"]) as browser,
+        await playwright.chromium.launch(executable_path=CHROMIUM_PATH, args=["--disable-gpu"]) as browser,
     ):
         yield browser
 
 
 @asynccontextmanager
-async def new_tab(browser: "Browser") -> AsyncIterator[Tab]:
+async def new_tab(browser: "Browser") -> AsyncIterator[BrowserTab]:
     """It shares no cookies with others."""
     async with await browser.new_page(viewport={"width": 1200, "height": 900}) as page:
-        yield Tab(page)
+        yield BrowserTab(page)

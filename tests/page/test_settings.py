@@ -5,37 +5,37 @@ from pathlib import Path
 
 from pyrage import x25519
 
-from tests.node.provider import provider_of
-from tests.node.running import RunningNode, ready
-from tests.node.transport.kit import until
-from tests.page.browser import BROWSER, chromium, new_tab
+from tests.node.provider import serve_provider
+from tests.node.running import RunningNode, wait_until_ready
+from tests.node.transport.kit import wait_until
+from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 
 
-@BROWSER
+@NEEDS_BROWSER
 async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
     key = str(x25519.Identity.generate().to_public())
     (tmp_path / "node.toml").write_text(f'[backup]\nurl = "{tmp_path}/backup"\nrecipients = ["{key}"]\n')
     with closing(RunningNode(tmp_path)) as node:
-        await ready(node.app)
-        async with provider_of(node) as provider, chromium() as browser, new_tab(browser) as tab:
+        await wait_until_ready(node.app)
+        async with serve_provider(node) as provider, launch_chromium() as browser, new_tab(browser) as tab:
             provider.claims["email"] = "boss@example.com"
             await tab.page.goto(f"{node.url}/#/settings")
-            await tab.sees("Sign in with your account")
+            await tab.wait_for_text("Sign in with your account")
             await tab.click("Sign in with your account")
-            await until(lambda: bool(node.app.access.uses), "the browser is back", 120)
-            await tab.sees("Revision 1 is in use on 1 of 1 node")
+            await wait_until(lambda: bool(node.app.access.uses), "the browser is back", 120)
+            await tab.wait_for_text("Revision 1 is in use on 1 of 1 node")
             for name, text in (("key", "limits.concurrency"), ("value", "3"), ("expires", "1h")):
                 await tab.page.fill(f"#setting [name={name}]", text)
             await tab.click("Save")
-            await tab.sees("oidc.boss@example.com")
+            await tab.wait_for_text("oidc.boss@example.com")
             assert node.app.core.executor.concurrency == 3
             await tab.visit("#/")
-            await tab.sees("has set limits.concurrency to 3. That ends in")
+            await tab.wait_for_text("has set limits.concurrency to 3. That ends in")
             await tab.visit("#/settings")
             await tab.click("Roll back to this")
-            await tab.sees("limits.concurrency: 3 → not set")
+            await tab.wait_for_text("limits.concurrency: 3 → not set")
             await tab.click("Go back")
-            await tab.sees("Revision 3 is in use")
+            await tab.wait_for_text("Revision 3 is in use")
             assert node.app.core.executor.concurrency == 64
             await tab.visit("#/settings/backup")
             await tab.click("Drill now")
@@ -43,5 +43,5 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.visit("#/settings/tokens")
             await tab.click("Revoke")
             await tab.click("Revoke it")
-            await tab.sees("Sign in with your account")
+            await tab.wait_for_text("Sign in with your account")
             assert [each for each in tab.complaints if "status of 401" not in each] == []

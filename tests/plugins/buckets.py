@@ -4,7 +4,7 @@ import pytest
 
 from plugins.files.stores.bucket import S3, Bucket
 from plugins.files.stores.bucket_store import BucketStore
-from plugins.files.writing.commits import COMMITS
+from plugins.files.writing.commits import COMMITS_FOLDER
 from tests.servers import open_bucket
 
 
@@ -20,8 +20,8 @@ class Files:
     def put(self, path: str, data: bytes) -> None:
         self._objects.put(path, data)
 
-    def store(self, folder: str) -> BucketStore:
-        return BucketStore(Bucket(f"s3://files/{folder}", self.access, ""), COMMITS)
+    def open_store(self, folder: str) -> BucketStore:
+        return BucketStore(Bucket(f"s3://files/{folder}", self.access, ""), COMMITS_FOLDER)
 
 
 @pytest.fixture

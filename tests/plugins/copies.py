@@ -22,15 +22,15 @@ from collect_node.plugin import (
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.sink import SqlSink
-from tests.plugins.sample_data import jsonl_stored, table_stored
+from tests.plugins.sample_data import read_published_jsonl, read_sqlite_table
 
 
-def through_json(value: Any, kind: Any = Any) -> Any:
+def json_round_trip(value: Any, kind: Any = Any) -> Any:
     """Plans, positions and notes are stored as JSON between the steps of a run."""
     return msgspec.json.decode(msgspec.json.encode(value), type=kind)
 
 
-class Copy:
+class CopyRunner:
     """Copies records with the fields `n` and `v` into an SQLite table with the key `n`, or else into JSON Lines files.
 
     `chance` chooses the number of shards, their order, and where a shard is interrupted and resumed. `between` is
@@ -59,7 +59,7 @@ class Copy:
     def read(self) -> Counter[tuple[int, int]]:
         """How often the sink has each `(n, v)`."""
         path = self._folder / self._name
-        records = table_stored(path, "copy") if self._keyed else jsonl_stored(path)
+        records = read_sqlite_table(path, "copy") if self._keyed else read_published_jsonl(path)
         return Counter((record["n"], record["v"]) for record in records)
 
     async def run(self, field: str | None = None) -> None:
@@ -74,9 +74,9 @@ class Copy:
             hints={"shards": self._chance.choice([1, 2, 4])},
             source_state=self._notes,
         )
-        source = await self._start(self._source(), self._options)
+        source = await self._start_plugin(self._source(), self._options)
         try:
-            plans = through_json(await source.plan(request), list[ShardPlan])
+            plans = json_round_trip(await source.plan(request), list[ShardPlan])
             self.between()
             self._chance.shuffle(plans)
             highs = [await self._copy_shard(source, request, plan) for plan in plans]
@@ -85,8 +85,8 @@ class Copy:
         sink = await self._start_sink()
         await sink.publish(RunSummary(task=TASK_ID, run=request.run, shards=[plan.key for plan in plans]))
         await sink.shutdown()
-        self.cursor = through_json(ordering.advance_cursor(self.cursor, highs))
-        self._notes |= through_json(dict(source.source_state))
+        self.cursor = json_round_trip(ordering.advance_cursor(self.cursor, highs))
+        self._notes |= json_round_trip(dict(source.source_state))
 
     async def _copy_shard(self, source: Any, request: CollectRequest, plan: ShardPlan) -> Any:
         """Returns the highest value of the cursor field."""
@@ -111,7 +111,7 @@ class Copy:
                     self.dead_letters.update((letter.raw["n"], letter.raw["v"]) for letter in batch.rejected)
                     values = ordering.get_column(batch.records, request.since.field) if request.since else []
                     high = high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
-                    end = through_json(batch.end)
+                    end = json_round_trip(batch.end)
                 await sink.commit(position, Checkpoint(end))
                 position = end
                 if batch is batches[-1]:
@@ -122,13 +122,13 @@ class Copy:
 
     async def _start_sink(self) -> Any:
         if self._keyed:
-            return await self._start(SqlSink(), SqlSink.Options(path=self._name, table="copy"))
-        return await self._start(JsonlSink(), JsonlSink.Options(path=self._name))
+            return await self._start_plugin(SqlSink(), SqlSink.Options(path=self._name, table="copy"))
+        return await self._start_plugin(JsonlSink(), JsonlSink.Options(path=self._name))
 
-    async def _start(self, plugin: Any, options: Any) -> Any:
+    async def _start_plugin(self, plugin: Any, options: Any) -> Any:
         context = make_context(options, roots=FolderRoots(self._folder))
-        await plugin.initialize(msgspec.structs.replace(context, alert=self._alert))
+        await plugin.initialize(msgspec.structs.replace(context, alert=self._record_alert))
         return plugin
 
-    async def _alert(self, text: str, *, critical: bool = False) -> None:
+    async def _record_alert(self, text: str, *, critical: bool = False) -> None:
         self.alerts.append(text)

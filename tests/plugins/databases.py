@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from plugins.sql.url import parse
+from plugins.sql.url import parse_database_url
 
 _numbers = itertools.count(1)
 SERVERS = ["mariadb", "postgresql"]
 
 
-class Base:
-    """`url`: for the options of a plugin. `run`, `rows`: with the driver, for preparing and checking."""
+class ScratchDatabase:
+    """A new database. `url` is for a plugin's options. `run` and `fetch_rows` use the driver directly."""
 
     def __init__(self, server: str) -> None:
         self.server = server
@@ -29,33 +29,33 @@ class Base:
 
     def run(self, *statements: str) -> None:
         if statements:
-            self._do(statements)
+            self._execute_in_thread(statements)
 
-    def rows(self, statement: str) -> list[dict[str, Any]]:
-        return self._do([statement])
+    def fetch_rows(self, statement: str) -> list[dict[str, Any]]:
+        return self._execute_in_thread([statement])
 
-    def table(self, name: str) -> list[dict[str, Any]]:
+    def read_table(self, name: str) -> list[dict[str, Any]]:
         """All rows. Empty if there is no such table."""
         quote = '"' if self.url.startswith("postgresql") else "`"
         try:
-            return self.rows(f"SELECT * FROM {quote}{name.replace(quote, 2 * quote)}{quote}")
+            return self.fetch_rows(f"SELECT * FROM {quote}{name.replace(quote, 2 * quote)}{quote}")
         except Exception as error:
             if " exist" in str(error):
                 return []
             raise
 
-    def _do(self, statements: Sequence[str]) -> list[dict[str, Any]]:
+    def _execute_in_thread(self, statements: Sequence[str]) -> list[dict[str, Any]]:
         """In a thread, because tests have an event loop of their own."""
-        ask = _on_postgresql if self.url.startswith("postgresql") else _on_mysql
+        ask = _execute_on_postgresql if self.url.startswith("postgresql") else _execute_on_mysql
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(asyncio.run, ask(self.url, statements)).result()
 
 
-async def _on_mysql(url: str, statements: Sequence[str]) -> list[dict[str, Any]]:
+async def _execute_on_mysql(url: str, statements: Sequence[str]) -> list[dict[str, Any]]:
     import asyncmy
     from asyncmy.cursors import DictCursor
 
-    place = parse(url)
+    place = parse_database_url(url)
     connection = await asyncmy.connect(
         host=place.host, port=place.port, user=place.user, db=place.database or None, autocommit=True
     )
@@ -68,10 +68,10 @@ async def _on_mysql(url: str, statements: Sequence[str]) -> list[dict[str, Any]]
         connection.close()
 
 
-async def _on_postgresql(url: str, statements: Sequence[str]) -> list[dict[str, Any]]:
+async def _execute_on_postgresql(url: str, statements: Sequence[str]) -> list[dict[str, Any]]:
     import asyncpg
 
-    place = parse(url)
+    place = parse_database_url(url)
     connection = await asyncpg.connect(
         host=place.host, port=place.port, user=place.user, database=place.database or "postgres"
     )
@@ -95,17 +95,17 @@ def open_session(request: pytest.FixtureRequest, server: str, folder: Path) -> I
         with contextlib.closing(sqlite3.connect(folder / "source.db", isolation_level=None)) as db:
             yield Session("sqlite:source.db", lambda statement: db.execute(statement).fetchall())
     else:
-        with connect(Base(request.getfixturevalue(server)).url) as session:
+        with connect_session(ScratchDatabase(request.getfixturevalue(server)).url) as session:
             yield session
 
 
 @contextlib.contextmanager
-def connect(url: str) -> Iterator[Session]:
+def connect_session(url: str) -> Iterator[Session]:
     """The driver runs in a thread, because tests have an event loop of their own."""
     import asyncmy
     import asyncpg
 
-    place, postgres = parse(url), url.startswith("postgresql")
+    place, postgres = parse_database_url(url), url.startswith("postgresql")
     settings = {"host": place.host, "port": place.port, "user": place.user, "database": place.database}
 
     async def start() -> Any:
@@ -130,16 +130,16 @@ def connect(url: str) -> Iterator[Session]:
 
 
 @pytest.fixture(params=SERVERS)
-def base(request: pytest.FixtureRequest) -> Base:
+def base(request: pytest.FixtureRequest) -> ScratchDatabase:
     """On each server."""
-    return Base(request.getfixturevalue(request.param))
+    return ScratchDatabase(request.getfixturevalue(request.param))
 
 
 @pytest.fixture
-def mysql(mariadb: str) -> Base:
-    return Base(mariadb)
+def mysql(mariadb: str) -> ScratchDatabase:
+    return ScratchDatabase(mariadb)
 
 
 @pytest.fixture
-def postgres(postgresql: str) -> Base:
-    return Base(postgresql)
+def postgres(postgresql: str) -> ScratchDatabase:
+    return ScratchDatabase(postgresql)

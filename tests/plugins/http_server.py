@@ -1,4 +1,4 @@
-"""A JSON API on loopback, and the HTTP collector asking it."""
+"""A JSON API on loopback, and helpers that run the HTTP source against it."""
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -10,7 +10,7 @@ from aiohttp.test_utils import TestServer
 from collect_node.plugin import Batch, CollectContext, CollectRequest, PluginContext, ShardPlan
 from collect_node.plugin.context import NO_CACHE, Cache
 from plugins.http.options import HttpOptions
-from plugins.http.session import Web
+from plugins.http.session import SessionPool
 from plugins.http.source import HttpSource
 from plugins.net import NetworkRules
 from plugins.option_decoding import resolve_options
@@ -20,24 +20,24 @@ NOW = 1_700_000_000.0
 ITEMS = [{"id": n, "at": f"2024-01-{n:02}"} for n in range(1, 11)]
 
 
-class Api:
-    """A server on loopback whose one resource is what the test says; `asked` keeps the requests."""
+class FakeApi:
+    """A server on loopback that answers with `handler`. `requests` records what it got."""
 
     def __init__(self) -> None:
-        self.asked: list[web.Request] = []
+        self.requests: list[web.Request] = []
         self.handler: Handler | None = None
         self.taken = 0
         self.cache: Cache = NO_CACHE
-        self.pool = Web(NetworkRules(allow=["127.0.0.1/32"]))
+        self.pool = SessionPool(NetworkRules(allow=["127.0.0.1/32"]))
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
-        self.asked.append(request)
+    async def handle_request(self, request: web.Request) -> web.StreamResponse:
+        self.requests.append(request)
         assert self.handler is not None
         return await self.handler(request)
 
     async def start(self) -> None:
         app = web.Application()
-        app.router.add_route("*", "/{path:.*}", self.answer)
+        app.router.add_route("*", "/{path:.*}", self.handle_request)
         self.server = TestServer(app, host="127.0.0.1")
         await self.server.start_server()
 
@@ -47,31 +47,31 @@ class Api:
     def count(self, name: str, amount: int = 1) -> None:
         pass
 
-    def url(self, path: str = "/items", host: str = "127.0.0.1") -> str:
+    def build_url(self, path: str = "/items", host: str = "127.0.0.1") -> str:
         return f"http://{host}:{self.server.port}{path}"
 
-    async def collector(self, secrets: dict[str, str] | None = None, **options: Any) -> HttpSource:
-        made = resolve_options(HttpOptions, {"url": self.url(), **options}, (secrets or {}).get)
-        collector = HttpSource()
-        await collector.initialize(
+    async def make_source(self, secrets: dict[str, str] | None = None, **options: Any) -> HttpSource:
+        resolved = resolve_options(HttpOptions, {"url": self.build_url(), **options}, (secrets or {}).get)
+        source = HttpSource()
+        await source.initialize(
             PluginContext(
-                options=made,
+                options=resolved,
                 roots=None,  # type: ignore[arg-type]
                 budget=self,
                 metrics=self,
                 clock=lambda: NOW,
                 log=lambda event, **fields: None,
-                http=self.pool.session,
+                http=self.pool.get_session,
                 cache=self.cache,
             )
         )
-        return collector
+        return source
 
-    async def plan(self, request: dict[str, Any], **options: Any) -> list[ShardPlan]:
-        collector = await self.collector(**options)
-        return list(await collector.plan(CollectRequest(task="t", run="r", **request)))
+    async def plan_shards(self, request: dict[str, Any], **options: Any) -> list[ShardPlan]:
+        source = await self.make_source(**options)
+        return list(await source.plan(CollectRequest(task="t", run="r", **request)))
 
-    async def batches(
+    async def collect_batches(
         self,
         *,
         resume: Any = None,
@@ -79,27 +79,27 @@ class Api:
         shard: ShardPlan | None = None,
         **options: Any,
     ) -> list[Batch]:
-        collector = await self.collector(**options)
+        source = await self.make_source(**options)
         asked = CollectRequest(task="t", run="r", **(request or {}))
         context = CollectContext(request=asked, shard=shard or ShardPlan(key="0"), resume=resume)
-        return [batch async for batch in collector.collect(context)]
+        return [batch async for batch in source.collect(context)]
 
-    async def ids(self, **options: Any) -> list[Any]:
-        return [record["id"] for batch in await self.batches(**options) for record in batch.records]
+    async def collect_ids(self, **options: Any) -> list[Any]:
+        return [record["id"] for batch in await self.collect_batches(**options) for record in batch.records]
 
 
 @contextlib.asynccontextmanager
-async def serving() -> AsyncIterator[Api]:
-    made = Api()
-    await made.start()
+async def serve_api() -> AsyncIterator[FakeApi]:
+    api = FakeApi()
+    await api.start()
     try:
-        yield made
+        yield api
     finally:
-        await made.pool.close()
-        await made.server.close()
+        await api.pool.close()
+        await api.server.close()
 
 
-def always(response: Callable[[], web.Response]) -> Handler:
+def respond_with(response: Callable[[], web.Response]) -> Handler:
     async def handle(_request: web.Request) -> web.Response:
         return response()
 

@@ -18,16 +18,16 @@ T = TypeVar("T")
 _names = itertools.count()
 
 
-class Queue:
+class ScratchQueue:
     """An empty queue of its own."""
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.name = f"queue-{next(_names)}"
-        self._done(self._declare())
+        self._run_sync(self._declare_queue())
 
     @contextlib.asynccontextmanager
-    async def channel(self) -> AsyncIterator[AbstractChannel]:
+    async def open_channel(self) -> AsyncIterator[AbstractChannel]:
         connection = await aiormq.connect(URL(self.url).with_password("guest"))
         try:
             yield await connection.channel()
@@ -38,29 +38,29 @@ class Queue:
         """Objects become JSON."""
         about = Basic.Properties(delivery_mode=2, **properties)
         datas = [body if isinstance(body, bytes) else json.dumps(body).encode() for body in bodies]
-        async with self.channel() as channel:
+        async with self.open_channel() as channel:
             for start in range(0, len(datas), 1000):
                 part = datas[start : start + 1000]
                 publish = functools.partial(channel.basic_publish, routing_key=self.name, properties=about)
                 await asyncio.gather(*map(publish, part))
 
-    def messages(self) -> list[Any]:
-        """What waits in the queue. It stays there."""
-        return self._done(self._messages())
+    def peek_messages(self) -> list[Any]:
+        """Return the waiting messages, and leave them in the queue."""
+        return self._run_sync(self._get_messages())
 
-    async def _declare(self) -> None:
-        async with self.channel() as channel:
+    async def _declare_queue(self) -> None:
+        async with self.open_channel() as channel:
             await channel.queue_declare(self.name, durable=True)
 
-    async def _messages(self) -> list[Any]:
-        found = []
-        async with self.channel() as channel:
+    async def _get_messages(self) -> list[Any]:
+        bodies = []
+        async with self.open_channel() as channel:
             while (message := await channel.basic_get(self.name)).body:
-                found.append(json.loads(message.body))
-        return found
+                bodies.append(json.loads(message.body))
+        return bodies
 
     @staticmethod
-    def _done(work: Coroutine[Any, Any, T]) -> T:
+    def _run_sync(work: Coroutine[Any, Any, T]) -> T:
         """The result, also where an event loop is running."""
         with ThreadPoolExecutor(1) as pool:
             return pool.submit(asyncio.run, work).result()

@@ -20,66 +20,66 @@ shared = pytest.mark.shared
 needs_data = pytest.mark.skipif(not DATA.is_dir(), reason="the shared data is not here")
 
 
-def full(**changes: Any) -> CollectRequest:
+def make_request(**changes: Any) -> CollectRequest:
     return CollectRequest(**{"task": TASK_ID, "run": FIRST_RUN, **changes})
 
 
-async def collected(
+async def collect_run(
     make: Callable[[], Any], options: Any, folder: Path, request: CollectRequest | None = None
 ) -> tuple[list[ShardPlan], list[Record], list[Rejected]]:
-    """Plans, records and rejects of a whole run."""
-    request = request or full()
-    collector = make()
-    await collector.initialize(make_context(options, roots=FolderRoots(folder)))
+    """Return the plans, records and rejected records of a whole run."""
+    request = request or make_request()
+    source = make()
+    await source.initialize(make_context(options, roots=FolderRoots(folder)))
     records: list[Record] = []
     rejected: list[Rejected] = []
     try:
-        plans = list(await collector.plan(request))
+        plans = list(await source.plan(request))
         for plan in plans:
-            async for batch in collector.collect(CollectContext(request=request, shard=plan)):
+            async for batch in source.collect(CollectContext(request=request, shard=plan)):
                 records += batch.records
                 rejected += batch.rejected
     finally:
-        await collector.shutdown()
+        await source.shutdown()
     return plans, records, rejected
 
 
-async def drops(
+async def collect_drops(
     make: Callable[[], Any], options: Any, folder: Path, request: CollectRequest | None = None
 ) -> list[Dropped]:
     """What a whole run leaves out, added up by reason."""
-    request = request or full()
-    collector = make()
-    await collector.initialize(make_context(options, roots=FolderRoots(folder)))
-    found: dict[str, Dropped] = {}
-    for plan in await collector.plan(request):
-        async for batch in collector.collect(CollectContext(request=request, shard=plan)):
+    request = request or make_request()
+    source = make()
+    await source.initialize(make_context(options, roots=FolderRoots(folder)))
+    by_reason: dict[str, Dropped] = {}
+    for plan in await source.plan(request):
+        async for batch in source.collect(CollectContext(request=request, shard=plan)):
             for drop in batch.dropped:
-                known = found.get(drop.reason)
+                known = by_reason.get(drop.reason)
                 count = drop.count + (known.count if known else 0)
-                found[drop.reason] = msgspec.structs.replace(known or drop, count=count)
-    await collector.shutdown()
-    return list(found.values())
+                by_reason[drop.reason] = msgspec.structs.replace(known or drop, count=count)
+    await source.shutdown()
+    return list(by_reason.values())
 
 
-def manifest_of(folder: Path) -> dict[str, Any]:
+def read_manifest(folder: Path) -> dict[str, Any]:
     content: dict[str, Any] = json.loads((folder / "_manifest.json").read_bytes())
     return content
 
 
-def jsonl_stored(folder: Path) -> list[Record]:
+def read_published_jsonl(folder: Path) -> list[Record]:
     """The published records; the manifest must agree with the folder."""
-    found = manifest_of(folder)
-    files = [part["file"] for part in found["parts"]]
+    manifest = read_manifest(folder)
+    files = [part["file"] for part in manifest["parts"]]
     assert sorted(path.name for path in folder.glob("*.jsonl")) == sorted(files)
     records = [json.loads(line) for name in files for line in (folder / name).read_bytes().splitlines()]
-    assert found["records"] == len(records)
+    assert manifest["records"] == len(records)
     return records
 
 
-def csv_stored(folder: Path) -> list[Record]:
-    """As `jsonl_stored`; text only."""
-    files = [part["file"] for part in manifest_of(folder)["parts"]]
+def read_published_csv(folder: Path) -> list[Record]:
+    """As `read_published_jsonl`; text only."""
+    files = [part["file"] for part in read_manifest(folder)["parts"]]
     assert sorted(path.name for path in folder.glob("*.csv")) == sorted(files)
     records: list[Record] = []
     for name in files:
@@ -88,35 +88,35 @@ def csv_stored(folder: Path) -> list[Record]:
     return records
 
 
-def parquet_stored(folder: Path) -> list[Record]:
+def read_published_parquet(folder: Path) -> list[Record]:
     import pyarrow.parquet as pq
 
-    files = [part["file"] for part in manifest_of(folder)["parts"]]
+    files = [part["file"] for part in read_manifest(folder)["parts"]]
     return [row for name in files for row in pq.read_table(folder / name, partitioning=None).to_pylist()]
 
 
-def typed(records: list[Record]) -> list[Record]:
-    """The contract's records again, from text."""
+def restore_types(records: list[Record]) -> list[Record]:
+    """Convert the text fields of the contract's records back to numbers."""
     return [{**r, "id": int(r["id"]), "half": float(r["half"])} for r in records]
 
 
-def table_stored(file: Path, table: str) -> list[Record]:
+def read_sqlite_table(file: Path, table: str) -> list[Record]:
     with sqlite3.connect(file) as db:
         db.row_factory = sqlite3.Row
         rows = (
             [dict(row) for row in db.execute('SELECT * FROM "' + table.replace('"', '""') + '"')]
-            if _has(db, table)
+            if _has_table(db, table)
             else []
         )
     db.close()
     return rows
 
 
-def _has(db: sqlite3.Connection, table: str) -> bool:
+def _has_table(db: sqlite3.Connection, table: str) -> bool:
     return db.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchone() is not None
 
 
-def folder_target(
+def make_folder_target(
     base: Path, options: type, read: Callable[[Path], list[Record]], mode: str
 ) -> Callable[[str], SinkTarget]:
     def target(name: str) -> SinkTarget:

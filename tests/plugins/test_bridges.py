@@ -30,7 +30,7 @@ from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
 from plugins.option_decoding import OptionErrors, decode_options
-from tests.node.transport.kit import until
+from tests.node.transport.kit import wait_until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
 COUNTER = """n=${COLLECT_CURSOR:-0}; while [ $n -lt 8 ]; do n=$((n + 1)); echo "{\\"id\\": $n}"
@@ -44,7 +44,7 @@ class Bridge:
         self.folder, self.metrics = folder, MemoryMetrics()
         self.context = make_context(None, roots=FolderRoots(folder))
 
-    async def make(self, kind: Any, script: str = "", **options: Any) -> Any:
+    async def make_plugin(self, kind: Any, script: str = "", **options: Any) -> Any:
         programs = {"it": Program(("sh", "-c", script) if script else PROGRAM), "gone": Program(("no-such",))}
         plugin, decoded = kind(), decode_options(kind.Options, {"program": "it", **options})
         await plugin.initialize(
@@ -67,34 +67,34 @@ def shard(resume: Any = None, since: Any = None) -> CollectContext:
     return CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume, batch_records=1)
 
 
-async def read(source: Any, resume: Any = None, since: Any = None) -> list[Batch]:
+async def read_batches(source: Any, resume: Any = None, since: Any = None) -> list[Batch]:
     return [batch async for batch in source.collect(shard(resume, since))]
 
 
-def ids(batches: list[Batch]) -> list[int]:
+def list_ids(batches: list[Batch]) -> list[int]:
     return [record["id"] for batch in batches for record in batch.records]
 
 
 async def test_a_program_that_repeats_itself_gives_each_record_once(bridge: Bridge) -> None:
-    source = await bridge.make(ExecSource, COUNTER)
-    batches = await read(source)
+    source = await bridge.make_plugin(ExecSource, COUNTER)
+    batches = await read_batches(source)
     for stored, batch in enumerate(batches, 1):
-        assert ids(batches[:stored] + await read(source, batch.end)) == list(range(1, 9))
-    assert ids(await read(source, since=batches[-1].end)) == [7, 8]
-    assert ids(await read(source, since=5)) == [6, 7, 8]  # from `collect state set`
+        assert list_ids(batches[:stored] + await read_batches(source, batch.end)) == list(range(1, 9))
+    assert list_ids(await read_batches(source, since=batches[-1].end)) == [7, 8]
+    assert list_ids(await read_batches(source, since=5)) == [6, 7, 8]  # from `collect state set`
 
 
 @pytest.mark.parametrize("later", [[9, 1, 2, 3], [3]])
 async def test_a_program_that_gives_other_records_loses_none(bridge: Bridge, later: list[int]) -> None:
-    before = await read(await bridge.make(ExecSource, COUNTER))
-    source = await bridge.make(ExecSource, config={"print": [{"id": number} for number in later]})
-    assert ids(await read(source, before[1].end)) == later
+    before = await read_batches(await bridge.make_plugin(ExecSource, COUNTER))
+    source = await bridge.make_plugin(ExecSource, config={"print": [{"id": number} for number in later]})
+    assert list_ids(await read_batches(source, before[1].end)) == later
 
 
 async def test_a_failure_has_the_programs_words_and_no_half_record(bridge: Bridge) -> None:
     log = 'INFO METRIC: {"metric": "record_count", "value": 7}\nCRITICAL no access'
     lines = ['{"id": NaN}', "no JSON", '{"id": 2']
-    source = await bridge.make(ExecSource, config={"print": lines, "log": log, "status": 3})
+    source = await bridge.make_plugin(ExecSource, config={"print": lines, "log": log, "status": 3})
     batches = source.collect(shard())
     assert (await anext(batches)).records == [{"id": None}]
     assert (await anext(batches)).rejected[0].raw == "no JSON"
@@ -105,29 +105,31 @@ async def test_a_failure_has_the_programs_words_and_no_half_record(bridge: Bridg
 
 async def test_a_program_waits_for_its_reader_and_ends_with_its_children(bridge: Bridge) -> None:
     script = """sleep 600 & echo "{\\"child\\": $!, \\"folder\\": \\"$TMPDIR\\", \\"own\\": $$}"; exec yes {}"""
-    batches = (await bridge.make(ExecSource, script)).collect(shard())
-    (said,) = (await anext(batches)).records
-    child = psutil.Process(said["child"])
+    batches = (await bridge.make_plugin(ExecSource, script)).collect(shard())
+    (record,) = (await anext(batches)).records
+    child = psutil.Process(record["child"])
     await asyncio.sleep(0.3)
-    assert psutil.Process(said["own"]).io_counters().write_chars < 8 << 20
+    assert psutil.Process(record["own"]).io_counters().write_chars < 8 << 20
     await batches.aclose()
-    assert not await asyncio.to_thread(Path(said["folder"]).exists)
-    await until(lambda: has_ended(child), "the child has ended")
+    assert not await asyncio.to_thread(Path(record["folder"]).exists)
+    await wait_until(lambda: has_ended(child), "the child has ended")
 
 
 async def test_a_child_that_keeps_the_output_open_is_not_awaited(
     bridge: Bridge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("plugins.bridges.process.LINGER", 0.1)
+    monkeypatch.setattr("plugins.bridges.process.LINGER_SECONDS", 0.1)
     script = """sleep 600 & sleep 0.3; printf '{"id": 1}'"""
-    assert ids(await read(await bridge.make(ExecSource, script, timeout=30))) == [1]
+    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, script, timeout=30))) == [1]
     with pytest.raises(Retryable, match="exit status 3"):
-        await read(await bridge.make(ExecSource, "sleep 600 & exit 3", timeout=30))
+        await read_batches(await bridge.make_plugin(ExecSource, "sleep 600 & exit 3", timeout=30))
 
 
 async def test_a_child_may_pass_on_the_last_records(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("plugins.bridges.process.LINGER", 60)
-    assert ids(await read(await bridge.make(ExecSource, """(sleep 0.2; echo '{"id": 1}') &"""))) == [1]
+    monkeypatch.setattr("plugins.bridges.process.LINGER_SECONDS", 60)
+    assert list_ids(
+        await read_batches(await bridge.make_plugin(ExecSource, """(sleep 0.2; echo '{"id": 1}') &"""))
+    ) == [1]
 
 
 @pytest.mark.parametrize(
@@ -157,10 +159,10 @@ def test_each_pipe_is_closed_once(
         return Pipe(file, mode)
 
     async def run() -> None:
-        source = await bridge.make(ExecSource, script)
+        source = await bridge.make_plugin(ExecSource, script)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await read(source)
+                await read_batches(source)
 
     monkeypatch.setattr(io, "open", watched)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -171,10 +173,10 @@ def test_each_pipe_is_closed_once(
 
 async def test_a_line_may_come_in_many_parts(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:
     script = """printf '{"id": 1}\\n{"id":%300000s}\\n{"id":%300000s}' 2 3"""
-    assert ids(await read(await bridge.make(ExecSource, script))) == [1, 2, 3]
-    monkeypatch.setattr("plugins.bridges.process.LONGEST_LINE", 200_000)
+    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, script))) == [1, 2, 3]
+    monkeypatch.setattr("plugins.bridges.process.MAX_LINE_BYTES", 200_000)
     with pytest.raises(Permanent, match="prints a line of more than"):
-        await read(await bridge.make(ExecSource, script))
+        await read_batches(await bridge.make_plugin(ExecSource, script))
 
 
 def has_ended(process: psutil.Process) -> bool:
@@ -186,16 +188,16 @@ def has_ended(process: psutil.Process) -> bool:
 
 async def test_what_cannot_run_names_the_remedy(bridge: Bridge) -> None:
     with pytest.raises(Retryable, match="raise timeout"):
-        await read(await bridge.make(ExecSource, "sleep 600", timeout=0.05))
+        await read_batches(await bridge.make_plugin(ExecSource, "sleep 600", timeout=0.05))
     with pytest.raises(Retryable, match="collect connectors install gone"):
-        await read(await bridge.make(ExecSource, program="gone"))
+        await read_batches(await bridge.make_plugin(ExecSource, program="gone"))
     with pytest.raises(Permanent, match=r"add it to \[exec.programs\]"):
-        await read(await bridge.make(ExecSource, program="sh"))
+        await read_batches(await bridge.make_plugin(ExecSource, program="sh"))
     with pytest.raises(OptionErrors, match="must not overwrite"):
-        await bridge.make(ExecSink)
+        await bridge.make_plugin(ExecSink)
     bridge.context = msgspec.structs.replace(bridge.context, isolated=True)
     with pytest.raises(Permanent, match="isolated"):
-        await read(await bridge.make(ExecSource))
+        await read_batches(await bridge.make_plugin(ExecSource))
 
 
 async def test_a_tap_gets_its_catalog_and_state_but_no_other_secret(
@@ -211,19 +213,21 @@ async def test_a_tap_gets_its_catalog_and_state_but_no_other_secret(
     ]
     method = {"replication-method": "LOG_BASED"}
     config = {"catalog": CATALOG, "print": lines}
-    tap = await bridge.make(TapSource, config=config, streams=["o*"], metadata={"orders": method}, catalog_ttl=60)
-    first, *_, last = await read(tap)
+    tap = await bridge.make_plugin(
+        TapSource, config=config, streams=["o*"], metadata={"orders": method}, catalog_ttl=60
+    )
+    first, *_, last = await read_batches(tap)
     assert (first.stream, first.records, first.fields["at"]) == ("orders", [{"id": 1}], "timestamp")
-    await read(tap, since=last.end)
+    await read_batches(tap, since=last.end)
     assert bridge.given["state"] == {"orders": 1}
     chosen = [entry["metadata"][0]["metadata"] for entry in bridge.given["catalog"]["streams"]]
     assert chosen == [{"selected": True, **method}, {"selected": False}]
     assert "canary" not in str(bridge.given)
     assert bridge.metrics.counts["it:starts"] == 3
     with pytest.raises(Permanent, match="no stream 'order'; choose from: orders, users"):
-        await read(await bridge.make(TapSource, config=config, streams=["order"]))
+        await read_batches(await bridge.make_plugin(TapSource, config=config, streams=["order"]))
     with pytest.raises(Permanent, match="--properties"):
-        await read(await bridge.make(TapSource, config={"catalog": CATALOG}))
+        await read_batches(await bridge.make_plugin(TapSource, config={"catalog": CATALOG}))
 
 
 async def test_airbyte_keeps_the_last_state_of_each_stream_with_a_cursor(bridge: Bridge) -> None:
@@ -234,12 +238,12 @@ async def test_airbyte_keeps_the_last_state_of_each_stream_with_a_cursor(bridge:
     config = {"catalog": {"type": "CATALOG", "catalog": {"streams": streams}}}
     lines = [{"type": "STATE", "state": state(name, at)} for at, name in enumerate("abac")]
     record = {"type": "RECORD", "record": {"stream": "a", "data": {"id": 1}}}
-    batches = await read(await bridge.make(AirbyteSource, config={**config, "print": [record, *lines]}))
-    assert ids(batches) == [1]
+    batches = await read_batches(await bridge.make_plugin(AirbyteSource, config={**config, "print": [record, *lines]}))
+    assert list_ids(batches) == [1]
     error = {"type": "ERROR", "error": {"message": "Wrong key.", "failure_type": "config_error"}}
-    source = await bridge.make(AirbyteSource, config={**config, "print": [{"type": "TRACE", "trace": error}]})
+    source = await bridge.make_plugin(AirbyteSource, config={**config, "print": [{"type": "TRACE", "trace": error}]})
     with pytest.raises(Permanent, match="it: Wrong key"):
-        await read(source, since=batches[-1].end)
+        await read_batches(source, since=batches[-1].end)
     assert bridge.given["state"] == [state("a", 2), state("b", 1)]
 
 
@@ -248,11 +252,11 @@ async def test_an_airbyte_stream_that_is_incomplete_fails_the_run(bridge: Bridge
     status = {"stream_descriptor": {"name": "a"}, "status": "INCOMPLETE"}
     lines = [{"type": "TRACE", "trace": {"type": "STREAM_STATUS", "stream_status": status}}]
     with pytest.raises(Retryable, match="could not read all of the stream 'a'"):
-        await read(await bridge.make(AirbyteSource, config={"catalog": catalog, "print": lines}))
+        await read_batches(await bridge.make_plugin(AirbyteSource, config={"catalog": catalog, "print": lines}))
 
 
 async def test_a_target_gets_a_schema_and_a_part_for_each_commit(bridge: Bridge) -> None:
-    sink = await bridge.make(TargetSink, config={"copy": "{part}.out"})
+    sink = await bridge.make_plugin(TargetSink, config={"copy": "{part}.out"})
     await sink.open(SinkContext(task="t", run="r", shard="0", key=["id"]))
     records: list[dict[str, Any]] = [{"id": 1, "price": 2}, {"id": 2, "price": 2.5, "count": None}]
     for end in (1, 2):
@@ -271,32 +275,38 @@ async def test_a_target_gets_a_schema_and_a_part_for_each_commit(bridge: Bridge)
 
 
 async def test_nothing_is_committed_if_the_program_fails(bridge: Bridge) -> None:
-    sink = await bridge.make(ExecSink, "cat; kill -9 $$", appends=True)
+    sink = await bridge.make_plugin(ExecSink, "cat; kill -9 $$", appends=True)
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     await sink.write(Batch("", [{"id": 1}], None, 1))
     with pytest.raises(Retryable, match="killed by signal 9"):
         await sink.commit(None, Checkpoint(1))
 
 
-async def test_a_careless_tap(bridge: Bridge) -> None:
+async def test_a_tap_with_sloppy_output_is_tolerated(bridge: Bridge) -> None:
     schema = {"properties": {"id": {"type": None}, "other": {"type": [{}]}}}
     catalog = json.dumps({"streams": [{"stream": "s", "schema": schema, "metadata": None}]})
     record = "\ufeff" + json.dumps({"type": "record", "stream": "s", "record": {"id": 1}})
     script = f"[ $2 = --discover ] && echo '{catalog}' || echo '{record}'"
-    assert ids(await read(await bridge.make(TapSource, script))) == [1]
+    assert list_ids(await read_batches(await bridge.make_plugin(TapSource, script))) == [1]
 
 
 async def test_a_cursor_with_which_the_program_could_not_start_is_not_kept(bridge: Bridge) -> None:
-    source = await bridge.make(ExecSource, config={"print": [{"cursor": "x" * 140_000}]})
+    source = await bridge.make_plugin(ExecSource, config={"print": [{"cursor": "x" * 140_000}]})
     with pytest.raises(Permanent, match="a cursor of more than 127 KiB"):
-        await read(source)
+        await read_batches(source)
 
 
 async def test_a_run_takes_the_catalog_that_was_read_just_before(
     bridge: Bridge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("plugins.bridges.source.NEAR", 600)
-    tap = await bridge.make(TapSource, config={"catalog": CATALOG, "print": [{"type": "STATE", "value": 1}]})
-    for step, starts in ((read, 2), (read, 4), (TapSource.warm_up, 5), (TapSource.warm_up, 6), (read, 7)):
+    monkeypatch.setattr("plugins.bridges.source.WARM_LEAD_SECONDS", 600)
+    tap = await bridge.make_plugin(TapSource, config={"catalog": CATALOG, "print": [{"type": "STATE", "value": 1}]})
+    for step, starts in (
+        (read_batches, 2),
+        (read_batches, 4),
+        (TapSource.warm_up, 5),
+        (TapSource.warm_up, 6),
+        (read_batches, 7),
+    ):
         await step(tap)
         assert bridge.metrics.counts["it:starts"] == starts

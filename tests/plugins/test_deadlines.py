@@ -23,19 +23,19 @@ from yarl import URL
 
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.http.session import Web
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.option_decoding import resolve_options
 from tests.plugins.buckets import Files
-from tests.plugins.http_server import always, serving
-from tests.plugins.queues import Queue
-from tests.plugins.sample_data import full
-from tests.reference import ROOT, plugins_of
+from tests.plugins.http_server import respond_with, serve_api
+from tests.plugins.queues import ScratchQueue
+from tests.plugins.sample_data import make_request
+from tests.reference import ROOT, load_project_plugins
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 """Drivers forget sockets that go silent while they connect."""
 
-PLUGINS = plugins_of(ROOT)
+PLUGINS = load_project_plugins(ROOT)
 DEADLINE = 0.5
 """Seconds that the plugins wait for a silent server here."""
 FOR_EVER = 120.0
@@ -55,7 +55,7 @@ class Relay:
     @contextlib.asynccontextmanager
     async def listen(self) -> AsyncIterator[str]:
         """Yields the address for clients."""
-        server = await asyncio.start_server(self._connect, "127.0.0.1", 0)
+        server = await asyncio.start_server(self._on_connect, "127.0.0.1", 0)
         try:
             yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         finally:
@@ -63,13 +63,13 @@ class Relay:
             for writer in self._writers:
                 writer.transport.abort()
 
-    async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _on_connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.append(writer)
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._target)
         self._writers.append(far_writer)
-        await asyncio.gather(self._forward(reader, far_writer, writer), self._forward(far_reader, writer))
+        await asyncio.gather(self._forward_bytes(reader, far_writer, writer), self._forward_bytes(far_reader, writer))
 
-    async def _forward(
+    async def _forward_bytes(
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
@@ -99,7 +99,7 @@ def read_keepalive(address: tuple[str, int]) -> list[bool]:
     return []
 
 
-async def prepare(plugin: str, server: str, host: str, seconds: float) -> dict[str, Any]:
+async def prepare_server(plugin: str, server: str, host: str, seconds: float) -> dict[str, Any]:
     """Put records on the server, and return the options with which the plugin reaches them at `host`."""
     name = f"n{uuid.uuid4().hex}"
     match plugin.split()[1]:
@@ -110,7 +110,7 @@ async def prepare(plugin: str, server: str, host: str, seconds: float) -> dict[s
             idle = {"idle_timeout": 0.01} if plugin.endswith("changes") else {}
             return {"url": url, "collection": "rows", "timeout": seconds + bool(idle), **idle}
         case "rabbitmq":
-            queue = Queue(server)
+            queue = ScratchQueue(server)
             await queue.put(RECORDS)
             own = {"queue": queue.name, "idle_timeout": 0.01} if "source" in plugin else {"routing_key": queue.name}
             return {"url": f"amqp://guest@{host}", **own}
@@ -135,12 +135,12 @@ async def run_plugin(plugin: str, options: dict[str, Any], folder: Path) -> None
     """Make all the calls of a run."""
     role, name = plugin.split()
     kind = PLUGINS.get("collector" if role == "source" else role, name)
-    instance, sessions = kind(), Web(NetworkRules(allow=["127.0.0.0/8"]))
+    instance, sessions = kind(), SessionPool(NetworkRules(allow=["127.0.0.0/8"]))
     given = resolve_options(kind.Options, options, lambda _: "secret")
-    await instance.initialize(make_context(given, roots=FolderRoots(folder), http=sessions.session))
+    await instance.initialize(make_context(given, roots=FolderRoots(folder), http=sessions.get_session))
     try:
         if role == "source":
-            request = full()
+            request = make_request()
             for shard in await instance.plan(request):
                 async for batch in instance.collect(CollectContext(request=request, shard=shard)):
                     if hasattr(instance, "acknowledge"):
@@ -157,9 +157,9 @@ async def run_plugin(plugin: str, options: dict[str, Any], folder: Path) -> None
 
 @pytest.fixture
 async def api() -> AsyncIterator[str]:
-    async with serving() as server:
-        server.handler = always(lambda: web.json_response(RECORDS))
-        yield server.url("")
+    async with serve_api() as server:
+        server.handler = respond_with(lambda: web.json_response(RECORDS))
+        yield server.build_url("")
 
 
 @pytest.mark.parametrize(
@@ -191,19 +191,19 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
 
     working = Relay(port, math.inf)
     async with working.listen() as host:
-        await run_plugin(plugin, await prepare(plugin, server, host, FOR_EVER), tmp_path)
+        await run_plugin(plugin, await prepare_server(plugin, server, host, FOR_EVER), tmp_path)
     assert set(working.keepalive) == {True}
 
     patch = request.getfixturevalue("monkeypatch").setattr
     for module in ("rabbitmq.connection", "rabbitmq.source", "rabbitmq.sink", "redis.connection"):
         patch(f"plugins.{module}.PATIENCE", DEADLINE)
-    patch("plugins.mongodb.connection.PATIENCE", 1000 * DEADLINE)
-    patch("plugins.files.stores.bucket.TIMEOUT", timedelta(seconds=DEADLINE))
+    patch("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 1000 * DEADLINE)
+    patch("plugins.files.stores.bucket.REQUEST_TIMEOUT", timedelta(seconds=DEADLINE))
     async with contextlib.AsyncExitStack() as relays:
         runs = []
         for limit in range(working.messages):
             host = await relays.enter_async_context(Relay(port, limit).listen())
-            runs.append(run_plugin(plugin, await prepare(plugin, server, host, DEADLINE), tmp_path))
+            runs.append(run_plugin(plugin, await prepare_server(plugin, server, host, DEADLINE), tmp_path))
         tasks = [asyncio.create_task(run) for run in runs]
         _, hanging = await asyncio.wait(tasks, timeout=FOR_EVER)
         assert [limit for limit, task in enumerate(tasks) if task in hanging] == []
@@ -218,7 +218,7 @@ async def test_an_idle_consumer_notices_missing_heartbeats(rabbitmq: str, tmp_pa
     async with Relay(port, limit=12).listen() as host, asyncio.timeout(FOR_EVER):
         options = {
             "url": f"amqp://guest@{host}?heartbeat=1",
-            "queue": Queue(rabbitmq).name,
+            "queue": ScratchQueue(rabbitmq).name,
             "idle_timeout": "never",
         }
         with pytest.raises(Retryable, match="check url and the network"):

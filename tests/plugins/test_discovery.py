@@ -11,19 +11,19 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 
 
-async def opened(folder: Path, kind: Any, path: str) -> Any:
-    collector = kind()
-    await collector.initialize(make_context(kind.Options(path=path), roots=FolderRoots(folder)))
-    return collector
+async def make_source(folder: Path, kind: Any, path: str) -> Any:
+    source = kind()
+    await source.initialize(make_context(kind.Options(path=path), roots=FolderRoots(folder)))
+    return source
 
 
-async def test_the_fields_of_files_and_their_types(tmp_path: Path) -> None:
+async def test_the_fields_and_types_of_csv_files_are_discovered(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("empty\n")
     (tmp_path / "b.csv").write_text(
         "id;zip;price;sold;at;name;void\n1;01067;1.234,5;31.01.2024;2024-01-31T10:00Z;Ulm;\n2;89073;2,5;28.02.2024;;3;\n"
     )
-    found = await (await opened(tmp_path, CsvSource, "*.csv")).discover()
-    assert found == [
+    streams = await (await make_source(tmp_path, CsvSource, "*.csv")).discover()
+    assert streams == [
         Stream(
             name="*.csv",
             fields={
@@ -39,9 +39,9 @@ async def test_the_fields_of_files_and_their_types(tmp_path: Path) -> None:
     ]
 
 
-async def test_the_types_of_json(tmp_path: Path) -> None:
+async def test_the_types_of_json_fields_are_discovered(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"a": 1, "b": true, "c": [1]}\n{"a": 1.5, "d": {"e": 1}, "f": "x"}\n')
-    (stream,) = await (await opened(tmp_path, JsonlSource, "a.jsonl")).discover()
+    (stream,) = await (await make_source(tmp_path, JsonlSource, "a.jsonl")).discover()
     assert stream.fields == {"a": "number", "b": "boolean", "c": "json", "d": "json", "f": "text"}
 
 
@@ -49,4 +49,4 @@ async def test_the_types_of_json(tmp_path: Path) -> None:
 async def test_what_is_wrong_shows_before_a_run(tmp_path: Path, path: str, told: str) -> None:
     (tmp_path / "a.csv").write_text("<html><body>Sign in</body></html>")
     with pytest.raises(Permanent, match=told):
-        await (await opened(tmp_path, CsvSource, path)).check_connection()
+        await (await make_source(tmp_path, CsvSource, path)).check_connection()

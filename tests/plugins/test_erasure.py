@@ -23,7 +23,7 @@ from plugins.mongodb.sink import MongoSink
 from plugins.redis.sink import RedisSink
 from plugins.sql.sink import SqlSink
 from tests.plugins.buckets import Files
-from tests.plugins.databases import Base, base
+from tests.plugins.databases import ScratchDatabase, base
 
 __all__ = ["base"]
 
@@ -32,18 +32,18 @@ ROWS = [("zoë", NEW), ("Zoe", NEW), ('two\n"lines"', None), ("old", OLD), ("zo�
 RECORDS = [{"id": number, "who": who, "at": at} for number, (who, at) in enumerate(ROWS)]
 
 
-class Stored:
+class SinkUnderTest:
     """What a task has in a sink."""
 
     def __init__(self, kind: Any, root: Path = Path(), **options: Any) -> None:
         self._kind = kind
         self._context = make_context(kind.Options(**options), roots=FolderRoots({"default": root}))
 
-    async def fill(self, run: str = "1", stream: str = "a", records: Any = RECORDS, **mode: Any) -> None:
+    async def write_run(self, run: str = "1", stream: str = "a", records: Any = RECORDS, **mode: Any) -> None:
         sink = self._kind()
         await sink.initialize(self._context)
         await sink.open(SinkContext(task="t", run=run, shard="0", **mode))
-        await sink.write(Batch(stream=stream, records=[dict(one) for one in records], start=None, end=1))
+        await sink.write(Batch(stream=stream, records=[dict(record) for record in records], start=None, end=1))
         await sink.commit(None, Checkpoint(1))
         await sink.publish(RunSummary(task="t", run=run, shards=["0"], records=len(records)))
         await sink.shutdown()
@@ -64,8 +64,8 @@ class Stored:
         finally:
             await sink.shutdown()
 
-    async def check(self, read: Callable[[], Any], **mode: Any) -> None:
-        await self.fill(**mode)
+    async def check_erasure(self, read: Callable[[], Any], **mode: Any) -> None:
+        await self.write_run(**mode)
         assert await self.erase("id", "no number", "05") == await self.erase("absent", "5") == 0
         assert await self.erase("$comment", "5") == 0
         assert [await self.erase("who", "zoë", plan=plan) for plan in (True, False, False)] == [2, 2, 0]
@@ -84,25 +84,25 @@ READERS: dict[Any, Callable[[bytes], Any]] = {
 
 
 @pytest.mark.parametrize("kind", READERS)
-async def test_files(kind: Any, tmp_path: Path) -> None:
+async def test_records_are_erased_from_files(kind: Any, tmp_path: Path) -> None:
     def rows(pattern: str) -> Callable[[], Any]:
         return lambda: [row for path in tmp_path.glob(pattern) for row in READERS[kind](path.read_bytes())]
 
-    await Stored(kind, tmp_path, path=f"one.{kind.format}").check(rows("one.*"))
-    await Stored(kind, tmp_path, path="out", partition=["who"]).check(rows("out/who=*/*"))
-    await Stored(kind, tmp_path, path="deep", partition=["who", "id"]).check(rows("deep/who=*/*/*"))
-    assert "zoë".encode() not in _everything(tmp_path)
+    await SinkUnderTest(kind, tmp_path, path=f"one.{kind.format}").check_erasure(rows("one.*"))
+    await SinkUnderTest(kind, tmp_path, path="out", partition=["who"]).check_erasure(rows("out/who=*/*"))
+    await SinkUnderTest(kind, tmp_path, path="deep", partition=["who", "id"]).check_erasure(rows("deep/who=*/*/*"))
+    assert "zoë".encode() not in _read_all_bytes(tmp_path)
 
 
-def _everything(folder: Path) -> bytes:
+def _read_all_bytes(folder: Path) -> bytes:
     return b"".join(path.read_bytes() if path.is_file() else bytes(path) for path in folder.rglob("*"))
 
 
 async def test_an_interrupted_erasure_is_finished_by_the_next(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    stored = Stored(JsonlSink, tmp_path, path="out")
-    await stored.fill()
+    stored = SinkUnderTest(JsonlSink, tmp_path, path="out")
+    await stored.write_run()
     assert await stored.erase("who", "zoë", task="another") == 0
-    monkeypatch.setattr(FolderStore, "move", lambda *_: False)
+    monkeypatch.setattr(FolderStore, "move_file", lambda *_: False)
     with pytest.raises(Retryable):
         await stored.erase("who", "zoë")
     monkeypatch.undo()
@@ -114,63 +114,65 @@ async def test_an_interrupted_erasure_is_finished_by_the_next(tmp_path: Path, mo
 async def test_one_file_is_erased_if_a_run_was_published_between_two_attempts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stored = Stored(JsonlSink, tmp_path, path="one.jsonl")
-    await stored.fill()
-    monkeypatch.setattr(FolderStore, "move", lambda *_: False)
+    stored = SinkUnderTest(JsonlSink, tmp_path, path="one.jsonl")
+    await stored.write_run()
+    monkeypatch.setattr(FolderStore, "move_file", lambda *_: False)
     with pytest.raises(Retryable):
         await stored.erase("who", "zoë")
     monkeypatch.undo()
-    await stored.fill("2", records=RECORDS[-1:])
+    await stored.write_run("2", records=RECORDS[-1:])
     assert await stored.erase("who", "zoë") == 2
-    assert "zoë".encode() not in _everything(tmp_path)
+    assert "zoë".encode() not in _read_all_bytes(tmp_path)
 
 
 async def test_a_file_that_was_taken_away_does_not_come_back(tmp_path: Path) -> None:
-    stored = Stored(JsonlSink, tmp_path, path="one.jsonl")
-    await stored.fill()
+    stored = SinkUnderTest(JsonlSink, tmp_path, path="one.jsonl")
+    await stored.write_run()
     (tmp_path / "one.jsonl").unlink()
     assert await stored.erase("at", before=NEW) == 1
     assert not (tmp_path / "one.jsonl").exists()
 
 
 async def test_a_part_that_was_taken_away_does_not_stop_an_erasure(tmp_path: Path) -> None:
-    stored = Stored(JsonlSink, tmp_path, path="out")
-    await stored.fill("1")
-    await stored.fill("2")
+    stored = SinkUnderTest(JsonlSink, tmp_path, path="out")
+    await stored.write_run("1")
+    await stored.write_run("2")
     (tmp_path / "out" / "1~0~start.jsonl").unlink()
     assert await stored.erase("who", "zoë") == 2
 
 
-async def test_a_bucket(s3: str) -> None:
+async def test_records_are_erased_from_a_bucket(s3: str) -> None:
     bucket = Files(s3)
-    stored = Stored(JsonlSink, path="s3://files/out/one.jsonl", s3=bucket.access)
-    await stored.check(lambda: READERS[JsonlSink](bucket.store("out").read("one.jsonl") or b""))
+    stored = SinkUnderTest(JsonlSink, path="s3://files/out/one.jsonl", s3=bucket.access)
+    await stored.check_erasure(lambda: READERS[JsonlSink](bucket.open_store("out").read_file("one.jsonl") or b""))
 
 
 @pytest.mark.parametrize("kind", ["text", "timestamp"])
-async def test_a_table(base: Base, kind: str) -> None:
-    await Stored(SqlSink, url=base.url, table="t", types={"at": kind}).check(lambda: base.table("t"))
+async def test_records_are_erased_from_a_table(base: ScratchDatabase, kind: str) -> None:
+    await SinkUnderTest(SqlSink, url=base.url, table="t", types={"at": kind}).check_erasure(
+        lambda: base.read_table("t")
+    )
 
 
-async def test_a_table_that_the_last_run_has_not_filled(tmp_path: Path) -> None:
-    stored = Stored(SqlSink, tmp_path, path="a.db", table="{stream}")
-    await stored.fill("1", "a")
-    await stored.fill("2", "b")
+async def test_records_are_erased_from_tables_of_earlier_runs(tmp_path: Path) -> None:
+    stored = SinkUnderTest(SqlSink, tmp_path, path="a.db", table="{stream}")
+    await stored.write_run("1", "a")
+    await stored.write_run("2", "b")
     assert [await stored.erase("who", "zoë") for _ in range(2)] == [4, 0]
     assert await stored.erase("at", before="2020-01-01T00:00:00.000Z") == 2
 
 
-async def test_hashes(redis: str) -> None:
+async def test_records_are_erased_from_redis_hashes(redis: str) -> None:
     client: Any = Redis.from_url(f"{redis}/9", decode_responses=True)
     with client:
-        stored = Stored(RedisSink, url=f"{redis}/9", hash="erased[x]:{id}")
+        stored = SinkUnderTest(RedisSink, url=f"{redis}/9", hash="erased[x]:{id}")
         client.hset("erased[x]:3:invoice", mapping={"id": 3, "at": OLD})  # of another program
-        await stored.check(lambda: map(client.hgetall, client.keys("erased*:?")))
+        await stored.check_erasure(lambda: map(client.hgetall, client.keys("erased*:?")))
         assert client.exists("erased[x]:3:invoice")
 
 
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
-async def test_a_collection(mongodb: str) -> None:
+async def test_records_are_erased_from_a_mongodb_collection(mongodb: str) -> None:
     with MongoClient[Any](mongodb) as client:
-        stored = Stored(MongoSink, url=f"{mongodb}/erasure", collection="c")
-        await stored.check(client.erasure.c.find, mode="upsert", key=["id"])
+        stored = SinkUnderTest(MongoSink, url=f"{mongodb}/erasure", collection="c")
+        await stored.check_erasure(client.erasure.c.find, mode="upsert", key=["id"])

@@ -1,4 +1,4 @@
-"""What goes wrong with every system, and what its plugins then tell the user: the thing, and what to do."""
+"""The error messages of each plugin for each kind of failure: they name the problem and the remedy."""
 
 import contextlib
 import random
@@ -18,22 +18,22 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, CollectError, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.http.session import Web
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.option_decoding import OptionErrors, decode_options, resolve_options
 from tests.plugins.buckets import bucket
-from tests.plugins.databases import Base, postgres
-from tests.plugins.http_server import always, serving
-from tests.plugins.sample_data import full
-from tests.reference import ROOT, plugins_of
-from tests.scenarios.rights import mounted, needs_mounts
+from tests.plugins.databases import ScratchDatabase, postgres
+from tests.plugins.http_server import respond_with, serve_api
+from tests.plugins.sample_data import make_request
+from tests.reference import ROOT, load_project_plugins
+from tests.scenarios.rights import mount_tmpfs, needs_mounts
 
 __all__ = ["bucket", "postgres"]
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """The driver of MongoDB forgets a socket if its client is closed while it connects."""
 
-PLUGINS = plugins_of(ROOT)
+PLUGINS = load_project_plugins(ROOT)
 KINDS = {"source": "collector", "sink": "sink"}
 SECRET = "canary-5f1e"
 """The value of each secret. No message may have it."""
@@ -98,74 +98,74 @@ SYSTEMS = {
 }
 
 
-async def failure(plugin: str, options: Any, folder: Path, network: NetworkRules | None = None) -> str:
+async def run_until_error(plugin: str, options: Any, folder: Path, network: NetworkRules | None = None) -> str:
     """The error with which a run ends."""
     role, _, name = plugin.partition(" ")
     kind = PLUGINS.get(KINDS[role], name)
-    session = Web(NetworkRules(allow=["127.0.0.0/8"], ca_file=EXPIRED))
-    made, given = (
+    session = SessionPool(NetworkRules(allow=["127.0.0.0/8"], ca_file=EXPIRED))
+    instance, given = (
         kind(),
         resolve_options(kind.Options, options, lambda name: "secret" if name == "S3" else SECRET),
     )
-    context = make_context(given, roots=FolderRoots(folder), http=session.session)
-    await made.initialize(replace(context, network=network))
+    context = make_context(given, roots=FolderRoots(folder), http=session.get_session)
+    await instance.initialize(replace(context, network=network))
     with pytest.raises(CollectError) as caught:
-        await (_read(made) if role == "source" else _write(made))
+        await (_check_and_plan(instance) if role == "source" else _write_run(instance))
     with contextlib.suppress(CollectError):
-        await made.shutdown()
+        await instance.shutdown()
     await session.close()
     return str(caught.value)
 
 
-async def _read(source: Any) -> None:
+async def _check_and_plan(source: Any) -> None:
     await source.check_connection()
-    await source.plan(full())
+    await source.plan(make_request())
 
 
-async def _write(sink: Any) -> None:
+async def _write_run(sink: Any) -> None:
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     await sink.write(Batch("", [{"id": 1, "text": LONG}], None, 1))
     await sink.commit(None, Checkpoint(1))
     await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=1))
 
 
-def check(found: str, told: str) -> None:
-    """The message is `told`, in which … stands for what varies. It is one line without a secret."""
-    assert re.fullmatch(".*".join(map(re.escape, told.split("…"))), found), found
-    assert SECRET not in found
+def assert_message(message: str, expected: str) -> None:
+    """Assert that the message matches `expected`, in which … is a wildcard, and is one line without a secret."""
+    assert re.fullmatch(".*".join(map(re.escape, expected.split("…"))), message), message
+    assert SECRET not in message
 
 
-def placed(options: Any, host: str) -> Any:
+def insert_host(options: Any, host: str) -> Any:
     """The options with the address of the server."""
     if isinstance(options, dict):
-        return {name: placed(value, host) for name, value in options.items()}
+        return {name: insert_host(value, host) for name, value in options.items()}
     return options.replace("{host}", host) if isinstance(options, str) else options
 
 
-def each(messages: Mapping[str, str]) -> pytest.MarkDecorator:
+def for_each_plugin(messages: Mapping[str, str]) -> pytest.MarkDecorator:
     """Each plugin of each system, with what it says. `{host}` stands for the server."""
     rows = [
-        pytest.param(system, plugin, told, id=f"{system}-{plugin}".replace(" ", "-"))
-        for system, told in messages.items()
+        pytest.param(system, plugin, expected, id=f"{system}-{plugin}".replace(" ", "-"))
+        for system, expected in messages.items()
         for plugin in SYSTEMS[system].plugins
     ]
     return pytest.mark.parametrize(("system", "plugin", "told"), rows)
 
 
-async def tell(system: str, plugin: str, host: str, told: str, folder: Path, **more: Any) -> None:
-    """The plugin says `told` if the server is at `host`."""
+async def assert_error(system: str, plugin: str, host: str, expected: str, folder: Path, **more: Any) -> None:
+    """Assert that the plugin fails with the message `expected` if the server is at `host`."""
     own = SYSTEMS[system]
-    options = placed({**own.options, **own.plugins[plugin], **more}, host)
-    check(await failure(plugin, options, folder), told.replace("{host}", host))
+    options = insert_host({**own.options, **own.plugins[plugin], **more}, host)
+    assert_message(await run_until_error(plugin, options, folder), expected.replace("{host}", host))
 
 
 @contextlib.asynccontextmanager
-async def served(system: str, request: pytest.FixtureRequest, status: int) -> AsyncIterator[str]:
+async def serve_system(system: str, request: pytest.FixtureRequest, status: int) -> AsyncIterator[str]:
     """The address of a real server. One that speaks HTTP answers with `status`."""
     if system in ("api", "url"):
-        async with serving() as api:
-            api.handler = always(lambda: web.Response(status=status))
-            yield api.url("").partition("//")[2]
+        async with serve_api() as api:
+            api.handler = respond_with(lambda: web.Response(status=status))
+            yield api.build_url("").partition("//")[2]
     elif system == "file":
         yield ""
     else:
@@ -179,7 +179,7 @@ async def served(system: str, request: pytest.FixtureRequest, status: int) -> As
 SQL = "cannot connect to the server {host}: Connection refused; check the host and the port in the URL, and that …"
 
 
-@each(
+@for_each_plugin(
     {
         "mariadb": SQL,
         "postgresql": SQL,
@@ -191,11 +191,11 @@ SQL = "cannot connect to the server {host}: Connection refused; check the host a
         "url": "…{host} cannot be reached (Connection refused); check the port, and whether the server runs",
     }
 )
-async def test_unreachable(
+async def test_an_unreachable_host_is_explained(
     system: str, plugin: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 100)
-    await tell(system, plugin, "127.0.0.1:9", told, tmp_path)
+    monkeypatch.setattr("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 100)
+    await assert_error(system, plugin, "127.0.0.1:9", told, tmp_path)
 
 
 # ---- a wrong password
@@ -203,7 +203,7 @@ async def test_unreachable(
 SQL = "{host}/…: …; check the user in the URL and the secret that `password` names"
 
 
-@each(
+@for_each_plugin(
     {
         "mariadb": SQL,
         "postgresql": SQL,
@@ -215,11 +215,11 @@ SQL = "{host}/…: …; check the user in the URL and the secret that `password`
         "url": "…: the server answers 401 Unauthorized; if it wants a token, set the option headers",
     }
 )
-async def test_wrong_password(
+async def test_a_wrong_password_is_explained(
     system: str, plugin: str, told: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    async with served(system, request, status=401) as host:
-        await tell(system, plugin, host, told, tmp_path)
+    async with serve_system(system, request, status=401) as host:
+        await assert_error(system, plugin, host, told, tmp_path)
 
 
 # ---- an expired certificate
@@ -241,18 +241,18 @@ BEGIN: dict[str, tuple[bytes | int, ...]] = {"mariadb": (MYSQL, 36), "postgresql
 """What such a server says before the connection is encrypted, and how many bytes the client."""
 
 
-@each(dict.fromkeys(ENCRYPTED, "…{host}…: the certificate has expired; renew it on the server"))
-async def test_expired_certificate(
+@for_each_plugin(dict.fromkeys(ENCRYPTED, "…{host}…: the certificate has expired; renew it on the server"))
+async def test_an_expired_certificate_is_explained(
     system: str, plugin: str, told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(EXPIRED))  # otherwise it would not be trusted either
-    monkeypatch.setattr("plugins.mongodb.connection.PATIENCE", 3000)  # the handshake must fit in
-    with _expired(BEGIN.get(system, ())) as host:
-        await tell(system, plugin, host, told, tmp_path, **ENCRYPTED[system])
+    monkeypatch.setattr("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 3000)  # the handshake must fit in
+    with _serve_expired_certificate(BEGIN.get(system, ())) as host:
+        await assert_error(system, plugin, host, told, tmp_path, **ENCRYPTED[system])
 
 
 @contextlib.contextmanager
-def _expired(begin: Iterable[bytes | int], names: list[str | None] | None = None) -> Iterator[str]:
+def _serve_expired_certificate(begin: Iterable[bytes | int], names: list[str | None] | None = None) -> Iterator[str]:
     """The address of a server with an expired certificate. `names` gets those that clients ask for."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(EXPIRED)
@@ -277,16 +277,16 @@ def _expired(begin: Iterable[bytes | int], names: list[str | None] | None = None
     thread.join()
 
 
-async def test_a_port_of_another_service(tmp_path: Path) -> None:
-    with _expired([b"HTTP/1.1 400 Bad Request\r\n\r\n"]) as host:
-        told = "cannot connect to the server {host}: …; check the host and the port in the URL, and that …"
-        await tell("mariadb", "source sql", host, told, tmp_path)
+async def test_a_port_of_another_service_is_explained(tmp_path: Path) -> None:
+    with _serve_expired_certificate([b"HTTP/1.1 400 Bad Request\r\n\r\n"]) as host:
+        expected = "cannot connect to the server {host}: …; check the host and the port in the URL, and that …"
+        await assert_error("mariadb", "source sql", host, expected, tmp_path)
 
 
 # ---- a name that changes its address
 
 
-class Rebinding(NetworkRules):
+class RebindingRules(NetworkRules):
     """Only the check finds addresses for the name. No server has the first and the last."""
 
     async def check_host(self, host: str, port: int) -> list[str]:
@@ -297,24 +297,24 @@ class Rebinding(NetworkRules):
 async def test_a_driver_asks_the_checked_address_for_the_name(system: str, tmp_path: Path) -> None:
     plugin, own = next(iter(SYSTEMS[system].plugins.items()))
     options, names = SYSTEMS[system].options | own | ENCRYPTED[system], list[str | None]()
-    with _expired(BEGIN.get(system, ()), names) as host:
-        options = placed(options, host.replace("localhost", "db.invalid"))
-        assert "the certificate" in await failure(plugin, options, tmp_path, Rebinding())
+    with _serve_expired_certificate(BEGIN.get(system, ()), names) as host:
+        options = insert_host(options, host.replace("localhost", "db.invalid"))
+        assert "the certificate" in await run_until_error(plugin, options, tmp_path, RebindingRules())
     assert set(names) == {"db.invalid"}
 
 
 @pytest.mark.parametrize("plugin", SYSTEMS["s3"].plugins)
 async def test_a_bucket_without_tls_is_asked_at_the_checked_address(plugin: str, tmp_path: Path) -> None:
-    async with serving() as store:
-        store.handler, host = always(lambda: web.Response(status=403)), f"s3.invalid:{store.server.port}"
-        options = placed(SYSTEMS["s3"].options | SYSTEMS["s3"].plugins[plugin], host)
-        await failure(plugin, options, tmp_path, Rebinding())
-    assert store.asked[0].headers["Host"] == host
+    async with serve_api() as store:
+        store.handler, host = respond_with(lambda: web.Response(status=403)), f"s3.invalid:{store.server.port}"
+        options = insert_host(SYSTEMS["s3"].options | SYSTEMS["s3"].plugins[plugin], host)
+        await run_until_error(plugin, options, tmp_path, RebindingRules())
+    assert store.requests[0].headers["Host"] == host
 
 
 # ---- a missing table, collection, queue, bucket or file
 
-FREE: dict[str, dict[str, Any]] = {
+VALID_LOGINS: dict[str, dict[str, Any]] = {
     "mariadb": {"url": "mysql://root@{host}/none", "password": None},
     "postgresql": {"url": "postgresql://postgres@{host}/postgres", "password": None},
     "mongodb": {"url": "mongodb://{host}/none", "password": None},
@@ -338,63 +338,63 @@ FREE: dict[str, dict[str, Any]] = {
         (
             "mariadb",
             "sink sql",
-            FREE["mariadb"],
+            VALID_LOGINS["mariadb"],
             "{host}/none: Unknown database 'none'; check the database in the URL",
         ),
-        ("postgresql", "source sql", FREE["postgresql"], "{host}/postgres: has no table 'none'; it has: …"),
+        ("postgresql", "source sql", VALID_LOGINS["postgresql"], "{host}/postgres: has no table 'none'; it has: …"),
         (
             "postgresql",
             "sink sql",
-            FREE["postgresql"] | {"url": "postgresql://postgres@{host}/none"},
+            VALID_LOGINS["postgresql"] | {"url": "postgresql://postgres@{host}/none"},
             '{host}/none: database "none" does not exist; check the database in the URL',
         ),
         (
             "mongodb",
             "source mongodb",
-            FREE["mongodb"],
+            VALID_LOGINS["mongodb"],
             "the database has no collection 'none'; it is empty; check …",
         ),
         (
             "mongodb",
             "source mongodb-changes",
-            FREE["mongodb"],
+            VALID_LOGINS["mongodb"],
             "the database has no collection 'none'; …; check …",
         ),
         (
             "rabbitmq",
             "source rabbitmq",
-            FREE["rabbitmq"],
+            VALID_LOGINS["rabbitmq"],
             "{host}: NOT_FOUND - no queue 'none' …; create it, or …",
         ),
         (
             "rabbitmq",
             "sink rabbitmq",
-            FREE["rabbitmq"],
+            VALID_LOGINS["rabbitmq"],
             "{host}: no queue takes …'none'; bind one to the exchange",
         ),
         (
             "rabbitmq",
             "sink rabbitmq",
-            FREE["rabbitmq"] | {"exchange": "none"},
+            VALID_LOGINS["rabbitmq"] | {"exchange": "none"},
             "{host}: NOT_FOUND - no exchange 'none' …; create it, or check its name",
         ),
-        ("redis", "source redis-stream", FREE["redis"], "{host} has no key 'none'; check its name"),
+        ("redis", "source redis-stream", VALID_LOGINS["redis"], "{host} has no key 'none'; check its name"),
         (
             "s3",
             "source csv",
-            FREE["s3"],
+            VALID_LOGINS["s3"],
             "bucket 'none' at http://{host}: there is no such bucket; check its name and the …",
         ),
         (
             "s3",
             "sink jsonl",
-            FREE["s3"],
+            VALID_LOGINS["s3"],
             "bucket 'none' at http://{host}: there is no such bucket; check its name and the …",
         ),
         (
             "s3",
             "source csv",
-            FREE["s3"] | {"path": "s3://files/b*.csv"},
+            VALID_LOGINS["s3"] | {"path": "s3://files/b*.csv"},
             "path 's3://files/b*.csv': no such file; check the path",
         ),
         ("api", "source http", {}, "GET http://{host}/none: 404 Not Found; check the URL; if this means …"),
@@ -405,11 +405,11 @@ FREE: dict[str, dict[str, Any]] = {
     ],
     ids=lambda value: value if isinstance(value, str) and len(value) < 25 else "",
 )
-async def test_missing(
+async def test_a_missing_table_queue_or_file_is_explained(
     system: str, plugin: str, more: dict[str, Any], told: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    async with served(system, request, status=404) as host:
-        await tell(system, plugin, host, told, tmp_path, **more)
+    async with serve_system(system, request, status=404) as host:
+        await assert_error(system, plugin, host, told, tmp_path, **more)
 
 
 # ---- a full disk
@@ -417,22 +417,22 @@ async def test_missing(
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    with mounted(tmp_path / "small", "64k") as folder:
+    with mount_tmpfs(tmp_path / "small", "64k") as folder:
         yield folder
 
 
 @pytest.mark.root
 @needs_mounts
 @pytest.mark.parametrize("plugin", ["sink csv", "sink jsonl", "sink parquet", "sink sql"])
-async def test_full_disk(plugin: str, small_disk: Path) -> None:
+async def test_a_full_disk_is_explained(plugin: str, small_disk: Path) -> None:
     """The records are larger than the disk."""
-    await tell("file", plugin, "", "out…; free some space", small_disk)
+    await assert_error("file", plugin, "", "out…; free some space", small_disk)
 
 
 @pytest.fixture
-def small_server(postgres: Base) -> Iterator[Base]:
+def small_server(postgres: ScratchDatabase) -> Iterator[ScratchDatabase]:
     """The table `none` is on a small disk."""
-    with tempfile.TemporaryDirectory() as above, mounted(Path(above) / "small", "128k") as folder:
+    with tempfile.TemporaryDirectory() as above, mount_tmpfs(Path(above) / "small", "128k") as folder:
         Path(above).chmod(0o755)
         shutil.chown(folder, "postgres")
         postgres.run(f"CREATE TABLESPACE small LOCATION '{folder}'")
@@ -444,9 +444,9 @@ def small_server(postgres: Base) -> Iterator[Base]:
 
 @pytest.mark.root
 @needs_mounts
-async def test_full_disk_of_a_server(small_server: Base, tmp_path: Path) -> None:
-    told = f"…/{small_server.name}: could not extend file …; free some space on the disk of the server"
-    await tell("postgresql", "sink sql", "", told, tmp_path, url=small_server.url, password=None)
+async def test_a_full_disk_of_a_server_is_explained(small_server: ScratchDatabase, tmp_path: Path) -> None:
+    expected = f"…/{small_server.name}: could not extend file …; free some space on the disk of the server"
+    await assert_error("postgresql", "sink sql", "", expected, tmp_path, url=small_server.url, password=None)
 
 
 # ---- a missing package
@@ -465,11 +465,13 @@ async def test_full_disk_of_a_server(small_server: Base, tmp_path: Path) -> None
         ("file", "sink parquet", "pyarrow", "parquet"),
     ],
 )
-def test_missing_package(system: str, plugin: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_package_is_explained(
+    system: str, plugin: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The user hears of it at submit."""
     monkeypatch.setattr("collect_node.plugin.options._is_installed", lambda module: module != package)
     role, _, name = plugin.partition(" ")
-    options = placed(SYSTEMS[system].options | SYSTEMS[system].plugins[plugin], "127.0.0.1:9")
+    options = insert_host(SYSTEMS[system].options | SYSTEMS[system].plugins[plugin], "127.0.0.1:9")
     with pytest.raises(OptionErrors) as caught:
         decode_options(PLUGINS.get(KINDS[role], name).Options, options)
     (problem,) = caught.value.problems

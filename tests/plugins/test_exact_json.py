@@ -12,13 +12,13 @@ from redis import Redis
 
 from collect_node.plugin import Batch, Checkpoint, Record, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.messages import read
+from plugins.messages import decode_message
 from plugins.mongodb.sink import MongoSink
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.redis.sink import RedisSink
 from plugins.sql.sink import SqlSink
-from tests.plugins.databases import Base, base
-from tests.plugins.queues import Queue
+from tests.plugins.databases import ScratchDatabase, base
+from tests.plugins.queues import ScratchQueue
 
 __all__ = ["base"]
 
@@ -29,7 +29,7 @@ RECORDS: list[Record] = [
 ]
 
 
-async def put(kind: type[Any], folder: Path | None = None, **options: Any) -> None:
+async def write_records(kind: type[Any], folder: Path | None = None, **options: Any) -> None:
     """Each record is a commit, so the second one meets a column for floats."""
     sink = kind()
     roots = None if folder is None else FolderRoots(folder)
@@ -42,40 +42,40 @@ async def put(kind: type[Any], folder: Path | None = None, **options: Any) -> No
     await sink.shutdown()
 
 
-async def test_sqlite(tmp_path: Path) -> None:
-    await put(SqlSink, tmp_path, path="x.db", table="prices")
+async def test_sqlite_keeps_all_digits(tmp_path: Path) -> None:
+    await write_records(SqlSink, tmp_path, path="x.db", table="prices")
     with sqlite3.connect(tmp_path / "x.db") as db:
         assert db.execute("SELECT * FROM prices").fetchall() == [(1, 0.5, None), (2, DIGITS, f"[{DIGITS}]")]
 
 
-async def test_databases(base: Base) -> None:
-    await put(SqlSink, url=base.url, table="prices")
-    assert [row["price"] for row in base.table("prices")] == ["0.5", DIGITS]
+async def test_sql_servers_keep_all_digits(base: ScratchDatabase) -> None:
+    await write_records(SqlSink, url=base.url, table="prices")
+    assert [row["price"] for row in base.read_table("prices")] == ["0.5", DIGITS]
 
 
-async def test_mongodb(mongodb: str) -> None:
-    await put(MongoSink, url=f"{mongodb}/digits", collection="prices")
+async def test_mongodb_keeps_all_digits(mongodb: str) -> None:
+    await write_records(MongoSink, url=f"{mongodb}/digits", collection="prices")
     with MongoClient[dict[str, Any]](mongodb) as client:
-        found = client.digits.prices.find_one({"id": 2}, {"_id": 0})
-    assert found == {"id": 2, "price": Decimal128(DIGITS), "all": [Decimal128(DIGITS)]}
+        document = client.digits.prices.find_one({"id": 2}, {"_id": 0})
+    assert document == {"id": 2, "price": Decimal128(DIGITS), "all": [Decimal128(DIGITS)]}
 
 
-async def test_redis(redis: str) -> None:
-    await put(RedisSink, url=f"{redis}/6", hash="price:{id}")
-    await put(RedisSink, url=f"{redis}/6", list="prices")
+async def test_redis_keeps_all_digits(redis: str) -> None:
+    await write_records(RedisSink, url=f"{redis}/6", hash="price:{id}")
+    await write_records(RedisSink, url=f"{redis}/6", list="prices")
     with Redis.from_url(f"{redis}/6", decode_responses=True) as client:
         assert client.hgetall("price:2") == {"id": "2", "price": DIGITS, "all": f"[{DIGITS}]"}
         assert client.lindex("prices", 1) == f'{{"id":2,"price":{DIGITS},"all":[{DIGITS}]}}'
 
 
-async def test_rabbitmq(rabbitmq: str) -> None:
-    queue = Queue(rabbitmq)
-    await put(RabbitSink, url=rabbitmq, routing_key=queue.name)
-    assert queue.messages()[1]["price"] == pytest.approx(float(DIGITS))
+async def test_rabbitmq_gets_a_decimal_as_a_json_number(rabbitmq: str) -> None:
+    queue = ScratchQueue(rabbitmq)
+    await write_records(RabbitSink, url=rabbitmq, routing_key=queue.name)
+    assert queue.peek_messages()[1]["price"] == pytest.approx(float(DIGITS))
 
 
-def test_messages() -> None:
-    assert read(f'{{"price": {DIGITS}, "half": 0.5}}'.encode(), "json") == {
+def test_queue_messages_are_read_with_all_digits() -> None:
+    assert decode_message(f'{{"price": {DIGITS}, "half": 0.5}}'.encode(), "json") == {
         "price": Decimal(DIGITS),
         "half": 0.5,
     }

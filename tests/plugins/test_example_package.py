@@ -46,7 +46,7 @@ print(json.dumps({
 """
 
 
-def wheel_of(package: Path, into: Path) -> Path:
+def build_wheel(package: Path, into: Path) -> Path:
     """A wheel of a pure package, made from its pyproject.toml; the test needs no network for a build tool."""
     tables = tomllib.loads((package / "pyproject.toml").read_text())
     project: dict[str, Any] = tables["project"]
@@ -67,7 +67,7 @@ def wheel_of(package: Path, into: Path) -> Path:
         f"{stem}.dist-info/WHEEL": b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
         f"{stem}.dist-info/entry_points.txt": points.encode(),
     }
-    record = "".join(f"{name},sha256={_digest(data)},{len(data)}\n" for name, data in files.items())
+    record = "".join(f"{name},sha256={_hash_for_record(data)},{len(data)}\n" for name, data in files.items())
     wheel = into / f"{stem}-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
         for name, data in [*files.items(), (f"{stem}.dist-info/RECORD", record.encode())]:
@@ -75,7 +75,7 @@ def wheel_of(package: Path, into: Path) -> Path:
     return wheel
 
 
-def _digest(data: bytes) -> str:
+def _hash_for_record(data: bytes) -> str:
     return base64.urlsafe_b64encode(hashlib.sha256(data).digest()).rstrip(b"=").decode()
 
 
@@ -94,11 +94,11 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "--target",
         str(target),
     ]
-    subprocess.run([*pip, str(wheel_of(PACKAGE, base))], check=True)
+    subprocess.run([*pip, str(build_wheel(PACKAGE, base))], check=True)
     return target
 
 
-def run(site: Path, *arguments: str) -> str:
+def run_python(site: Path, *arguments: str) -> str:
     environment = {**os.environ, "PYTHONPATH": f"{site}{os.pathsep}{ROOT}", "PYTHONDONTWRITEBYTECODE": "1"}
     done = subprocess.run(
         [sys.executable, *arguments], env=environment, cwd=site, capture_output=True, text=True, check=False
@@ -110,17 +110,17 @@ def run(site: Path, *arguments: str) -> str:
 def test_installed_package_is_found_and_holds_the_contract(site: Path) -> None:
     import json
 
-    found = json.loads(run(site, "-c", SCRIPT))
-    assert found["versions"] == ["1.0.0", "1.0.0"]
-    assert found["modes"] == ["full", "range"]
-    assert found["picked"] == [
+    report = json.loads(run_python(site, "-c", SCRIPT))
+    assert report["versions"] == ["1.0.0", "1.0.0"]
+    assert report["modes"] == ["full", "range"]
+    assert report["picked"] == [
         {"day": day} for day in ("2024-02-27", "2024-02-28", "2024-02-29", "2024-03-01", "2024-03-02")
     ]
-    assert found["refused"] == [{"x": 1}, "missing-field"]
-    assert found["problems"] == [["/last", "is before first"]]
-    assert Path(found["file"]).is_relative_to(site)
+    assert report["refused"] == [{"x": 1}, "missing-field"]
+    assert report["problems"] == [["/last", "is before first"]]
+    assert Path(report["file"]).is_relative_to(site)
 
 
 def test_its_own_tests_pass(site: Path) -> None:
-    output = run(site, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(PACKAGE / "tests"), "-c", os.devnull)
+    output = run_python(site, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(PACKAGE / "tests"), "-c", os.devnull)
     assert "3 passed" in output

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin.ordering import INSTANT, NUMBER, from_sort_key
-from plugins.formats import Ambiguous, layout, recognise
+from plugins.formats import AmbiguousLayout, compile_layout, detect_layout
 
 
 @pytest.mark.parametrize(
@@ -27,10 +27,10 @@ from plugins.formats import Ambiguous, layout, recognise
     ],
 )
 def test_times_are_recognised(values: list[Any], name: str, last: str) -> None:
-    found = recognise(values, INSTANT)
-    assert found is not None
-    assert (found.name, from_sort_key(found.read(values[-1]) or (0, ""))) == (name, last)
-    assert layout(name).read(values[-1]) == found.read(values[-1])
+    detected = detect_layout(values, INSTANT)
+    assert detected is not None
+    assert (detected.name, from_sort_key(detected.read(values[-1]) or (0, ""))) == (name, last)
+    assert compile_layout(name).read(values[-1]) == detected.read(values[-1])
 
 
 @pytest.mark.parametrize(
@@ -43,9 +43,9 @@ def test_times_are_recognised(values: list[Any], name: str, last: str) -> None:
     ],
 )
 def test_numbers_are_recognised(values: list[str], name: str, last: float) -> None:
-    found = recognise(values, NUMBER)
-    assert found is not None
-    assert (found.name, found.read(values[-1])) == (name, (NUMBER, last))
+    detected = detect_layout(values, NUMBER)
+    assert detected is not None
+    assert (detected.name, detected.read(values[-1])) == (name, (NUMBER, last))
 
 
 @pytest.mark.parametrize(
@@ -59,23 +59,23 @@ def test_numbers_are_recognised(values: list[str], name: str, last: float) -> No
     ],
 )
 def test_other_values_have_no_layout(values: list[Any], domain: int) -> None:
-    assert recognise(values, domain) is None
+    assert detect_layout(values, domain) is None
 
 
 @pytest.mark.parametrize(("values", "domain"), [(["01/02/2024", "03/04/2024"], INSTANT), (["1,500"], NUMBER)])
-def test_what_has_two_meanings_is_refused(values: list[str], domain: int) -> None:
-    with pytest.raises(Ambiguous) as caught:
-        recognise(values, domain)
+def test_an_ambiguous_format_is_refused(values: list[str], domain: int) -> None:
+    with pytest.raises(AmbiguousLayout) as caught:
+        detect_layout(values, domain)
     assert len(caught.value.names) == 2
 
 
 @pytest.mark.parametrize("name", ["%d.%m", "%Q", "%d%d%m%Y", "day", "%", "%H:%M"])
 def test_a_layout_needs_a_whole_date(name: str) -> None:
     with pytest.raises(ValueError, match=r"cannot be used|needs a day"):
-        layout(name)
+        compile_layout(name)
 
 
 def test_days_that_do_not_exist_are_no_days() -> None:
-    assert layout("%d.%m.%Y").read("31.02.2024") is None
-    assert layout("%d.%m.%Y").read(5) is None
-    assert layout("%d.%m.%y").read("01.01.69") == (INSTANT, -365 * 86_400 * 10**9)
+    assert compile_layout("%d.%m.%Y").read("31.02.2024") is None
+    assert compile_layout("%d.%m.%Y").read(5) is None
+    assert compile_layout("%d.%m.%y").read("01.01.69") == (INSTANT, -365 * 86_400 * 10**9)

@@ -12,32 +12,32 @@ from collect_node.plugin import CollectError, Permanent
 from collect_node.plugin.testing import make_context
 from plugins.files.stores.bucket import S3, BucketFiles
 from plugins.mongodb.source import MongoSource
-from tests.plugins.http_server import always, serving
+from tests.plugins.http_server import respond_with, serve_api
 
 
 async def test_a_bucket_cannot_redirect_to_another_server() -> None:
-    async with serving() as store, serving() as inner:
-        inner.handler = always(lambda: web.Response(text="private"))
-        store.handler = always(lambda: web.Response(status=307, headers={"Location": inner.url()}))
-        files = BucketFiles("s3://b/x.csv", S3(endpoint=store.url("", "localhost")))
+    async with serve_api() as store, serve_api() as inner:
+        inner.handler = respond_with(lambda: web.Response(text="private"))
+        store.handler = respond_with(lambda: web.Response(status=307, headers={"Location": inner.build_url()}))
+        files = BucketFiles("s3://b/x.csv", S3(endpoint=store.build_url("", "localhost")))
         with contextlib.suppress(CollectError):
-            await asyncio.to_thread(files.find)
-        assert store.asked
-        assert not inner.asked
+            await asyncio.to_thread(files.list_files)
+        assert store.requests
+        assert not inner.requests
 
 
 @pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"])
 async def test_a_task_does_not_get_the_store_of_the_backup(variable: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with serving() as store, serving() as backup:
-        store.handler = backup.handler = always(lambda: web.Response(status=403))
-        monkeypatch.setenv(variable, backup.url(""))
+    async with serve_api() as store, serve_api() as backup:
+        store.handler = backup.handler = respond_with(lambda: web.Response(status=403))
+        monkeypatch.setenv(variable, backup.build_url(""))
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "node")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "key")
         with pytest.raises(Permanent):
-            await asyncio.to_thread(BucketFiles("s3://b/x.csv", S3(endpoint=store.url(""))).find)
-        assert not backup.asked
-        assert "Authorization" not in store.asked[0].headers
-        assert store.asked[0].headers["Host"] == f"127.0.0.1:{store.server.port}"
+            await asyncio.to_thread(BucketFiles("s3://b/x.csv", S3(endpoint=store.build_url(""))).list_files)
+        assert not backup.requests
+        assert "Authorization" not in store.requests[0].headers
+        assert store.requests[0].headers["Host"] == f"127.0.0.1:{store.server.port}"
 
 
 class OnlyLocalhost:

@@ -41,7 +41,7 @@ AUTH = {"type": "oauth2", "token_url": "https://login.example.org/t", "client_se
         ("https://bücher.example/", ["xn--bcher-kva.example"]),
     ],
 )
-def test_the_hosts_in_an_address(address: str, hosts: list[str]) -> None:
+def test_the_hosts_of_an_address_are_parsed(address: str, hosts: list[str]) -> None:
     assert parse_hosts(address) == hosts
 
 
@@ -65,7 +65,9 @@ def test_the_hosts_in_an_address(address: str, hosts: list[str]) -> None:
         ),
     ],
 )
-def test_the_hosts_of_a_plugin(plugin: type[Any], options: dict[str, Any], hosts: list[str]) -> None:
+def test_the_hosts_of_a_plugin_are_found_in_its_options(
+    plugin: type[Any], options: dict[str, Any], hosts: list[str]
+) -> None:
     assert (
         sorted(parse_hosts(url)[0] for url in list_recipients(plugin, decode_options(plugin.Options, options))) == hosts
     )
@@ -96,7 +98,7 @@ def test_a_plugin_may_name_its_hosts_itself() -> None:
         ("::1", "[0::1]", True),
     ],
 )
-def test_which_host_fits(allowed: str, host: str, *, fits: bool) -> None:
+def test_a_host_is_matched_against_the_allowed_pattern(allowed: str, host: str, *, fits: bool) -> None:
     assert (check_recipients("API", [allowed], [host]) is None) == fits
 
 

@@ -18,11 +18,11 @@ from collect_node.plugin.ordering import (
 
 IDS = [f"{n:024x}" for n in range(0x5F00000000000000_00000000, 0x5F00000000000000_00000000 + 40)]
 NUMBER = "5f0000000000000000000000".replace("f", "9")
-LOOKS_ELSE = [NUMBER, "700000000000000000000e12"]
+NUMERIC_LOOKING = [NUMBER, "700000000000000000000e12"]
 
 
 def test_among_ids_the_highest_is_the_highest_text() -> None:
-    values = [*IDS, *LOOKS_ELSE]
+    values = [*IDS, *NUMERIC_LOOKING]
     random.Random(1).shuffle(values)
     high = MaxValue().include_values(values[:30]).include_values(values[30:])
     assert to_sort_key(high.to_cursor(text=False)) == (0, max(values))
@@ -32,7 +32,7 @@ def test_among_ids_the_highest_is_the_highest_text() -> None:
     assert resume_maximum(cursor).include_values(IDS).to_cursor(text=True) == cursor
 
 
-def test_a_few_marks_of_what_is_missing_make_no_column_of_text() -> None:
+def test_a_few_null_markers_do_not_make_a_column_text() -> None:
     high = MaxValue().include_values(["1", "2", "NA", "n/a", "unknown"])
     assert high.to_cursor(text=False) == "2"
     many = MaxValue()
@@ -50,7 +50,7 @@ def test_where_the_cursor_was_text_it_stays_text() -> None:
 
 def test_text_bounds_take_all_texts() -> None:
     keep = build_cursor_filter(IDS[-1])
-    assert [value for value in (*LOOKS_ELSE, IDS[0], "6a", 10**30, None, "", {"text": "7"}) if keep(value)] == [
+    assert [value for value in (*NUMERIC_LOOKING, IDS[0], "6a", 10**30, None, "", {"text": "7"}) if keep(value)] == [
         "700000000000000000000e12",
         "6a",
     ]
@@ -60,11 +60,11 @@ def test_text_bounds_take_all_texts() -> None:
     assert [value for value in ("0010k", "0015", "0020k", 15, "NA") if inside(value)] == ["0010k", "0015"]
 
 
-def test_who_goes_on_is_not_misled_by_a_few_values_of_another_kind() -> None:
+def test_a_resumed_shard_ignores_a_few_values_of_another_kind() -> None:
     """Ten records are left of many ids, and one of them looks like a number: then no text was ever read again."""
-    found = MaxValue().include_values(IDS).to_cursor(text=False)
-    assert resume_maximum(found).include_values([*IDS[:9], NUMBER]).to_cursor(text=False) == IDS[-1]
-    assert MaxValue().include_cursor(found).include_values([*IDS[:9], "6" * 24]).to_cursor(text=False) == {
+    cursor = MaxValue().include_values(IDS).to_cursor(text=False)
+    assert resume_maximum(cursor).include_values([*IDS[:9], NUMBER]).to_cursor(text=False) == IDS[-1]
+    assert MaxValue().include_cursor(cursor).include_values([*IDS[:9], "6" * 24]).to_cursor(text=False) == {
         "text": "6" * 24
     }
     assert (
@@ -97,7 +97,7 @@ def test_the_cursor_of_many_shards_is_text_where_most_have_found_texts() -> None
     assert advance_cursor(None, []) is None
 
 
-def test_a_mark_that_was_all_there_was_stops_nothing() -> None:
+def test_a_null_marker_as_the_cursor_hides_no_later_values() -> None:
     """A first run that found no value but "NA"."""
     cursor = MaxValue().include_values(["NA"]).to_cursor(text=False)
     assert cursor == "NA"
@@ -111,7 +111,7 @@ def test_a_mark_that_was_all_there_was_stops_nothing() -> None:
     assert not is_text_cursor(None)
 
 
-def test_names_are_no_marks() -> None:
+def test_a_number_among_names_is_compared_as_text() -> None:
     """Among names one that looks like a number is text; it neither is collected each time nor becomes the cursor."""
     assert not build_cursor_filter("smith")("100")
     assert MaxValue().include_values(["smythe", "900"]).to_cursor(text=is_text_cursor("smith")) == "smythe"

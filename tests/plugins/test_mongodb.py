@@ -36,10 +36,10 @@ from plugins.mongodb import staging
 from plugins.mongodb.changes import MongoChanges
 from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
-from plugins.mongodb.values import as_position, from_position, records
+from plugins.mongodb.values import decode_documents, from_position, to_position
 from plugins.net import NetworkRules
 from plugins.option_decoding import OptionErrors, decode_options
-from tests.plugins.sample_data import full
+from tests.plugins.sample_data import make_request
 from tests.servers import run_mongodb
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
@@ -54,17 +54,17 @@ def context(**options: Any) -> PluginContext:
     return make_context(MongoSource.Options(**{"collection": "orders", **options}))
 
 
-async def failure(given: PluginContext, request: CollectRequest | None = None) -> str:
+async def run_until_error(given: PluginContext, request: CollectRequest | None = None) -> str:
     """The error that the request ends with, as `code: text`. None: only check the source."""
     source = MongoSource()
     await source.initialize(given)
     with pytest.raises(CollectError) as caught:
-        await (source.check_connection() if request is None else run(source, request))
+        await (source.check_connection() if request is None else drain_source(source, request))
     await source.shutdown()
     return f"{caught.value.code}: {caught.value}"
 
 
-async def run(source: MongoSource, request: CollectRequest) -> None:
+async def drain_source(source: MongoSource, request: CollectRequest) -> None:
     for shard in await source.plan(request):
         async for _ in source.collect(CollectContext(request=request, shard=shard)):
             pass
@@ -83,7 +83,7 @@ async def run(source: MongoSource, request: CollectRequest) -> None:
         ("mongodb://ann@db.example.org", "/url: names no database"),
     ],
 )
-def test_a_wrong_url(url: str, problem: str) -> None:
+def test_an_invalid_url_is_refused(url: str, problem: str) -> None:
     with pytest.raises(OptionErrors) as caught:
         decode_options(MongoSource.Options, {"url": url, "collection": "orders"})
     assert str(caught.value) == problem
@@ -93,23 +93,23 @@ async def test_errors_that_name_the_remedy(mongodb: str) -> None:
     with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
         client.errors.orders.insert_one({"_id": 1, "paid": 5})
     url = f"{mongodb}/errors"
-    assert await failure(context(url=url, collection="order")) == (
+    assert await run_until_error(context(url=url, collection="order")) == (
         "source-missing: the database has no collection 'order'; did you mean orders?"
     )
-    request = full(mode="incremental", since=Since("payed"))
-    assert await failure(context(url=url), request) == (
+    request = make_request(mode="incremental", since=Since("payed"))
+    assert await run_until_error(context(url=url), request) == (
         "field: orders: has no field 'payed'; it has: _id, paid; did you mean 'paid'?"
     )
     wrong = context(url=url, filter={"$and": "x"})
-    assert (await failure(wrong, full())).startswith("refused: orders: ")
+    assert (await run_until_error(wrong, make_request())).startswith("refused: orders: ")
     private = msgspec.structs.replace(context(url=url), network=NetworkRules())
-    assert (await failure(private)).startswith("network: host '127.0.0.1' has the address 127.0.0.1")
+    assert (await run_until_error(private)).startswith("network: host '127.0.0.1' has the address 127.0.0.1")
     invalid = context(url=f"{url}?tls=maybe")
-    assert (await failure(invalid)).startswith("options: url: ")
+    assert (await run_until_error(invalid)).startswith("options: url: ")
 
 
 @pytest.mark.slow
-async def test_a_refused_login(tmp_path: Path) -> None:
+async def test_a_refused_login_is_explained(tmp_path: Path) -> None:
     with (
         run_mongodb(tmp_path, standalone=True) as url,
         MongoClient[dict[str, Any]](url, directConnection=True) as client,
@@ -123,16 +123,16 @@ async def test_a_refused_login(tmp_path: Path) -> None:
         await source.initialize(context(url=named, password="right"))
         await source.check_connection()
         await source.shutdown()
-        assert await failure(context(url=named, password="wrong")) == (
+        assert await run_until_error(context(url=named, password="wrong")) == (
             f"credentials: {server} refused the login of ann: check the user in url, the password, and authSource, "
             "the database that knows the user"
         )
-        assert (await failure(context(url=f"{url}/shop"))).startswith(
+        assert (await run_until_error(context(url=f"{url}/shop"))).startswith(
             f"permission: {server} does not let a client without login do this: "
         )
 
 
-async def test_discover(mongodb: str) -> None:
+async def test_collections_and_their_fields_are_discovered(mongodb: str) -> None:
     with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
         client.found.people.insert_many([{"_id": ID, "name": None}, {"name": "Ann", "born": DAY}])
         client.found.empty.insert_one({"_id": 1})
@@ -166,18 +166,18 @@ VALUES = [
 
 @pytest.mark.parametrize(("value", "wanted"), VALUES, ids=[type(value).__name__ for value, _ in VALUES])
 def test_values_become_json(value: Any, wanted: Any) -> None:
-    found, rejected = records(bson.encode({"v": value}))
-    assert (found, rejected) == ([{"v": wanted}], [])
-    assert msgspec.json.decode(msgspec.json.encode(found)) == found
+    converted, rejected = decode_documents(bson.encode({"v": value}))
+    assert (converted, rejected) == ([{"v": wanted}], [])
+    assert msgspec.json.decode(msgspec.json.encode(converted)) == converted
     if not isinstance(value, float | list):
-        assert from_position(as_position(value)) == value
+        assert from_position(to_position(value)) == value
 
 
 def test_text_that_is_not_utf8_costs_one_document() -> None:
     broken = bson.encode({"a": "xx", "b": 1}).replace(b"xx", b"\xff\xfe")
-    found, rejected = records(bson.encode({"a": 1}) + broken + bson.encode({"a": 2}))
-    assert found == [{"a": 1}, {"a": 2}]
-    assert [(one.raw, one.code) for one in rejected] == [({"a": "\ufffd\ufffd", "b": 1}, "encoding")]
+    converted, rejected = decode_documents(bson.encode({"a": 1}) + broken + bson.encode({"a": 2}))
+    assert converted == [{"a": 1}, {"a": 2}]
+    assert [(letter.raw, letter.code) for letter in rejected] == [({"a": "\ufffd\ufffd", "b": 1}, "encoding")]
 
 
 # ---- the sink
@@ -186,11 +186,11 @@ R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:0
 ROWS = [{"id": number} for number in range(10)]
 
 
-def rows_of(collection: Any) -> list[dict[str, Any]]:
+def read_documents(collection: Any) -> list[dict[str, Any]]:
     return list(collection.find({}, {"_id": 0}, sort=[("id", 1)]))
 
 
-class Collection:
+class SinkCollection:
     """A target of its own, filled by runs of one task."""
 
     def __init__(self, url: str, name: str) -> None:
@@ -199,7 +199,7 @@ class Collection:
         self.rows = self.client.sink[name]
 
     @contextlib.asynccontextmanager
-    async def sink(self, **options: Any) -> AsyncIterator[MongoSink]:
+    async def start_sink(self, **options: Any) -> AsyncIterator[MongoSink]:
         sink = MongoSink()
         await sink.initialize(make_context(MongoSink.Options(**self.options, **options)))
         try:
@@ -207,9 +207,9 @@ class Collection:
         finally:
             await sink.shutdown()
 
-    async def put(self, run: str, rows: list[dict[str, Any]], start: Any = None, **context: Any) -> None:
+    async def commit_rows(self, run: str, rows: list[dict[str, Any]], start: Any = None, **context: Any) -> None:
         types = context.pop("types", {})
-        async with self.sink(types=types) as sink:
+        async with self.start_sink(types=types) as sink:
             assert (
                 await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
             ).position == start
@@ -217,48 +217,48 @@ class Collection:
             await sink.commit(start, Checkpoint("end"))
 
     async def publish(self, run: str, **summary: Any) -> None:
-        async with self.sink() as sink:
+        async with self.start_sink() as sink:
             await sink.publish(RunSummary(**{"task": "t", "run": run, "shards": ("0",), **summary}))
 
-    def stored(self) -> list[dict[str, Any]]:
-        return rows_of(self.rows)
+    def read_stored(self) -> list[dict[str, Any]]:
+        return read_documents(self.rows)
 
 
 @pytest.fixture
-def collection(mongodb: str, request: pytest.FixtureRequest) -> Iterator[Collection]:
-    made = Collection(mongodb, request.node.name)
-    yield made
-    made.client.close()
+def collection(mongodb: str, request: pytest.FixtureRequest) -> Iterator[SinkCollection]:
+    target = SinkCollection(mongodb, request.node.name)
+    yield target
+    target.client.close()
 
 
-async def test_upsert_replaces_the_document_with_the_key(collection: Collection) -> None:
+async def test_upsert_replaces_the_document_with_the_key(collection: SinkCollection) -> None:
     upsert: dict[str, Any] = {"mode": "upsert", "key": ("id",)}
-    await collection.put(R1, [{"id": 1, "v": 1, "w": 1}, {"id": 2, "v": 1}], **upsert)
-    await collection.put(R2, [{"id": 1, "v": 2}, {"id": 1, "v": 3}, {"id": {"$gt": 0}}], **upsert)
-    assert collection.stored() == [{"id": 1, "v": 3}, {"id": 2, "v": 1}, {"id": {"$gt": 0}}]
+    await collection.commit_rows(R1, [{"id": 1, "v": 1, "w": 1}, {"id": 2, "v": 1}], **upsert)
+    await collection.commit_rows(R2, [{"id": 1, "v": 2}, {"id": 1, "v": 3}, {"id": {"$gt": 0}}], **upsert)
+    assert collection.read_stored() == [{"id": 1, "v": 3}, {"id": 2, "v": 1}, {"id": {"$gt": 0}}]
 
 
-async def test_types_that_the_source_names(collection: Collection) -> None:
+async def test_types_that_the_source_names(collection: SinkCollection) -> None:
     """Another value in such a field stays as it is."""
     fields = {"at": "timestamp", "data": "binary", "price": "decimal(10,2)", "day": "date"}
     row = {"id": 1, "at": "2024-01-31T10:00:00.123Z", "data": "YWI=", "price": "1.50", "day": "2024-01-31"}
-    async with collection.sink() as sink:
+    async with collection.start_sink() as sink:
         await sink.open(SinkContext(task="t", run=R1, shard="0", mode="upsert", key=("id",)))
         rows = [row, {"id": 2, "at": "soon"}]
         await sink.write(Batch(stream="", records=rows, start=None, end=1, fields=fields))
         await sink.commit(None, Checkpoint(1))
     typed = {"id": 1, "at": DAY, "data": b"ab", "price": Decimal128("1.50"), "day": "2024-01-31"}
-    assert collection.stored() == [typed, {"id": 2, "at": "soon"}]
+    assert collection.read_stored() == [typed, {"id": 2, "at": "soon"}]
 
 
-async def test_types_that_json_does_not_have(collection: Collection) -> None:
+async def test_types_that_json_does_not_have(collection: SinkCollection) -> None:
     row = {
         "_id": str(ID),
         "at": "2024-01-31T11:00:00.123+01:00",
         "items": [{"price": "1.50"}, {"price": None}],
     }
     types = {"_id": "objectid", "at": "date", "items.price": "decimal"}
-    await collection.put(R1, [row], mode="upsert", key=("_id",), types=types)
+    await collection.commit_rows(R1, [row], mode="upsert", key=("_id",), types=types)
     assert list(collection.rows.find()) == [
         {"_id": ID, "at": DAY, "items": [{"price": Decimal128("1.50")}, {"price": None}]}
     ]
@@ -274,7 +274,7 @@ async def test_types_that_json_does_not_have(collection: Collection) -> None:
         ({"id": 1, "v": "x" * 16_000_000}, "value: the record has more than 16000000 bytes"),
     ],
 )
-async def test_a_record_that_no_document_can_hold(row: dict[str, Any], reason: str) -> None:
+async def test_a_record_that_no_document_can_hold_is_refused(row: dict[str, Any], reason: str) -> None:
     options = MongoSink.Options(url="mongodb://127.0.0.1:9/none", collection="none", types={"at": "date"})
     sink = MongoSink()
     await sink.initialize(make_context(options))
@@ -284,73 +284,73 @@ async def test_a_record_that_no_document_can_hold(row: dict[str, Any], reason: s
     assert (caught.value.record, f"{caught.value.code}: {caught.value}") == (row, reason)
 
 
-async def test_runs_that_add_and_runs_that_replace(collection: Collection) -> None:
-    await collection.put(R1, ROWS[:4])
-    assert collection.stored() == []
+async def test_runs_that_add_and_runs_that_replace(collection: SinkCollection) -> None:
+    await collection.commit_rows(R1, ROWS[:4])
+    assert collection.read_stored() == []
     for _ in range(2):
         await collection.publish(R1, replaces=True)
-        assert collection.stored() == ROWS[:4]
-    await collection.put(R2, ROWS[4:])
+        assert collection.read_stored() == ROWS[:4]
+    await collection.commit_rows(R2, ROWS[4:])
     await collection.publish(R2)
-    assert collection.stored() == ROWS
-    await collection.put(R3, ROWS[:2], mode="replace")
+    assert collection.read_stored() == ROWS
+    await collection.commit_rows(R3, ROWS[:2], mode="replace")
     await collection.publish(R3, replaces=True)
     await collection.publish(R2)
-    assert collection.stored() == ROWS[:2]
+    assert collection.read_stored() == ROWS[:2]
     names = collection.client.sink.list_collection_names()
     assert not [name for name in names if "staged" in name]
 
 
-async def test_a_run_may_be_published_in_parts(collection: Collection) -> None:
-    await collection.put(R1, ROWS[:4], shard="a")
+async def test_a_run_may_be_published_in_parts(collection: SinkCollection) -> None:
+    await collection.commit_rows(R1, ROWS[:4], shard="a")
     await collection.publish(R1, shards=("a",), complete=False, replaces=True)
-    assert collection.stored() == ROWS[:4]
-    await collection.put(R1, ROWS[4:], shard="b")
+    assert collection.read_stored() == ROWS[:4]
+    await collection.commit_rows(R1, ROWS[4:], shard="b")
     for _ in range(2):
         await collection.publish(R1, shards=("a", "b"), replaces=True)
-        assert collection.stored() == ROWS
+        assert collection.read_stored() == ROWS
 
 
-async def test_a_run_is_not_published_silently_once_a_later_one_was(collection: Collection) -> None:
+async def test_a_run_is_not_published_silently_once_a_later_one_was(collection: SinkCollection) -> None:
     for run, row in ((R1, 1), (R2, 2)):
-        await collection.put(run, [{"id": row}])
+        await collection.commit_rows(run, [{"id": row}])
     await collection.publish(R2)
     with pytest.raises(Permanent, match="was superseded by a newer run"):
         await collection.publish(R1)
-    assert collection.stored() == [{"id": 2}]
+    assert collection.read_stored() == [{"id": 2}]
 
 
 async def test_a_frozen_node_does_not_overwrite_a_newer_result(
-    collection: Collection, monkeypatch: pytest.MonkeyPatch
+    collection: SinkCollection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The older run passes all checks, then the newer run is published, then the older one goes on."""
-    await collection.put(R1, ROWS)
-    await collection.put(R2, ROWS[:3])
-    look = staging._marks
+    await collection.commit_rows(R1, ROWS)
+    await collection.commit_rows(R2, ROWS[:3])
+    look = staging._list_commit_ids
 
     async def frozen(target: Any, run: RunSummary) -> Any:
-        monkeypatch.setattr(staging, "_marks", look)
+        monkeypatch.setattr(staging, "_list_commit_ids", look)
         marks = await look(target, run)
         await collection.publish(R2, replaces=True)
         return marks
 
-    monkeypatch.setattr(staging, "_marks", frozen)
+    monkeypatch.setattr(staging, "_list_commit_ids", frozen)
     await collection.publish(R1, replaces=True)
-    assert collection.stored() == ROWS[:3]
+    assert collection.read_stored() == ROWS[:3]
 
 
-async def test_documents_from_elsewhere_are_kept(collection: Collection) -> None:
+async def test_documents_from_elsewhere_are_kept(collection: SinkCollection) -> None:
     collection.rows.insert_one({"id": 99})
-    await collection.put(R1, ROWS)
+    await collection.commit_rows(R1, ROWS)
     with pytest.raises(Permanent, match="has documents from elsewhere"):
         await collection.publish(R1, replaces=True)
     with pytest.raises(Permanent, match="belongs to task t, so task other cannot write there"):
-        await collection.put(R1, ROWS, task="other")
-    assert collection.stored() == [{"id": 99}]
+        await collection.commit_rows(R1, ROWS, task="other")
+    assert collection.read_stored() == [{"id": 99}]
 
 
-async def test_lost_records_are_noticed(collection: Collection) -> None:
-    await collection.put(R1, ROWS)
+async def test_lost_records_are_noticed(collection: SinkCollection) -> None:
+    await collection.commit_rows(R1, ROWS)
     for name in collection.client.sink.list_collection_names():
         if "staged" in name:
             collection.client.sink[name].delete_many({"record.id": 3})
@@ -361,12 +361,12 @@ async def test_lost_records_are_noticed(collection: Collection) -> None:
 @pytest.mark.slow
 async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, standalone=True) as url:
-        single = Collection(url, "rows")
+        single = SinkCollection(url, "rows")
 
         def target(name: str) -> SinkTarget:
             rows = single.client.sink[name]
             options = MongoSink.Options(**{**single.options, "collection": name})
-            stored = functools.partial(rows_of, rows)
+            stored = functools.partial(read_documents, rows)
             return SinkTarget(options=options, stored=stored, mode="upsert", key=("id",))
 
         await check_sink(MongoSink, target, seeds=3)
@@ -376,12 +376,12 @@ async def test_a_single_server_without_transactions(tmp_path: Path) -> None:
 # ---- changes
 
 
-async def changes(url: str, since: Since | None = None, **options: Any) -> list[Batch]:
+async def read_changes(url: str, since: Since | None = None, **options: Any) -> list[Batch]:
     source = MongoChanges()
     await source.initialize(
         make_context(MongoChanges.Options(url=url, collection="rows", idle_timeout=1e-9, **options))
     )
-    context = CollectContext(request=full(mode="incremental", since=since), shard=ShardPlan(key="0"))
+    context = CollectContext(request=make_request(mode="incremental", since=since), shard=ShardPlan(key="0"))
     try:
         return [batch async for batch in source.collect(context)]
     finally:
@@ -389,11 +389,11 @@ async def changes(url: str, since: Since | None = None, **options: Any) -> list[
 
 
 @pytest.mark.slow
-async def test_changes_that_the_server_has_forgotten(tmp_path: Path) -> None:
+async def test_a_position_that_left_the_oplog_is_an_error(tmp_path: Path) -> None:
     with run_mongodb(tmp_path, "--oplogSize=1", "--syncdelay=1") as url:
         with MongoClient[dict[str, Any]](url, directConnection=True) as client:
             client.shop.rows.insert_one({"_id": 0})
-            *_, last = await changes(f"{url}/shop", initial_snapshot=False)
+            *_, last = await read_changes(f"{url}/shop", initial_snapshot=False)
             oplog = client.local["oplog.rs"]
             newest = next(oplog.find().sort("$natural", -1))["ts"]
             for _ in range(600):  # the server trims its oplog in the background, after a checkpoint
@@ -402,18 +402,18 @@ async def test_changes_that_the_server_has_forgotten(tmp_path: Path) -> None:
                 client.shop.other.insert_one({"text": "x" * 200_000})
                 await asyncio.sleep(0.1)
         with pytest.raises(Permanent, match="no longer has the changes since the last run") as caught:
-            await changes(f"{url}/shop", Since("", last.end))
+            await read_changes(f"{url}/shop", Since("", last.end))
         assert caught.value.code == "source-changed"
 
 
 async def test_a_dropped_collection_has_no_more_changes(mongodb: str) -> None:
     with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
         client.dropped.rows.insert_one({"_id": 0})
-        *_, last = await changes(f"{mongodb}/dropped")
+        *_, last = await read_changes(f"{mongodb}/dropped")
         client.dropped.rows.drop()
         client.dropped.rows.insert_one({"_id": 1})
         with pytest.raises(Permanent, match="the changes of the collection have ended with the operation 'drop'"):
-            await changes(f"{mongodb}/dropped", Since("", last.end))
+            await read_changes(f"{mongodb}/dropped", Since("", last.end))
 
 
 @pytest.mark.slow
@@ -422,4 +422,4 @@ async def test_a_single_server_has_no_changes(tmp_path: Path) -> None:
         with MongoClient[dict[str, Any]](url, directConnection=True) as client:
             client.shop.rows.insert_one({"_id": 0})
         with pytest.raises(Permanent, match="which has no change streams; make it a replica set of one"):
-            await changes(f"{url}/shop")
+            await read_changes(f"{url}/shop")

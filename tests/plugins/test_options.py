@@ -10,16 +10,16 @@ from plugins.option_decoding import OptionErrors, build_schema, decode_options, 
 CANARY = "canary-8f2e"
 
 
-class Page(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class PageOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     size: int
     by: Literal["page", "cursor"] = "page"
 
 
-class Sample(PluginOptions, kw_only=True):
+class SampleOptions(PluginOptions, kw_only=True):
     path: str
     token: Secret | None = None
     headers: dict[str, MaybeSecret] = {}
-    pages: list[Page] = []
+    pages: list[PageOptions] = []
     limit: int = 1
 
     def __post_init__(self) -> None:
@@ -36,19 +36,19 @@ GOOD = {
 
 
 def test_decode_keeps_names_and_resolve_puts_values() -> None:
-    assert decode_options(Sample, GOOD).token == "T"
-    assert list_secrets(Sample, GOOD) == ["A", "T"]
-    found = resolve_options(Sample, GOOD, {"T": "t!", "A": "a!"}.get)
-    assert (found.token, found.headers) == ("t!", {"Accept": "json", "Authorization": "a!"})
-    assert found.pages == [Page(size=5)]
+    assert decode_options(SampleOptions, GOOD).token == "T"
+    assert list_secrets(SampleOptions, GOOD) == ["A", "T"]
+    resolved = resolve_options(SampleOptions, GOOD, {"T": "t!", "A": "a!"}.get)
+    assert (resolved.token, resolved.headers) == ("t!", {"Accept": "json", "Authorization": "a!"})
+    assert resolved.pages == [PageOptions(size=5)]
     with pytest.raises(Retryable, match="'A'"):
-        resolve_options(Sample, GOOD, {"T": "t!"}.get)
+        resolve_options(SampleOptions, GOOD, {"T": "t!"}.get)
 
 
 def test_every_error_has_its_place_and_its_remedy() -> None:
     with pytest.raises(OptionErrors) as caught:
         decode_options(
-            Sample,
+            SampleOptions,
             {
                 "pth": "a",
                 "token": CANARY,
@@ -57,8 +57,8 @@ def test_every_error_has_its_place_and_its_remedy() -> None:
                 "limit": "2",
             },
         )
-    found = {problem.pointer: problem for problem in caught.value.problems}
-    assert set(found) == {
+    problems = {problem.pointer: problem for problem in caught.value.problems}
+    assert set(problems) == {
         "/pth",
         "/path",
         "/token",
@@ -68,19 +68,19 @@ def test_every_error_has_its_place_and_its_remedy() -> None:
         "/pages/2",
         "/limit",
     }
-    assert found["/pth"].remedy == "did you mean path?"
-    assert found["/path"].message == "is missing"
-    assert found["/token"].value == "***"
-    assert found["/pages/1/by"].allowed == ["cursor", "page"]
-    assert found["/limit"].value == "2"
-    assert found["/limit"].allowed == "integer"
+    assert problems["/pth"].remedy == "did you mean path?"
+    assert problems["/path"].message == "is missing"
+    assert problems["/token"].value == "***"
+    assert problems["/pages/1/by"].allowed == ["cursor", "page"]
+    assert problems["/limit"].value == "2"
+    assert problems["/limit"].allowed == "integer"
     assert CANARY not in repr(caught.value.problems)
     assert CANARY not in str(caught.value)
 
 
 def test_a_plugin_may_refuse_a_value_itself() -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode_options(Sample, {"path": "a", "limit": 13})
+        decode_options(SampleOptions, {"path": "a", "limit": 13})
     (problem,) = caught.value.problems
     assert (problem.pointer, problem.value, problem.remedy) == ("/limit", 13, "take 14")
 
@@ -88,14 +88,14 @@ def test_a_plugin_may_refuse_a_value_itself() -> None:
 @pytest.mark.parametrize("value", [{"secret": 3}, {"secret": ""}, {"secret": "A", "x": 1}, ["a"], "plain"])
 def test_a_secret_is_a_name_and_nothing_else(value: object) -> None:
     with pytest.raises(OptionErrors) as caught:
-        decode_options(Sample, {"path": "a", "token": value})
+        decode_options(SampleOptions, {"path": "a", "token": value})
     assert [problem.pointer for problem in caught.value.problems] == ["/token"]
 
 
 def test_schema_shows_secrets_as_a_task_gives_them() -> None:
-    found = build_schema(Sample)
-    assert found["additionalProperties"] is False
-    assert found["properties"]["token"]["anyOf"][0]["required"] == ["secret"]
-    assert {"type": "string"} in found["properties"]["headers"]["additionalProperties"]["anyOf"]
-    assert found["properties"]["pages"]["items"] == {"$ref": "#/$defs/Page"}
-    assert found["required"] == ["path"]
+    json_schema = build_schema(SampleOptions)
+    assert json_schema["additionalProperties"] is False
+    assert json_schema["properties"]["token"]["anyOf"][0]["required"] == ["secret"]
+    assert {"type": "string"} in json_schema["properties"]["headers"]["additionalProperties"]["anyOf"]
+    assert json_schema["properties"]["pages"]["items"] == {"$ref": "#/$defs/Page"}
+    assert json_schema["required"] == ["path"]

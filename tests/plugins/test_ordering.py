@@ -79,7 +79,7 @@ def test_what_looks_like_an_instant_or_a_number_may_be_text(value: str) -> None:
         ("7 ", 7),
     ],
 )
-def test_values_as_programs_write_them(value: str, same: object) -> None:
+def test_different_spellings_of_a_value_parse_the_same(value: str, same: object) -> None:
     assert to_sort_key(value) == to_sort_key(same)
 
 
@@ -94,18 +94,18 @@ def test_instants_compare_as_instants_in_any_offset(one: dt.datetime, other: dt.
 
 
 @given(VALUES)
-def test_canonical_is_the_same_value_and_stays(value: object) -> None:
+def test_canonical_keeps_the_value_and_is_idempotent(value: object) -> None:
     assert to_sort_key(to_canonical(value)) == to_sort_key(value)
     assert to_canonical(to_canonical(value)) == to_canonical(value)
 
 
 @given(st.lists(VALUES, max_size=8))
 def test_highest_does_not_depend_on_the_order(values: list[object]) -> None:
-    found: object = None
+    best: object = None
     for value in values:
-        found = pick_higher(found, value)
-    assert to_sort_key(found) == to_sort_key(MaxValue().include_values(reversed(values)).best)
-    assert all(to_sort_key(value) is None or to_sort_key(value) <= to_sort_key(found) for value in values)  # type: ignore[operator]
+        best = pick_higher(best, value)
+    assert to_sort_key(best) == to_sort_key(MaxValue().include_values(reversed(values)).best)
+    assert all(to_sort_key(value) is None or to_sort_key(value) <= to_sort_key(best) for value in values)  # type: ignore[operator]
 
 
 def test_a_missing_value_never_stops_a_cursor() -> None:
@@ -115,7 +115,7 @@ def test_a_missing_value_never_stops_a_cursor() -> None:
     assert pick_higher(None, "") is None
 
 
-def test_after() -> None:
+def test_after_keeps_only_values_above_the_cursor() -> None:
     assert [value for value in ("8", "9", "10", "NA") if build_cursor_filter("9")(value)] == ["10"]
     assert [value for value in ("8", "9", "10", "NA") if build_cursor_filter(9, inclusive=True)(value)] == [
         "9",
@@ -156,7 +156,9 @@ def test_the_memo_changes_nothing(values: list[object], one: float, other: float
         (5, 5, 1, 0, None),
     ],
 )
-def test_steps(from_: object, to: object, step: str, count: int, first: object) -> None:
+def test_steps_cut_a_range_into_adjacent_slices(
+    from_: object, to: object, step: str, count: int, first: object
+) -> None:
     slices = split_range(from_, to, step)
     assert len(slices) == count
     if slices:
@@ -192,7 +194,7 @@ def test_each_value_is_in_exactly_one_slice(start: dt.datetime, seconds: int, st
         ("a", "b", "1d", "leave step out"),
     ],
 )
-def test_what_is_wrong_is_said(from_: object, to: object, step: str, part: str) -> None:
+def test_an_invalid_range_or_step_is_explained(from_: object, to: object, step: str, part: str) -> None:
     with pytest.raises(ValueError, match=part):
         split_range(from_, to, step)
 

@@ -29,31 +29,33 @@ from plugins.redis.keys import RedisSource
 from plugins.redis.lists import RedisList
 from plugins.redis.sink import RedisSink
 from plugins.redis.streams import RedisStream
-from tests.plugins.sample_data import full
+from tests.plugins.sample_data import make_request
 from tests.servers import run_redis
 
 
 @pytest.fixture
 def client(redis: str) -> Iterator[Any]:
     """An empty database of its own."""
-    with Redis.from_url(f"{redis}/5", decode_responses=True) as made:
-        made.flushdb()
-        yield made
+    with Redis.from_url(f"{redis}/5", decode_responses=True) as connection:
+        connection.flushdb()
+        yield connection
 
 
-async def collected(kind: type[RedisBaseSource], url: str, since: Since | None = None, **options: Any) -> list[Batch]:
+async def collect_batches(
+    kind: type[RedisBaseSource], url: str, since: Since | None = None, **options: Any
+) -> list[Batch]:
     source: Any = kind()
     idle = {} if kind is RedisSource else {"idle_timeout": 0.1}
     given = source.Options(**{"url": f"{url}/5", **idle, **options})
     await source.initialize(make_context(given))
-    context = CollectContext(request=full(since=since), shard=ShardPlan(key="0"))
+    context = CollectContext(request=make_request(since=since), shard=ShardPlan(key="0"))
     try:
         return [batch async for batch in source.collect(context)]
     finally:
         await source.shutdown()
 
 
-async def failure(url: str, **options: Any) -> str:
+async def check_until_error(url: str, **options: Any) -> str:
     """The error that a check of a stream ends with, as `code: text`."""
     source = RedisStream()
     await source.initialize(make_context(RedisStream.Options(**{"url": url, "key": "orders", **options})))
@@ -63,24 +65,24 @@ async def failure(url: str, **options: Any) -> str:
     return f"{caught.value.code}: {caught.value}"
 
 
-async def test_a_key_of_another_type(redis: str, client: Any) -> None:
+async def test_a_key_of_another_type_is_refused(redis: str, client: Any) -> None:
     server = redis.partition("://")[2]
     client.set("orders", 1)
-    assert (await failure(f"{redis}/5")).startswith(f"refused: {server}: WRONGTYPE")
+    assert (await check_until_error(f"{redis}/5")).startswith(f"refused: {server}: WRONGTYPE")
 
 
 @pytest.mark.slow
-async def test_a_refused_login(tmp_path: Path) -> None:
+async def test_a_refused_login_is_explained(tmp_path: Path) -> None:
     with run_redis(tmp_path, "--requirepass", "right") as url:
         server = url.partition("://")[2]
-        assert (await failure(url, password="right")).startswith("source-missing: ")
+        assert (await check_until_error(url, password="right")).startswith("source-missing: ")
         for options in ({}, {"password": "wrong"}):
-            assert await failure(url, **options) == (
+            assert await check_until_error(url, **options) == (
                 f"credentials: {server} refused the login of the default user: check the user in url and the password"
             )
 
 
-async def test_the_network_rules_count(redis: str) -> None:
+async def test_the_network_rules_apply(redis: str) -> None:
     source = RedisStream()
     context = make_context(RedisStream.Options(url=redis, key="orders"))
     await source.initialize(msgspec.structs.replace(context, network=NetworkRules()))
@@ -88,16 +90,16 @@ async def test_the_network_rules_count(redis: str) -> None:
         await source.check_connection()
 
 
-async def test_values_of_all_types(redis: str, client: Any) -> None:
+async def test_values_of_all_types_become_records(redis: str, client: Any) -> None:
     client.hset("hash", mapping={"a": 1, "b": b"\xff\x00"})
     client.mset({"string": "ü", "empty": ""})
     client.rpush("list", "b", "a")
     client.sadd("set", "b", "a")
     client.zadd("zset", {"b": 2, "a": 1.5})
     client.xadd("stream", {"a": 1})
-    batches = await collected(RedisSource, redis)
-    found = {record.pop("_key"): record for batch in batches for record in batch.records}
-    assert found == {
+    batches = await collect_batches(RedisSource, redis)
+    by_key = {record.pop("_key"): record for batch in batches for record in batch.records}
+    assert by_key == {
         "hash": {"a": "1", "b": "/wA="},
         "string": {"value": "ü"},
         "empty": {"value": ""},
@@ -108,20 +110,20 @@ async def test_values_of_all_types(redis: str, client: Any) -> None:
     assert [drop.reason for batch in batches for drop in batch.dropped] == ["the type stream is not read"]
 
 
-async def test_strings_that_hold_json(redis: str, client: Any) -> None:
+async def test_strings_may_be_parsed_as_json(redis: str, client: Any) -> None:
     client.mset({"good": '{"id": 1}', "bad": "{", "empty": ""})
-    batches = await collected(RedisSource, redis, json=True)
+    batches = await collect_batches(RedisSource, redis, json=True)
     assert [record for batch in batches for record in batch.records] == [{"_key": "good", "id": 1}]
-    assert sorted(str(one.raw) for batch in batches for one in batch.rejected) == ["", "{"]
+    assert sorted(str(letter.raw) for batch in batches for letter in batch.rejected) == ["", "{"]
 
 
 async def test_entries_that_were_removed_unread_are_counted(redis: str, client: Any) -> None:
     ids = [client.xadd("orders", {"id": number}) for number in range(10)]
     client.xtrim("orders", maxlen=4, approximate=False)
-    first, batch = await collected(RedisStream, redis, Since("", [ids[2], 3]), key="orders")
+    first, batch = await collect_batches(RedisStream, redis, Since("", [ids[2], 3]), key="orders")
     assert [(drop.count, drop.reason) for drop in first.dropped] == [(3, "removed from the stream before it was read")]
     assert [record["_id"] for record in batch.records] == ids[6:]
-    (only,) = await collected(RedisStream, redis, key="orders", initial_snapshot=False)
+    (only,) = await collect_batches(RedisStream, redis, key="orders", initial_snapshot=False)
     assert (only.records, only.end) == ([], [ids[-1], 10])
 
 
@@ -129,14 +131,14 @@ async def test_what_a_dead_reader_took_comes_again(redis: str, client: Any) -> N
     client.rpush("orders", *(f'{{"id": {number}}}' for number in range(5)))
     source = RedisList()
     await source.initialize(make_context(RedisList.Options(url=f"{redis}/5", key="orders")))
-    context = CollectContext(request=full(), shard=ShardPlan(key="0"), batch_records=3)
+    context = CollectContext(request=make_request(), shard=ShardPlan(key="0"), batch_records=3)
     batches = source.collect(context)
     await source.acknowledge((await anext(batches)).end)
     await anext(batches)
     await source._connection.close()  # it dies here
     assert client.llen("orders") == 0
-    found = await collected(RedisList, redis, key="orders")
-    assert [record["id"] for batch in found for record in batch.records] == [3, 4]
+    redelivered = await collect_batches(RedisList, redis, key="orders")
+    assert [record["id"] for batch in redelivered for record in batch.records] == [3, 4]
 
 
 @pytest.mark.parametrize(
@@ -146,7 +148,9 @@ async def test_what_a_dead_reader_took_comes_again(redis: str, client: Any) -> N
         ({"stream": "orders"}, {"a": None}, "the record has no fields with values"),
     ],
 )
-async def test_a_record_that_redis_cannot_hold(options: dict[str, Any], record: dict[str, Any], reason: str) -> None:
+async def test_a_record_that_redis_cannot_hold_is_refused(
+    options: dict[str, Any], record: dict[str, Any], reason: str
+) -> None:
     sink = RedisSink()
     await sink.initialize(make_context(RedisSink.Options(url="redis://127.0.0.1:9", **options)))
     with pytest.raises(RecordError, match=reason):
@@ -195,6 +199,6 @@ async def test_an_idle_source_ends_if_it_is_cancelled_while_it_sends(
     monkeypatch.setattr(Connection, "_send_packed_command", send_and_cancel)
     if kind is RedisStream:
         client.xgroup_create("orders", "group", mkstream=True)
-    reading = asyncio.create_task(collected(kind, redis, key="orders", idle_timeout=10))
+    reading = asyncio.create_task(collect_batches(kind, redis, key="orders", idle_timeout=10))
     with pytest.raises(asyncio.CancelledError):
         await reading

@@ -9,23 +9,23 @@ from plugins.bench import BenchSource, DiscardSink
 from plugins.registry import Registry, UnknownPlugin
 
 
-def points(folder: Path, **entries: str) -> list[importlib.metadata.EntryPoint]:
+def make_entry_points(folder: Path, **entries: str) -> list[importlib.metadata.EntryPoint]:
     return [
         importlib.metadata.EntryPoint(name=name, value=value, group="collect_node.sources")
         for name, value in entries.items()
     ]
 
 
-def test_empty_and_by_hand() -> None:
+def test_a_new_registry_has_only_the_plugins_added_to_it() -> None:
     registry = Registry()
-    assert registry.names("collector") == []
+    assert registry.list_names("collector") == []
     registry.add("collector", "bench", BenchSource)
     registry.add("sink", "discard", DiscardSink)
-    assert registry.collector("bench") is BenchSource
-    assert registry.sink("discard") is DiscardSink
-    assert registry.find("sink", "bench") is None
+    assert registry.get_source("bench") is BenchSource
+    assert registry.get_sink("discard") is DiscardSink
+    assert registry.find_plugin("sink", "bench") is None
     with pytest.raises(UnknownPlugin, match="did you mean bench") as caught:
-        registry.collector("bnech")
+        registry.get_source("bnech")
     assert caught.value.suggestion == "bench"
     assert isinstance(caught.value, Permanent)
     with pytest.raises(ValueError, match="make it a subclass of"):
@@ -33,8 +33,8 @@ def test_empty_and_by_hand() -> None:
 
 
 def test_installed_plugins_work() -> None:
-    registry = Registry.installed()
-    infos = {f"{info.kind}:{info.name}": info for info in registry.describe()}
+    registry = Registry.from_entry_points()
+    infos = {f"{info.kind}:{info.name}": info for info in registry.describe_all()}
     for name in ("collector:csv", "collector:jsonl", "collector:sql", "collector:bench"):
         assert infos[name].error is None
     for name in ("sink:csv", "sink:jsonl", "sink:sqlite", "sink:discard"):
@@ -45,15 +45,15 @@ def test_installed_plugins_work() -> None:
     assert infos["collector:csv"].modes == ["full", "incremental", "range"]
     assert infos["collector:csv"].version == importlib.metadata.version("collect-node")
     assert infos["collector:csv"].options["required"] == ["path"]
-    msgspec.json.encode(registry.describe())
-    assert "collector:csv" in registry.versions()
+    msgspec.json.encode(registry.describe_all())
+    assert "collector:csv" in registry.list_versions()
 
 
 def test_a_broken_plugin_is_reported_and_the_others_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "broken_at_import.py").write_text("raise SystemExit('no licence')")
     monkeypatch.syspath_prepend(tmp_path)
-    registry = Registry.installed(
-        points(
+    registry = Registry.from_entry_points(
+        make_entry_points(
             tmp_path,
             bench="plugins.bench:BenchSource",
             gone="no_such_module:Thing",
@@ -61,21 +61,21 @@ def test_a_broken_plugin_is_reported_and_the_others_go_on(tmp_path: Path, monkey
             shapeless="pathlib:Path",
         )
     )
-    assert registry.collector("bench") is BenchSource
-    reasons = {info.name: info.error for info in registry.broken()}
+    assert registry.get_source("bench") is BenchSource
+    reasons = {info.name: info.error for info in registry.list_broken()}
     assert set(reasons) == {"gone", "exits", "shapeless"}
     assert "no_such_module" in str(reasons["gone"])
     assert "no licence" in str(reasons["exits"])
     assert "not a Source" in str(reasons["shapeless"])
     with pytest.raises(UnknownPlugin, match="does not load"):
-        registry.collector("gone")
+        registry.get_source("gone")
 
 
 def test_a_name_is_taken_once(tmp_path: Path) -> None:
-    twice = points(tmp_path, bench="plugins.bench:BenchSource") * 2
-    registry = Registry.installed(twice)
-    assert registry.collector("bench") is BenchSource
-    assert ["taken" in str(info.error) for info in registry.broken()] == [True]
+    twice = make_entry_points(tmp_path, bench="plugins.bench:BenchSource") * 2
+    registry = Registry.from_entry_points(twice)
+    assert registry.get_source("bench") is BenchSource
+    assert ["taken" in str(info.error) for info in registry.list_broken()] == [True]
 
 
 def test_options_must_forbid_unknown_fields() -> None:

@@ -1,4 +1,4 @@
-"""What a sink refuses can be asked again, without writing, by who goes on where another has committed."""
+"""A sink's `check` refuses the same records as its `write`, without storing anything."""
 
 from pathlib import Path
 from typing import Any
@@ -9,19 +9,19 @@ from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.sink import SqlSink
-from tests.plugins.files.test_file_sinks import made as file_sink
-from tests.plugins.sql.test_sqlite_sink import made as sqlite_sink
+from tests.plugins.files.test_file_sinks import make_sink as file_sink
+from tests.plugins.sql.test_sqlite_sink import make_sink as sqlite_sink
 
 GOOD = {"id": 1}
 
 
-async def opened(base: Path, kind: type[Any]) -> Any:
+async def open_sink(base: Path, kind: type[Any]) -> Any:
     sink = await sqlite_sink(base) if kind is SqlSink else await file_sink(base, kind)
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     return sink
 
 
-def batch(start: int | None, end: int, *records: dict[str, Any]) -> Batch:
+def make_batch(start: int | None, end: int, *records: dict[str, Any]) -> Batch:
     return Batch("", list(records), start, end)
 
 
@@ -33,18 +33,18 @@ def batch(start: int | None, end: int, *records: dict[str, Any]) -> Batch:
 async def test_a_check_refuses_what_a_write_refuses_and_keeps_nothing(
     tmp_path: Path, kind: type[Any], bad: dict[str, Any]
 ) -> None:
-    sink = await opened(tmp_path, kind)
-    await sink.write(batch(None, 1, GOOD))
+    sink = await open_sink(tmp_path, kind)
+    await sink.write(make_batch(None, 1, GOOD))
     with pytest.raises(RecordError) as written:
-        await sink.write(batch(1, 2, bad))
+        await sink.write(make_batch(1, 2, bad))
     await sink.commit(None, Checkpoint(1))
     await sink.shutdown()
-    sink = await opened(tmp_path, kind)
+    sink = await open_sink(tmp_path, kind)
     with pytest.raises(RecordError) as checked:
-        await sink.check_batch(batch(1, 2, GOOD, bad))
+        await sink.check_batch(make_batch(1, 2, GOOD, bad))
     assert checked.value.record is written.value.record is bad
     assert (checked.value.reason, checked.value.code) == (written.value.reason, written.value.code)
-    await sink.check_batch(batch(1, 2, GOOD))
+    await sink.check_batch(make_batch(1, 2, GOOD))
     await sink.commit(1, Checkpoint(2))
     await sink.shutdown()
     sink = await sqlite_sink(tmp_path) if kind is SqlSink else await file_sink(tmp_path, kind)

@@ -145,7 +145,7 @@ def test_a_folder_in_place_of_a_file_does_not_stay_open(root: Path) -> None:
 def test_a_folder_stays_open_until_its_last_user_is_done(root: Path) -> None:
     """A cancelled publish continues in its thread. Its descriptor must not pass to another folder."""
     store = FolderStore(FolderRoots(root), "out")
-    file = store.new("part")
+    file = store.start_file("part")
     store.close()
     file.finish()
     assert is_open(root / "out")

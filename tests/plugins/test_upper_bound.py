@@ -1,4 +1,4 @@
-"""Incremental runs of MongoDB and REST APIs with a concurrent writer. `test_sql_copies` has those of SQL databases."""
+"""Incremental runs of MongoDB and REST APIs with a concurrent writer. `sql.test_copies` has those of SQL databases."""
 
 import itertools
 import random
@@ -17,8 +17,8 @@ from pymongo import MongoClient
 from collect_node.plugin import PluginContext
 from plugins.http.source import HttpSource
 from plugins.mongodb.source import MongoSource
-from tests.plugins.copies import Copy
-from tests.plugins.http_server import serving
+from tests.plugins.copies import CopyRunner
+from tests.plugins.http_server import serve_api
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 """MongoDB's driver forgets a socket if its client is closed while it connects."""
@@ -69,7 +69,7 @@ async def test_mongodb_catches_up_with_a_writer(
         for _ in range(existing):
             write()
         options = MongoSource.Options(url=f"{mongodb}/bounds", collection=name)
-        copy = Copy(MongoSource, options, tmp_path, "copy", keyed=keyed, chance=chance)
+        copy = CopyRunner(MongoSource, options, tmp_path, "copy", keyed=keyed, chance=chance)
         copy.between = write_twice
         for _ in range(2):
             await copy.run("at")
@@ -99,15 +99,15 @@ async def test_a_change_on_a_later_page_does_not_hide_one_on_an_earlier_page(tmp
     def read_clock() -> float:
         return now.timestamp()
 
-    async with serving() as api:
+    async with serve_api() as api:
         api.handler = answer
-        prepared = await api.collector(params={"offset": "{offset}"})
+        prepared = await api.make_source(params={"offset": "{offset}"})
 
         class Source(HttpSource):
             async def initialize(self, context: PluginContext) -> None:
                 await super().initialize(msgspec.structs.replace(prepared.context, clock=read_clock))
 
-        copy = Copy(Source, None, tmp_path, "copy", keyed=keyed)
+        copy = CopyRunner(Source, None, tmp_path, "copy", keyed=keyed)
         for _ in range(2):
             await copy.run("at")
     assert not Counter((row["n"], row["v"]) for row in rows) - copy.read()

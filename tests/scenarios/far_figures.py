@@ -18,105 +18,111 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.bench.failover import shown
-from tests.bench.rates import table
-from tests.scenarios.mesh import Node, submit, until
-from tests.scenarios.test_regions import RegionMesh, lay, slow, unnamed
+from tests.bench.failover import format_quantiles
+from tests.bench.rates import format_table
+from tests.scenarios.mesh import Node, submit_task, wait_until
+from tests.scenarios.test_regions import RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 
 IDLE = 20.0
 """seconds for which the traffic of an idle mesh is counted"""
 POLL = 0.05
-WAITS = {"labels": {"disk": "none"}}
-"""No node has it: these tasks only lie there."""
+UNSATISFIABLE = {"labels": {"disk": "none"}}
+"""A placement that no node satisfies, so the tasks stay pending."""
 
 
-async def timed(node: Node, spec: dict[str, Any]) -> tuple[float, str]:
+async def time_submit(node: Node, spec: dict[str, Any]) -> tuple[float, str]:
     """Seconds of a submit, and the task."""
     began = time.monotonic()
-    task = await submit(node, spec)
+    task = await submit_task(node, spec)
     return time.monotonic() - began, task.id
 
 
-async def listed(node: Node, task: str) -> bool:
-    async with node.client() as client:
-        return any([one.id == task async for one in client.iter_tasks()])
+async def is_listed(node: Node, task: str) -> bool:
+    async with node.open_client() as client:
+        return any([listed_task.id == task async for listed_task in client.iter_tasks()])
 
 
-async def known(nodes: Sequence[Node], task: str) -> None:
+async def wait_until_listed(nodes: Sequence[Node], task: str) -> None:
     for node in nodes:
-        await until(lambda node=node: listed(node, task), f"node {node.name} lists {task}", 120, POLL)  # type: ignore[misc]
+        await wait_until(lambda node=node: is_listed(node, task), f"node {node.name} lists {task}", 120, POLL)  # type: ignore[misc]
 
 
-class Figures:
+class RegionFigures:
     """Of one mesh; `eu` is asked, and cut off."""
 
     def __init__(self, mesh: RegionMesh, rng: random.Random) -> None:
         self.mesh, self.rng = mesh, rng
-        self.eu, self.us, self.ap = (mesh.of(region)[0] for region in ("eu", "us", "ap"))
+        self.eu, self.us, self.ap = (mesh.nodes_in(region)[0] for region in ("eu", "us", "ap"))
 
-    async def idle(self) -> float:
+    async def measure_idle_traffic(self) -> float:
         """Bytes/s that cross, of a mesh without tasks."""
-        before = self.mesh.net.wan.count().octets
+        before = self.mesh.net.wan.count_traffic().octets
         await asyncio.sleep(IDLE)
-        return (self.mesh.net.wan.count().octets - before) / IDLE
+        return (self.mesh.net.wan.count_traffic().octets - before) / IDLE
 
-    async def submits(self, rounds: int) -> dict[str, list[float]]:
-        found: dict[str, list[float]] = {"unnamed": [], "named": [], "pinned to another region": []}
+    async def measure_submits(self, rounds: int) -> dict[str, list[float]]:
+        timings: dict[str, list[float]] = {"unnamed": [], "named": [], "pinned to another region": []}
         for number in range(rounds):
-            named = slow(f"named-{number}", placement=WAITS)
-            far = unnamed(f"far-{number}", placement={"region": "us", **WAITS})
-            for what, spec in zip(found, (unnamed(f"{number}", placement=WAITS), named, far), strict=True):
-                found[what].append((await timed(self.eu, spec))[0])
-        return found
+            named = make_slow_spec(f"named-{number}", placement=UNSATISFIABLE)
+            far = make_unnamed_spec(f"far-{number}", placement={"region": "us", **UNSATISFIABLE})
+            for what, spec in zip(
+                timings, (make_unnamed_spec(f"{number}", placement=UNSATISFIABLE), named, far), strict=True
+            ):
+                timings[what].append((await time_submit(self.eu, spec))[0])
+        return timings
 
-    async def lags(self, rounds: int) -> list[float]:
-        found = []
+    async def measure_lags(self, rounds: int) -> list[float]:
+        lags = []
         for number in range(rounds):
             await asyncio.sleep(5 * self.rng.random())  # at any phase of the comparing
-            _, task = await timed(self.eu, unnamed(f"lag-{number}", placement=WAITS))
+            _, task = await time_submit(self.eu, make_unnamed_spec(f"lag-{number}", placement=UNSATISFIABLE))
             began = time.monotonic()
-            await asyncio.gather(known([self.us], task), known([self.ap], task))
-            found.append(time.monotonic() - began)
-        return found
+            await asyncio.gather(wait_until_listed([self.us], task), wait_until_listed([self.ap], task))
+            lags.append(time.monotonic() - began)
+        return lags
 
-    async def heal(self, number: int) -> tuple[float, float]:
+    async def measure_heal(self, number: int) -> tuple[float, float]:
         """Seconds from the heal until all see all, and until both sides know what the other one was given."""
         mesh = self.mesh
-        mesh.cut("eu")
+        mesh.isolate_region("eu")
         for node in mesh.nodes:
-            await mesh.sees(node, mesh.of("eu") if node in mesh.of("eu") else mesh.of("us", "ap"))
-        _, inside = await timed(self.eu, unnamed(f"inside-{number}", placement=WAITS))
-        _, outside = await timed(self.us, unnamed(f"outside-{number}", placement=WAITS))
+            await mesh.wait_for_view(
+                node, mesh.nodes_in("eu") if node in mesh.nodes_in("eu") else mesh.nodes_in("us", "ap")
+            )
+        _, inside = await time_submit(self.eu, make_unnamed_spec(f"inside-{number}", placement=UNSATISFIABLE))
+        _, outside = await time_submit(self.us, make_unnamed_spec(f"outside-{number}", placement=UNSATISFIABLE))
         mesh.net.heal()
         began = time.monotonic()
 
         async def members() -> float:
-            await asyncio.gather(*(mesh.sees(node, mesh.nodes) for node in mesh.nodes))
+            await asyncio.gather(*(mesh.wait_for_view(node, mesh.nodes) for node in mesh.nodes))
             return time.monotonic() - began
 
         async def tasks() -> float:
-            await asyncio.gather(known([self.us, self.ap], inside), known([self.eu], outside))
+            await asyncio.gather(wait_until_listed([self.us, self.ap], inside), wait_until_listed([self.eu], outside))
             return time.monotonic() - began
 
         seen, merged = await asyncio.gather(members(), tasks())
         return seen, merged
 
 
-async def measure(args: argparse.Namespace, folder: Path) -> list[tuple[str, str, str, str]]:
+async def measure_regions(args: argparse.Namespace, folder: Path) -> list[tuple[str, str, str, str]]:
     rng = random.Random(args.seed)
     async with RegionMesh(folder, delay=args.delay, loss=args.loss, profile="lan") as mesh:
-        lay(mesh.root)
-        figures = Figures(mesh, rng)
-        rows = [("between idle regions", f"{await figures.idle() / 1000:.1f} kB/s in all", "", "")]
-        for what, seconds in (await figures.submits(args.rounds)).items():
-            rows.append((f"submit, {what}", shown(seconds), "", ""))
-        rows.append(("lag of the copy", shown(await figures.lags(args.rounds)), "", ""))
+        write_source(mesh.root)
+        figures = RegionFigures(mesh, rng)
+        rows = [("between idle regions", f"{await figures.measure_idle_traffic() / 1000:.1f} kB/s in all", "", "")]
+        for what, seconds in (await figures.measure_submits(args.rounds)).items():
+            rows.append((f"submit, {what}", format_quantiles(seconds), "", ""))
+        rows.append(("lag of the copy", format_quantiles(await figures.measure_lags(args.rounds)), "", ""))
         heals = []
         for number in range(args.heals):
-            heals.append(await figures.heal(number))
+            heals.append(await figures.measure_heal(number))
             print(f"heal {number + 1}: {heals[-1]}", file=sys.stderr, flush=True)
-        rows.append(("heal to all see all", shown([seen for seen, _ in heals]), "", ""))
-        rows.append(("heal to what either side was given is known", shown([merged for _, merged in heals]), "", ""))
+        rows.append(("heal to all see all", format_quantiles([seen for seen, _ in heals]), "", ""))
+        rows.append(
+            ("heal to what either side was given is known", format_quantiles([merged for _, merged in heals]), "", "")
+        )
         return rows
 
 
@@ -130,7 +136,7 @@ def main() -> None:
     args = parser.parse_args()
     print(f"{os.cpu_count()} cores, Python {platform.python_version()}, {vars(args)}", flush=True)
     with tempfile.TemporaryDirectory(prefix="figures-") as folder:
-        print(table(asyncio.run(measure(args, Path(folder)))))
+        print(format_table(asyncio.run(measure_regions(args, Path(folder)))))
 
 
 if __name__ == "__main__":

@@ -16,8 +16,8 @@ import pyarrow.compute as pc
 import pytest
 from pyarrow import csv as arrow_csv
 
-from plugins.files.writing.commits import MANIFEST
-from tests.plugins.databases import Base
+from plugins.files.writing.commits import MANIFEST_FILE
+from tests.plugins.databases import ScratchDatabase
 
 SOURCE = Path(__file__).parents[3] / "shared" / "data" / "flights.csv.zip"
 ROWS = 336_776
@@ -25,10 +25,10 @@ KEY = [(name, "ascending") for name in ("time_hour", "carrier", "flight")]
 """What tells one flight from another."""
 
 _canonical = msgspec.msgpack.Encoder(order="sorted").encode
-present = pytest.mark.skipif(not SOURCE.exists(), reason=f"{SOURCE} is missing")
+needs_flights = pytest.mark.skipif(not SOURCE.exists(), reason=f"{SOURCE} is missing")
 
 
-def spec(rate: float | None = 40_000, sink: str = "out", source: str = "flights.csv.zip") -> dict[str, Any]:
+def make_spec(rate: float | None = 40_000, sink: str = "out", source: str = "flights.csv.zip") -> dict[str, Any]:
     """Every flight, month by month. The local months of the data end a few hours after those of UTC."""
     return {
         "source": {"plugin": "csv", "path": source},
@@ -39,45 +39,45 @@ def spec(rate: float | None = 40_000, sink: str = "out", source: str = "flights.
     }
 
 
-def lay(root: Path) -> None:
+def copy_source(root: Path) -> None:
     root.mkdir(parents=True, exist_ok=True)
     shutil.copy(SOURCE, root / "flights.csv.zip")
 
 
-def digest(row: dict[str, Any]) -> int:
+def hash_row(row: dict[str, Any]) -> int:
     return hash(_canonical(row))
 
 
 @functools.cache
-def expected() -> "Counter[int]":
+def count_expected_rows() -> "Counter[int]":
     with zipfile.ZipFile(SOURCE) as archive, archive.open("flights.csv") as raw:
         names, *lines = csv.reader(io.TextIOWrapper(raw, "utf-8", newline=""))
-    rows = Counter(digest(dict(zip(names, line, strict=True))) for line in lines)
+    rows = Counter(hash_row(dict(zip(names, line, strict=True))) for line in lines)
     assert rows.total() == ROWS
     return rows
 
 
 def check_published(folder: Path, rows: "Counter[int]") -> None:
     """The manifest is complete, names exactly the visible files, and their rows are `rows`."""
-    manifest = msgspec.json.decode((folder / MANIFEST).read_bytes())
+    manifest = msgspec.json.decode((folder / MANIFEST_FILE).read_bytes())
     assert manifest["complete"], manifest
     named = [part["file"] for part in manifest["parts"]]
     visible = [path.name for path in folder.iterdir() if path.name[0] not in "._"]
     assert sorted(named) == sorted(visible)
-    found: Counter[int] = Counter()
+    published: Counter[int] = Counter()
     for part in manifest["parts"]:
         data = (folder / part["file"]).read_bytes()
         assert hashlib.sha256(data).hexdigest() == part["sha256"], part
         lines = data.splitlines()
         assert len(lines) == part["records"], part
-        found.update(digest(msgspec.json.decode(line)) for line in lines)
-    assert manifest["records"] == found.total()
-    missing, extra = (rows - found).total(), (found - rows).total()
+        published.update(hash_row(msgspec.json.decode(line)) for line in lines)
+    assert manifest["records"] == published.total()
+    missing, extra = (rows - published).total(), (published - rows).total()
     assert (missing, extra) == (0, 0), f"{missing} rows are missing, {extra} are there that should not be"
 
 
 @functools.cache
-def table() -> pa.Table:
+def read_table() -> pa.Table:
     """Every flight as text, in the order of KEY."""
     with zipfile.ZipFile(SOURCE) as archive:
         names = archive.read("flights.csv").partition(b"\n")[0].decode().split(",")
@@ -86,11 +86,11 @@ def table() -> pa.Table:
             return arrow_csv.read_csv(raw, convert_options=text).sort_by(KEY)
 
 
-def load(folder: Path, base: Base) -> None:
+def load_into_mariadb(folder: Path, base: ScratchDatabase) -> None:
     """Fill the table `flights` of a MariaDB server on this host, which reads the file itself."""
     with zipfile.ZipFile(SOURCE) as archive:
         file = archive.extract("flights.csv", folder)
-    names = table().column_names
+    names = read_table().column_names
     texts = {"carrier": "varchar(9)", "tailnum": "varchar(9)", "origin": "varchar(9)", "dest": "varchar(9)"}
     types = {**dict.fromkeys(names, "int"), **texts, "time_hour": "timestamp"}
     values = {**{name: f"nullif(@{name}, 'NA')" for name in names}, "time_hour": "left(@time_hour, 19)"}
@@ -104,14 +104,14 @@ def load(folder: Path, base: Base) -> None:
     )
 
 
-def check_rows(found: pa.Table, wanted: pa.Table) -> None:
+def check_rows(actual: pa.Table, wanted: pa.Table) -> None:
     """The rows are those of `wanted`, in any order. Other columns do not matter."""
-    rows = pa.table({name: _text(found[name]) for name in wanted.column_names}).sort_by(KEY)
+    rows = pa.table({name: _cast_to_text(actual[name]) for name in wanted.column_names}).sort_by(KEY)
     assert len(rows) == len(wanted)
     assert rows == wanted
 
 
-def _text(column: pa.ChunkedArray) -> pa.ChunkedArray:
+def _cast_to_text(column: pa.ChunkedArray) -> pa.ChunkedArray:
     """The values as the file has them."""
     if pa.types.is_timestamp(column.type):
         column = pc.strftime(column.cast(pa.timestamp("s", "UTC")), "%Y-%m-%dT%H:%M:%SZ")

@@ -1,4 +1,4 @@
-"""What the disks of nodes hold, read without the node: the independent side of a comparison."""
+"""Read a node's ledgers from its disk without the node, for an independent comparison."""
 
 import itertools
 import shutil
@@ -14,32 +14,32 @@ from state.storage.archive import Archive
 from state.storage.log import Log
 
 
-def read(data: Path) -> dict[int, Ledger]:
+def read_ledgers(data: Path) -> dict[int, Ledger]:
     """The ledgers in the archive and the log of this data directory. It reads a copy of them."""
-    found: dict[tuple[int, str], dict[int, Envelope]] = {}
+    by_author: dict[tuple[int, str], dict[int, Envelope]] = {}
 
-    def take(payload: bytes, _: object) -> None:
-        item = envelope.decode(payload)
-        found.setdefault((item.slot, item.author), {}).setdefault(item.seq, item)
+    def add_envelope(payload: bytes, _: object) -> None:
+        item = envelope.decode_envelope(payload)
+        by_author.setdefault((item.slot, item.author), {}).setdefault(item.seq, item)
 
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder)
         shutil.copytree(data / "log", copy / "log")
         _copy_archive(data, copy)
-        Log.open(copy / "log", take).close()
+        Log.open(copy / "log", add_envelope).close()
         archive = Archive(copy / "archive.sqlite")
-        found_bases = [snapshot.decode(data) for data in archive.bases()]
+        bases = [snapshot.decode_snapshot(data) for data in archive.iter_snapshots()]
         archive.close()
     ids = itertools.count(1 << 40)
     ledgers: dict[int, Ledger] = {}
-    for beginning in found_bases:
+    for beginning in bases:
         ledgers[beginning.slot] = Ledger(beginning.slot, lambda: next(ids))
-        ledgers[beginning.slot].adopt(beginning)
-    for (slot, author), items in sorted(found.items()):
+        ledgers[beginning.slot].merge_snapshot(beginning)
+    for (slot, author), items in sorted(by_author.items()):
         ledger = ledgers.setdefault(slot, Ledger(slot, lambda: next(ids)))
         first = ledger.heads.get(Writer(author), 0) + 1
         for seq in itertools.takewhile(items.__contains__, itertools.count(first)):
-            ledger.apply(items[seq])
+            ledger.apply_envelope(items[seq])
     return ledgers
 
 
@@ -52,9 +52,9 @@ def _copy_archive(data: Path, copy: Path) -> None:
         source.backup(target)
 
 
-def contents(data: Path) -> dict[int, tuple[dict[str, int], bytes]]:
+def read_contents(data: Path) -> dict[int, tuple[dict[str, int], bytes]]:
     """slot -> (heads, content hash)."""
     return {
-        slot: ({str(author): head for author, head in ledger.heads.items()}, ledger.content_hash())
-        for slot, ledger in read(data).items()
+        slot: ({str(author): head for author, head in ledger.heads.items()}, ledger.hash_content())
+        for slot, ledger in read_ledgers(data).items()
     }

@@ -26,32 +26,32 @@ import msgspec
 from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.tasks import TERMINAL
 from tests.scenarios import flights
-from tests.scenarios.mesh import Mesh, Node, finished, until
+from tests.scenarios.mesh import Mesh, Node, wait_for_end, wait_until
 
 CLIENTS = 4
 PAUSE = 0.1
 """seconds between two requests of a client"""
 BATCH = 20
-PATIENCE = 4.0
+REQUEST_TIMEOUT = 4.0
 """seconds that a client of the load waits for an answer before it asks the next node"""
-SETTLE = 60.0
+SETTLE_TIMEOUT = 60.0
 """seconds from the heal until everything that was acknowledged is over and all agree (invariants I2, I13)"""
 SPEC = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
-LATER = {**SPEC, "schedule": "0 0 1 1 *"}
-WISHES: dict[str, tuple[str, int] | None] = {
+SCHEDULED_SPEC = {**SPEC, "schedule": "0 0 1 1 *"}
+COMMAND_RESULTS: dict[str, tuple[str, int] | None] = {
     "pause": ("paused", 5),
     "cancel": ("cancelled", 5),
     "patch": ("scheduled", 7),
     "delete": None,
 }
-"""what can be wished of a task that is scheduled, and the state and priority that it has then"""
-WORDS_OF_FAILURE = ("Traceback (most recent call last)", "was never retrieved", "was never awaited")
+"""Commands for a scheduled task, with the state and priority that each leads to."""
+FAILURE_MARKERS = ("Traceback (most recent call last)", "was never retrieved", "was never awaited")
 
 
 class Load:
-    """An async context manager: the work goes on while inside. `seconds`: how long the collections take at
-    least; `every`: they collect each so manieth flight. `strict`: what no node answers is a failure, and each
-    task that was acknowledged can be read through any node at once.
+    """An async context manager that keeps clients busy. `seconds`: the minimum duration of the collections. `every`:
+    they collect every n-th flight. `strict`: an unanswered request is a failure, and each acknowledged task must be
+    readable through any node at once.
     """
 
     def __init__(self, mesh: Mesh, rng: random.Random, *, seconds: float, every: int = 1, strict: bool = False) -> None:
@@ -61,10 +61,10 @@ class Load:
         self.unsure: set[str] = set()
         """tasks whose last wish nobody has answered: it may have been heard"""
         self.unanswered = 0
-        self._youngest = ""
+        self._latest_task = ""
         self.collections: dict[str, str] = {}
         self._every = every
-        self._rows = lay(mesh.root, every)
+        self._rows = write_flights(mesh.root, every)
         self._seconds = seconds
         self._numbers = itertools.count()
         self._stop = asyncio.Event()
@@ -73,10 +73,10 @@ class Load:
     async def __aenter__(self) -> Self:
         for number, node in enumerate(self.rng.sample(self.mesh.nodes, 2)):
             sink = f"out{number}"
-            async with node.client() as client:
-                spec = flights.spec(self._rows.total() / self._seconds, sink, "flights.csv")
+            async with node.open_client() as client:
+                spec = flights.make_spec(self._rows.total() / self._seconds, sink, "flights.csv")
                 self.collections[(await client.submit_task(spec)).id] = sink
-        self._clients = [asyncio.create_task(self._client()) for _ in range(CLIENTS)]
+        self._clients = [asyncio.create_task(self._run_client()) for _ in range(CLIENTS)]
         return self
 
     async def __aexit__(
@@ -84,24 +84,24 @@ class Load:
     ) -> None:
         self._stop.set()
         done = await asyncio.gather(*self._clients, return_exceptions=True)
-        failed = [one for one in done if isinstance(one, BaseException)]
+        failed = [result for result in done if isinstance(result, BaseException)]
         if failed:
             raise failed[0] from error
 
-    async def _client(self) -> None:
+    async def _run_client(self) -> None:
         """Submit until told to stop; what is under way then is brought to an answer."""
         rng = random.Random(self.rng.random())
         while not self._stop.is_set():
-            async with self._anyone(rng) as client:
-                await self._submit(client, f"load-{next(self._numbers)}", single=rng.random() < 0.8)
+            async with self._make_client(rng) as client:
+                await self._submit_until_acknowledged(client, f"load-{next(self._numbers)}", single=rng.random() < 0.8)
             if self.strict:
-                await self._read(rng)
+                await self._check_readable(rng)
             if rng.random() < 0.1:
-                await self._wish(rng)
+                await self._submit_and_control(rng)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stop.wait(), PAUSE)
 
-    async def _submit(self, client: Client, key: str, *, single: bool) -> None:
+    async def _submit_until_acknowledged(self, client: Client, key: str, *, single: bool) -> None:
         """Until it is acknowledged, as long as the load goes on."""
         body = b"\n".join([msgspec.json.encode(SPEC)] * BATCH)
         while True:
@@ -121,37 +121,37 @@ class Load:
                 await asyncio.sleep(PAUSE)
             else:
                 self.acknowledged.update(ids)
-                self._youngest = ids[-1]
+                self._latest_task = ids[-1]
                 return
 
-    def _anyone(self, rng: random.Random) -> Client:
+    def _make_client(self, rng: random.Random) -> Client:
         """A client that knows the nodes in an order of its own."""
         nodes = rng.sample(self.mesh.nodes, len(self.mesh.nodes))
-        return Client([n.url for n in nodes], nodes[0].place.bearer, timeout=PATIENCE)
+        return Client([n.url for n in nodes], nodes[0].place.bearer, timeout=REQUEST_TIMEOUT)
 
-    async def _wish(self, rng: random.Random) -> None:
+    async def _submit_and_control(self, rng: random.Random) -> None:
         """Submit a task for later through one node, and control it through another."""
-        task, action = "", rng.choice(sorted(WISHES))
+        task, action = "", rng.choice(sorted(COMMAND_RESULTS))
         try:
-            async with self._anyone(rng) as client:
-                task = (await client.submit_task(LATER)).id
+            async with self._make_client(rng) as client:
+                task = (await client.submit_task(SCHEDULED_SPEC)).id
                 self.wished[task] = ("scheduled", 5)
-            async with self._anyone(rng) as client:
+            async with self._make_client(rng) as client:
                 if action == "patch":
                     await client.update_task(task, {"priority": 7})
                 else:
                     await client.control_task(task, action)
-            self.wished[task] = WISHES[action]
+            self.wished[task] = COMMAND_RESULTS[action]
         except (Unreachable, ProblemError) as error:
             if self.strict:
                 raise
             if not isinstance(error, ProblemError) or error.problem.status != 404:
                 self.unsure.add(task)
 
-    async def _read(self, rng: random.Random) -> None:
+    async def _check_readable(self, rng: random.Random) -> None:
         """The youngest task and any other, through any node that lives."""
-        async with self._anyone(rng) as client:
-            for task in (self._youngest, rng.choice(list(self.acknowledged))):
+        async with self._make_client(rng) as client:
+            for task in (self._latest_task, rng.choice(list(self.acknowledged))):
                 assert (await client.get_task(task)).id == task
 
     # ---- afterwards
@@ -159,24 +159,24 @@ class Load:
     async def check(self) -> None:
         """All nodes agree, everything acknowledged is over, what is published equals the source."""
         began = time.monotonic()
-        await self.mesh.ready(within=SETTLE)
+        await self.mesh.wait_until_ready(within=SETTLE_TIMEOUT)
         agreed = time.monotonic() - began
         for node in self.mesh.nodes:
-            over = functools.partial(self._all_over, node)
-            await until(over, f"all tasks are over on {node.name}", SETTLE, 0.5)
+            over = functools.partial(self._have_all_ended, node)
+            await wait_until(over, f"all tasks are over on {node.name}", SETTLE_TIMEOUT, 0.5)
         print(f"all agree after {agreed:.1f} s, all tasks are over after {time.monotonic() - began:.1f} s")
         for task, sink in self.collections.items():
-            found = await finished(self.rng.choice(self.mesh.nodes), task, SETTLE + 2 * self._seconds)
-            assert found.state == "succeeded", found
+            final = await wait_for_end(self.rng.choice(self.mesh.nodes), task, SETTLE_TIMEOUT + 2 * self._seconds)
+            assert final.state == "succeeded", final
             await asyncio.to_thread(flights.check_published, self.mesh.root / sink, self._rows)
         check_nodes(self.mesh.nodes)
-        told = f"{len(self.wished)} of them controlled, {len(self.unsure)} perhaps"
-        print(f"{len(self.acknowledged)} tasks acknowledged, {told}; {self.unanswered} rounds without an answer")
+        controlled = f"{len(self.wished)} of them controlled, {len(self.unsure)} perhaps"
+        print(f"{len(self.acknowledged)} tasks acknowledged, {controlled}; {self.unanswered} rounds without an answer")
         assert self.acknowledged, "the load did nothing"
 
-    async def _all_over(self, node: Node) -> bool:
+    async def _have_all_ended(self, node: Node) -> bool:
         """Whether `node` knows each acknowledged task, and all tasks that it knows have ended well."""
-        async with node.client() as client:
+        async with node.open_client() as client:
             tasks = [task async for task in client.iter_tasks()]
         later = {task.id: (task.state, task.priority) for task in tasks if "schedule" in task.spec}
         states = {t.id: t.state for t in tasks if t.id not in later and t.id not in self.collections}
@@ -190,33 +190,37 @@ class Load:
             if task not in self.unsure and later.get(task) != wish
         }
         if lost or left or unheard:
-            raise Unreachable([node.url], f"lost: {some(lost)}, not over: {some(left)}, unheard: {some(unheard)}")
+            raise Unreachable(
+                [node.url],
+                f"lost: {summarize_items(lost)}, not over: {summarize_items(left)}, unheard: "
+                f"{summarize_items(unheard)}",
+            )
         return True
 
 
-def some(items: Any) -> str:
+def summarize_items(items: Any) -> str:
     """How many, and the first few."""
     return f"{len(items)} {dict(itertools.islice(items.items(), 5)) if isinstance(items, dict) else sorted(items)[:5]}"
 
 
 def check_nodes(nodes: Sequence[Node]) -> None:
-    """None has died by itself, none has said that something went wrong unforeseen."""
+    """Check that no node has exited by itself or logged an unexpected error."""
     for node in nodes:
         assert node.running, f"node {node.name} ended by itself"
         text = node.log.read_text(errors="replace")
-        found = [word for word in WORDS_OF_FAILURE if word in text]
-        assert not found, f"node {node.name}: {found[0]}\n{text[text.index(found[0]) :][:3000]}"
+        markers = [word for word in FAILURE_MARKERS if word in text]
+        assert not markers, f"node {node.name}: {markers[0]}\n{text[text.index(markers[0]) :][:3000]}"
 
 
-def lay(root: Path, every: int) -> "Counter[int]":
-    """Put each so manieth flight into flights.csv; those rows."""
+def write_flights(root: Path, every: int) -> "Counter[int]":
+    """Write every n-th flight into flights.csv, and return the hashes of those rows."""
     if every == 1:
         with zipfile.ZipFile(flights.SOURCE) as archive:
             archive.extract("flights.csv", root)
-        return flights.expected()
+        return flights.count_expected_rows()
     with zipfile.ZipFile(flights.SOURCE) as archive, archive.open("flights.csv") as raw:
         reader = csv.reader(io.TextIOWrapper(raw, "utf-8", newline=""))
         head, rows = next(reader), list(itertools.islice(reader, 0, None, every))
     with (root / "flights.csv").open("w", encoding="utf-8", newline="") as out:
         csv.writer(out, lineterminator="\n").writerows([head, *rows])
-    return Counter(flights.digest(dict(zip(head, row, strict=True))) for row in rows)
+    return Counter(flights.hash_row(dict(zip(head, row, strict=True))) for row in rows)

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 from tests.scenarios import wan
-from tests.scenarios.mesh import Mesh, Node, Place
+from tests.scenarios.mesh import Mesh, Node, NodeSetup
 
 DROP = ("-j", "DROP")
 """packets vanish, as with a broken cable"""
@@ -27,13 +27,13 @@ REJECT = ("-p", "tcp", "-j", "REJECT", "--reject-with", "tcp-reset")
 BEARER = "chaos-of-this-test"
 
 
-def _run(*command: str) -> None:
+def _run_command(*command: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode:
         raise RuntimeError(f"{' '.join(command)}: {done.stderr.strip()}")
 
 
-class Far(NamedTuple):
+class WanConfig(NamedTuple):
     """The way between regions. `regions`: of each node; `delay`: seconds, one way; `loss`: share of packets."""
 
     regions: Mapping[str, str]
@@ -42,10 +42,10 @@ class Far(NamedTuple):
     seed: int = 1
 
 
-class Net:
+class NamespaceNetwork:
     """The namespaces of nodes with these names; a context manager. `far`: what lies between regions, if anything."""
 
-    def __init__(self, names: Sequence[str], far: Far | None = None) -> None:
+    def __init__(self, names: Sequence[str], far: WanConfig | None = None) -> None:
         chance = random.SystemRandom()
         self._id = f"cn{chance.randrange(1 << 24):06x}"
         self._subnet = f"10.{chance.randrange(128, 255)}.{chance.randrange(256)}"
@@ -54,12 +54,12 @@ class Net:
         self._far = far
         self._wan: wan.Wan | None = None
 
-    def host(self, name: str) -> str:
+    def get_address(self, name: str) -> str:
         return self._hosts[name]
 
     def __enter__(self) -> Self:
         try:
-            self._lay()
+            self._create_namespaces()
         except BaseException:
             self.close()
             raise
@@ -75,43 +75,43 @@ class Net:
         if self._wan is not None:
             self._wan.close()
         for name in ("hub", *self._hosts):
-            subprocess.run(["ip", "netns", "delete", self._space(name)], capture_output=True, check=False)
+            subprocess.run(["ip", "netns", "delete", self._get_namespace(name)], capture_output=True, check=False)
 
-    def _space(self, name: str) -> str:
+    def _get_namespace(self, name: str) -> str:
         return f"{self._id}-{name}"
 
-    def _lay(self) -> None:
-        hub = self._space("hub")
-        _run("ip", "netns", "add", hub)
-        _run("ip", "-n", hub, "link", "add", "bridge", "type", "bridge")
-        _run("ip", "-n", hub, "link", "set", "bridge", "up")
+    def _create_namespaces(self) -> None:
+        hub = self._get_namespace("hub")
+        _run_command("ip", "netns", "add", hub)
+        _run_command("ip", "-n", hub, "link", "add", "bridge", "type", "bridge")
+        _run_command("ip", "-n", hub, "link", "set", "bridge", "up")
         self._connect_host(hub)
         for name, host in self._hosts.items():
-            self._connect(name, host)
+            self._connect_node(name, host)
         if self._far is not None:
-            self._part(self._far)
+            self._route_through_wan(self._far)
 
     def _connect_host(self, hub: str) -> None:
         """By routes alone. If an interface of the host gains or loses an address, Chromium aborts its requests."""
         own = f"{self._subnet}.1"
-        _run("ip", "link", "add", self._id, "type", "veth", "peer", "name", "host", "netns", hub)
-        self._plug("host")
+        _run_command("ip", "link", "add", self._id, "type", "veth", "peer", "name", "host", "netns", hub)
+        self._plug_into_bridge("host")
         if Path("/proc/net/if_inet6").exists():
-            _run("ip", "link", "set", self._id, "addrgenmode", "none")
-        _run("ip", "link", "set", self._id, "up")
-        _run("ip", "route", "add", "local", own, "dev", self._id)
-        _run("ip", "route", "add", f"{self._subnet}.0/24", "dev", self._id, "src", own)
+            _run_command("ip", "link", "set", self._id, "addrgenmode", "none")
+        _run_command("ip", "link", "set", self._id, "up")
+        _run_command("ip", "route", "add", "local", own, "dev", self._id)
+        _run_command("ip", "route", "add", f"{self._subnet}.0/24", "dev", self._id, "src", own)
 
-    def _part(self, far: Far) -> None:
+    def _route_through_wan(self, far: WanConfig) -> None:
         """Lead the way from each region to each other through the process of `wan`."""
         for name, host in self._hosts.items():
-            space = ("ip", "-n", self._space(name))
-            _run(*space, "tuntap", "add", "dev", wan.DEVICE, "mode", "tun")
-            _run(*space, "link", "set", wan.DEVICE, "up")
+            space = ("ip", "-n", self._get_namespace(name))
+            _run_command(*space, "tuntap", "add", "dev", wan.DEVICE, "mode", "tun")
+            _run_command(*space, "link", "set", wan.DEVICE, "up")
             for other, there in self._hosts.items():
                 if far.regions[other] != far.regions[name]:
-                    _run(*space, "route", "add", there, "dev", wan.DEVICE, "src", host)
-        spaces = {host: self._space(name) for name, host in self._hosts.items()}
+                    _run_command(*space, "route", "add", there, "dev", wan.DEVICE, "src", host)
+        spaces = {host: self._get_namespace(name) for name, host in self._hosts.items()}
         self._wan = wan.Wan(spaces, delay=far.delay, loss=far.loss, seed=far.seed)
 
     @property
@@ -120,102 +120,104 @@ class Net:
         assert self._wan is not None, "the regions of this network have nothing between them"
         return self._wan
 
-    def _connect(self, name: str, host: str) -> None:
-        space, hub = self._space(name), self._space("hub")
-        _run("ip", "netns", "add", space)
-        _run("ip", "-n", space, "link", "add", "eth0", "type", "veth", "peer", "name", name, "netns", hub)
-        self._plug(name)
-        _run("ip", "-n", space, "address", "add", f"{host}/24", "dev", "eth0")
+    def _connect_node(self, name: str, host: str) -> None:
+        space, hub = self._get_namespace(name), self._get_namespace("hub")
+        _run_command("ip", "netns", "add", space)
+        _run_command("ip", "-n", space, "link", "add", "eth0", "type", "veth", "peer", "name", name, "netns", hub)
+        self._plug_into_bridge(name)
+        _run_command("ip", "-n", space, "address", "add", f"{host}/24", "dev", "eth0")
         for link in ("lo", "eth0"):
-            _run("ip", "-n", space, "link", "set", link, "up")
+            _run_command("ip", "-n", space, "link", "set", link, "up")
 
-    def _plug(self, link: str) -> None:
-        _run("ip", "-n", self._space("hub"), "link", "set", "dev", link, "master", "bridge", "up")
+    def _plug_into_bridge(self, link: str) -> None:
+        _run_command("ip", "-n", self._get_namespace("hub"), "link", "set", "dev", link, "master", "bridge", "up")
 
-    def move(self, name: str) -> None:
+    def change_address(self, name: str) -> None:
         """Give the node another address, as a container gets at each start; the old one is nobody's."""
         assert self._far is None, "the routes between regions are by the first addresses"
         self._moved += 1
         host = f"{self._subnet}.{100 + self._moved}"
-        where = ("ip", "-n", self._space(name), "address")
-        _run(*where, "flush", "dev", "eth0")
-        _run(*where, "add", f"{host}/24", "dev", "eth0")
+        where = ("ip", "-n", self._get_namespace(name), "address")
+        _run_command(*where, "flush", "dev", "eth0")
+        _run_command(*where, "add", f"{host}/24", "dev", "eth0")
         self._hosts[name] = host
 
-    def inside(self, name: str) -> Sequence[str]:
+    def build_nsenter(self, name: str) -> Sequence[str]:
         """What starts a command in the namespace of this node."""
-        return ("nsenter", f"--net=/run/netns/{self._space(name)}")
+        return ("nsenter", f"--net=/run/netns/{self._get_namespace(name)}")
 
-    def place(self, bearer_file: Path, profile: str) -> Callable[[str], Place]:
+    def make_setup_factory(self, bearer_file: Path, profile: str) -> Callable[[str], NodeSetup]:
         """Where a mesh puts its nodes, with this timing of gossip."""
 
-        def place(name: str) -> Place:
+        def place(name: str) -> NodeSetup:
             flags = ("--profile", profile, "--http-token-file", str(bearer_file))
-            return Place(self.inside(name), self.host(name), BEARER, flags)
+            return NodeSetup(self.build_nsenter(name), self.get_address(name), BEARER, flags)
 
         return place
 
     # ---- cuts
 
-    def deafen(self, name: str, others: Sequence[str], how: Sequence[str] = DROP) -> None:
+    def block_incoming(self, name: str, others: Sequence[str], how: Sequence[str] = DROP) -> None:
         """The node hears no more of these others; they still hear it."""
         for other in others:
-            rule = ("-A", "INPUT", "-s", self.host(other), *how)
-            _run("ip", "netns", "exec", self._space(name), "iptables", "-w", *rule)
+            rule = ("-A", "INPUT", "-s", self.get_address(other), *how)
+            _run_command("ip", "netns", "exec", self._get_namespace(name), "iptables", "-w", *rule)
 
     @property
     def hub(self) -> str:
         """The address of the host, where a test can serve something to the nodes."""
         return f"{self._subnet}.1"
 
-    def hide(self, name: str, port: int) -> None:
+    def block_host_port(self, name: str, port: int) -> None:
         """The node gets no answer from this port of the host."""
         rule = ("-A", "INPUT", "-s", self.hub, "-p", "tcp", "--sport", str(port), *DROP)
-        _run("ip", "netns", "exec", self._space(name), "iptables", "-w", *rule)
+        _run_command("ip", "netns", "exec", self._get_namespace(name), "iptables", "-w", *rule)
 
-    def cut(self, one: Sequence[str], other: Sequence[str], how: Sequence[str] = DROP) -> None:
-        """None of `one` and none of `other` hear each other."""
-        for a, b in itertools.product(one, other):
-            self.deafen(a, [b], how)
-            self.deafen(b, [a], how)
+    def cut(self, side: Sequence[str], other: Sequence[str], how: Sequence[str] = DROP) -> None:
+        """None of `side` and none of `other` hear each other."""
+        for a, b in itertools.product(side, other):
+            self.block_incoming(a, [b], how)
+            self.block_incoming(b, [a], how)
 
     def heal(self) -> None:
         for name in self._hosts:
-            _run("ip", "netns", "exec", self._space(name), "iptables", "-w", "-F", "INPUT")
+            _run_command("ip", "netns", "exec", self._get_namespace(name), "iptables", "-w", "-F", "INPUT")
 
 
 class NetMesh(Mesh):
     """A mesh with a namespace for each node. Each node is given the key of the mesh and all others as seeds."""
 
-    def __init__(self, folder: Path, names: Sequence[str], far: Far | None = None, profile: str = "local") -> None:
-        self.net = Net(names, far)
+    def __init__(
+        self, folder: Path, names: Sequence[str], far: WanConfig | None = None, profile: str = "local"
+    ) -> None:
+        self.net = NamespaceNetwork(names, far)
         bearer = folder / "bearer"
         bearer.write_text(BEARER)
         bearer.chmod(0o600)
-        self._place_of = self.net.place(bearer, profile)
-        super().__init__(folder, names, place=self._place_of)
+        self._make_setup = self.net.make_setup_factory(bearer, profile)
+        super().__init__(folder, names, place=self._make_setup)
         with self.config.open("a") as config:
             config.write("[http]\ninsecure = true\n")
 
-    async def begin(self) -> None:
+    async def start_nodes(self) -> None:
         self.net.__enter__()
         first, *rest = self.nodes
         await first.start()
-        await asyncio.gather(*(self.start(node) for node in rest))
+        await asyncio.gather(*(self.start_node(node) for node in rest))
 
-    async def start(self, node: Node) -> None:
+    async def start_node(self, node: Node) -> None:
         """Start a node, or start it again."""
         seeds = [flag for other in self.nodes if other is not node for flag in ("--seed", other.place.host)]
         await node.start("--key-file", str(self.nodes[0].data / "cluster.key"), *seeds)
 
-    def move(self, *nodes: Node) -> None:
+    def move_nodes(self, *nodes: Node) -> None:
         """Stopped nodes will start at addresses that they never had."""
         for node in nodes:
-            self.net.move(node.name)
-            node.settle(self._place_of(node.name))
+            self.net.change_address(node.name)
+            node.use_setup(self._make_setup(node.name))
 
-    def end(self, *, failed: bool) -> None:
+    def destroy_nodes(self, *, failed: bool) -> None:
         try:
-            super().end(failed=failed)
+            super().destroy_nodes(failed=failed)
         finally:
             self.net.close()

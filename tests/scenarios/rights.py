@@ -1,4 +1,4 @@
-"""What a test may do to this host, found by doing it once: root in a container may often neither mount nor cut."""
+"""Probe what tests may do on this host. Root in a container often cannot mount or create networks."""
 
 import contextlib
 import subprocess
@@ -16,7 +16,7 @@ _NETWORK = (
 NETWORKS = ("unshare", "--mount", "--net", "sh", "-ec", _NETWORK)
 
 
-def _works(command: tuple[str, ...]) -> bool:
+def _can_run(command: tuple[str, ...]) -> bool:
     """In namespaces of its own, of which nothing stays."""
     try:
         return subprocess.run(command, capture_output=True, check=False).returncode == 0
@@ -24,15 +24,15 @@ def _works(command: tuple[str, ...]) -> bool:
         return False
 
 
-needs_mounts = pytest.mark.skipif(not _works(MOUNTS), reason="needs root that may mount (with unshare and mount)")
+needs_mounts = pytest.mark.skipif(not _can_run(MOUNTS), reason="needs root that may mount (with unshare and mount)")
 needs_networks = pytest.mark.skipif(
-    not _works(NETWORKS),
+    not _can_run(NETWORKS),
     reason="needs root that may make network namespaces (with ip, iptables, nsenter and unshare)",
 )
 
 
 @contextlib.contextmanager
-def mounted(folder: Path, size: str) -> Iterator[Path]:
+def mount_tmpfs(folder: Path, size: str) -> Iterator[Path]:
     """A small disk. `size`: such as 64m."""
     folder.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "none", folder], check=True)

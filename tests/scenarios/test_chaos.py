@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from tests.scenarios import flights
-from tests.scenarios.faults import FAULTS, SMALL_DISK, Harm, small_disk
+from tests.scenarios.faults import FAULTS, SMALL_DISK, FaultContext, mount_small_disk
 from tests.scenarios.load import Load
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.versions import later_version
+from tests.scenarios.versions import build_later_version
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "0"))
 SEED = int(os.environ.get("SCENARIO_SEED", "0"))
@@ -32,7 +32,7 @@ FULL = [
     for nodes in os.environ.get("CHAOS_NODES", "3 5").split()
 ]
 
-pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.shared, flights.present, needs_networks]
+pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.shared, flights.needs_flights, needs_networks]
 
 
 @pytest.mark.parametrize(("fault", "nodes"), FULL if SECONDS else SHORT)
@@ -41,25 +41,25 @@ async def test_nothing_is_lost(tmp_path: Path, fault: str, nodes: int) -> None:
     seconds = SECONDS or SHORT_SECONDS
     print(f"SCENARIO_SEED={seed} CHAOS_SECONDS={seconds} CHAOS_FAULTS={fault} CHAOS_NODES={nodes}")
     rng = random.Random(seed)
-    disk = small_disk(tmp_path / "a") if fault in SMALL_DISK else contextlib.nullcontext()
+    disk = mount_small_disk(tmp_path / "a") if fault in SMALL_DISK else contextlib.nullcontext()
     with disk:
         mesh = NetMesh(tmp_path, "abcde"[:nodes])
-        tree = later_version(tmp_path / "later") if MIXED else None
+        tree = build_later_version(tmp_path / "later") if MIXED else None
         for node in mesh.nodes:
             node.tree = tree
         async with mesh:
             if tree is not None:
-                await _upgrade(mesh, rng)
+                await _upgrade_some_nodes(mesh, rng)
             async with Load(mesh, rng, seconds=seconds, every=1 if SECONDS else 8) as load:
-                await FAULTS[fault](Harm(mesh, rng, seconds))
+                await FAULTS[fault](FaultContext(mesh, rng, seconds))
             await load.check()
 
 
-async def _upgrade(mesh: NetMesh, rng: random.Random) -> None:
+async def _upgrade_some_nodes(mesh: NetMesh, rng: random.Random) -> None:
     """Some, at least one, and not all: members of two versions stay together, whichever may join whom."""
     for node in rng.sample(mesh.nodes, rng.choice([len(mesh.nodes) // 2, (len(mesh.nodes) + 1) // 2])):
-        node.send(signal.SIGTERM)
-        await node.ended()
+        node.send_signal(signal.SIGTERM)
+        await node.wait_for_exit()
         node.tree = None
-        await mesh.start(node)
-        await mesh.ready()
+        await mesh.start_node(node)
+        await mesh.wait_until_ready()

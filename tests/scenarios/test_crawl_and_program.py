@@ -10,9 +10,9 @@ import pytest
 from aiohttp import web
 
 from collect_node import ProblemError
-from tests.plugins.http_server import serving
+from tests.plugins.http_server import serve_api
 from tests.plugins.test_bridges import has_ended
-from tests.scenarios.mesh import Mesh, finished, submit, until, written
+from tests.scenarios.mesh import Mesh, submit_task, wait_for_end, wait_for_records, wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -33,24 +33,24 @@ async def test_both_continue_after_a_kill(tmp_path: Path) -> None:
             await go.wait()
         return web.Response(text=f'<a href="/{(number + 1) % PAGES}">', content_type="text/html")
 
-    async with serving() as site, mesh:
+    async with serve_api() as site, mesh:
         site.handler = page
         sources = {
-            "crawl": {"plugin": "crawl", "urls": [site.url("/0")], "robots": False, "timeout": 600},
+            "crawl": {"plugin": "crawl", "urls": [site.build_url("/0")], "robots": False, "timeout": 600},
             "program": {"plugin": "exec", "program": "two"},
         }
         for name, source in sources.items():
             sink = {"plugin": "sqlite", "path": f"{name}.db", "table": "t"}
-            await submit(node, {"name": name, "source": source, "sink": sink, "limits": {"batch_records": 5}})
+            await submit_task(node, {"name": name, "source": source, "sink": sink, "limits": {"batch_records": 5}})
         with pytest.raises(ProblemError) as refused:
-            await submit(node, {"source": {"plugin": "exec", "program": "sh"}, "sink": {"plugin": "discard"}})
+            await submit_task(node, {"source": {"plugin": "exec", "program": "sh"}, "sink": {"plugin": "discard"}})
         assert "[exec.programs]" in str(refused.value.problem)
         for name in sources:
-            await written(node, name, 1, 120)
+            await wait_for_records(node, name, 1, 120)
         pid, folder = (mesh.root / "started").read_text().split()
         program = psutil.Process(int(pid))
         await node.kill()
-        await until(
+        await wait_until(
             lambda: asyncio.to_thread(lambda: has_ended(program) and not Path(folder).exists()),
             "the program and its files are gone",
         )
@@ -58,13 +58,13 @@ async def test_both_continue_after_a_kill(tmp_path: Path) -> None:
         (mesh.root / "go").touch()
         await node.start()
         for name, field, count in (("crawl", "url", PAGES), ("program", "id", 2)):
-            assert (await finished(node, name)).state == "succeeded"
+            assert (await wait_for_end(node, name)).state == "succeeded"
             with closing(sqlite3.connect(mesh.root / f"{name}.db")) as db:
                 assert db.execute(f"SELECT count(*), count(DISTINCT {field}) FROM t").fetchone() == (
                     count,
                     count,
                 )
-        assert [request.path for request in site.asked].count("/0") == 1
+        assert [request.path for request in site.requests].count("/0") == 1
 
 
 async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accepts_the_loss(
@@ -80,23 +80,23 @@ async def test_a_crawl_that_is_locked_out_keeps_the_result_until_the_user_accept
         return web.Response(status=403 if request.path in refused else 200, text=text, content_type="text/html")
 
     async def crawl_again() -> tuple[str, int]:
-        async with node.client() as client:
+        async with node.open_client() as client:
             await client.control_task("crawl", "run")
-        task = await finished(node, "crawl")
+        task = await wait_for_end(node, "crawl")
         return task.state, len((mesh.root / "out.jsonl").read_bytes().splitlines())
 
-    async with serving() as site, mesh:
+    async with serve_api() as site, mesh:
         site.handler = page
-        source = {"plugin": "crawl", "urls": [site.url("/0")], "robots": False}
+        source = {"plugin": "crawl", "urls": [site.build_url("/0")], "robots": False}
         spec = {"name": "crawl", "source": source, "sink": {"plugin": "jsonl", "path": "out.jsonl"}}
-        await submit(node, spec)
-        await finished(node, "crawl")
+        await submit_task(node, spec)
+        await wait_for_end(node, "crawl")
         assert await crawl_again() == ("partial", 3)
         refused.add("/2")
         assert await crawl_again() == await crawl_again() == ("failed", 3)
-        async with node.client() as client:
+        async with node.open_client() as client:
             await client.replace_task("crawl", {**spec, "source": {**source, "links": True}})
         assert await crawl_again() == ("failed", 3)
-        async with node.client() as client:
+        async with node.open_client() as client:
             await client.request("DELETE", "/v1/tasks/crawl/state", dict)
         assert await crawl_again() == ("partial", 2)

@@ -14,8 +14,8 @@ import pytest
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Task
 from tests.scenarios import ledgers
-from tests.scenarios.mesh import Mesh, cluster, look, submit, until
-from tests.scenarios.rights import mounted, needs_mounts
+from tests.scenarios.mesh import Mesh, fetch_cluster, fetch_task, submit_task, wait_until
+from tests.scenarios.rights import mount_tmpfs, needs_mounts
 
 SEED = int(os.environ.get("SCENARIO_SEED", "0")) or random.SystemRandom().randrange(1, 1 << 31)
 
@@ -27,11 +27,11 @@ SPEC = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule"
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """64 MiB, mounted where node a keeps its data."""
-    with mounted(tmp_path / "a", "64m") as folder:
+    with mount_tmpfs(tmp_path / "a", "64m") as folder:
         yield folder
 
 
-def _fill(disk: Path, left: int) -> Path:
+def _fill_disk(disk: Path, left: int) -> Path:
     """A file that leaves so many bytes free. If the node takes the last bytes meanwhile, the write is short."""
     with (disk / "ballast").open("wb", buffering=0) as ballast:
         ballast.write(bytes(shutil.disk_usage(disk).free - left))
@@ -41,33 +41,33 @@ def _fill(disk: Path, left: int) -> Path:
 @pytest.mark.root
 @needs_mounts
 @pytest.mark.parametrize("left", [256 << 10, 0])
-async def test_a_full_disk_refuses_and_keeps(tmp_path: Path, small_disk: Path, left: int) -> None:
+async def test_a_full_disk_refuses_new_tasks_and_keeps_old_ones(tmp_path: Path, small_disk: Path, left: int) -> None:
     async with Mesh(tmp_path, "a") as mesh:
         (node,) = mesh.nodes
-        kept = [(await submit(node, SPEC)).id for _ in range(5)]
-        ballast = _fill(small_disk, left)
-        async with node.client() as client:
+        kept = [(await submit_task(node, SPEC)).id for _ in range(5)]
+        ballast = _fill_disk(small_disk, left)
+        async with node.open_client() as client:
             with pytest.raises(ProblemError, match=str(small_disk)) as refused:
                 await client.submit_task(SPEC)
             assert refused.value.problem.status == 507
             assert not refused.value.problem.state_changed
             assert {task.id async for task in client.iter_tasks()} == set(kept)
         ballast.unlink()
-        kept.append((await until(lambda: submit(node, SPEC), "intake is open again", 10)).id)
-        node.send(signal.SIGKILL, workers=True)
-        await node.ended()
+        kept.append((await wait_until(lambda: submit_task(node, SPEC), "intake is open again", 10)).id)
+        node.send_signal(signal.SIGKILL, workers=True)
+        await node.wait_for_exit()
         await node.start()
-        await mesh.ready()
+        await mesh.wait_until_ready()
         for ref in kept:
-            assert (await look(node, ref)).id == ref
+            assert (await fetch_task(node, ref)).id == ref
 
 
-def _contents(folder: Path) -> dict[str, str]:
+def _hash_files(folder: Path) -> dict[str, str]:
     files = (path for path in folder.rglob("*") if path.is_file() and not path.is_socket())
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def _damage(data: Path) -> Path:
+def _damage_log(data: Path) -> Path:
     """Flip one byte in the middle of the log."""
     log = max((data / "log").glob("*.log"), key=lambda path: path.stat().st_size)
     content = bytearray(log.read_bytes())
@@ -76,40 +76,40 @@ def _damage(data: Path) -> Path:
     return log
 
 
-async def _copied(client: Client, ids: list[str]) -> bool:
+async def _has_all_tasks(client: Client, ids: list[str]) -> bool:
     """This node alone has all of them."""
     return {task.id async for task in client.iter_tasks()} == set(ids)
 
 
 async def test_a_damaged_log_is_refused_and_salvaged(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
-        ids = [(await submit(mesh.nodes[number % 3], SPEC)).id for number in range(60)]
+        ids = [(await submit_task(mesh.nodes[number % 3], SPEC)).id for number in range(60)]
         broken, *others = mesh.nodes
-        broken.send(signal.SIGTERM)
-        assert await broken.ended() == 0
-        log = _damage(broken.data)
-        before = _contents(broken.data)
-        code, said = await broken.refused()
-        assert code == 2, said
-        assert str(log) in said
-        assert "damaged at byte " in said
-        assert "--salvage" in said
-        assert _contents(broken.data) == before
+        broken.send_signal(signal.SIGTERM)
+        assert await broken.wait_for_exit() == 0
+        log = _damage_log(broken.data)
+        before = _hash_files(broken.data)
+        code, stderr = await broken.start_and_fail()
+        assert code == 2, stderr
+        assert str(log) in stderr
+        assert "damaged at byte " in stderr
+        assert "--salvage" in stderr
+        assert _hash_files(broken.data) == before
         await broken.start("--salvage")
-        await mesh.ready()
+        await mesh.wait_until_ready()
         assert list((broken.data / "log").glob("*.damaged"))
-        async with broken.client() as client:
-            await until(lambda: _copied(client, ids), "the salvaged node tells of all tasks", 20)
-        await _alone(mesh, broken.name)
+        async with broken.open_client() as client:
+            await wait_until(lambda: _has_all_tasks(client, ids), "the salvaged node tells of all tasks", 20)
+        await _kill_others(mesh, broken.name)
 
         async def all_there() -> list[Task]:
-            return [await look(broken, ref) for ref in ids]
+            return [await fetch_task(broken, ref) for ref in ids]
 
-        assert [task.id for task in await until(all_there, "it has every task itself", 30)] == ids
+        assert [task.id for task in await wait_until(all_there, "it has every task itself", 30)] == ids
         assert len(others) == 2
 
 
-def _flips(data: bytes, rng: random.Random) -> bytes:
+def _flip_bytes(data: bytes, rng: random.Random) -> bytes:
     """The version in the header, and bytes of a few records."""
     broken = bytearray(data)
     for place in [6, *rng.sample(range(16, len(data)), 5)]:
@@ -117,77 +117,77 @@ def _flips(data: bytes, rng: random.Random) -> bytes:
     return bytes(broken)
 
 
-async def test_damaged_places_are_fetched_again_and_hold(tmp_path: Path) -> None:
+async def test_damaged_records_are_fetched_again_for_good(tmp_path: Path) -> None:
     """A damaged header is no later version; what was lost, and what lay behind it, comes back for good."""
     rng = random.Random(SEED)
     print(f"SCENARIO_SEED={SEED}")
     async with Mesh(tmp_path) as mesh:
-        ids = [(await submit(mesh.nodes[number % 3], SPEC)).id for number in range(60)]
+        ids = [(await submit_task(mesh.nodes[number % 3], SPEC)).id for number in range(60)]
         broken = mesh.nodes[0]
-        broken.send(signal.SIGTERM)
-        assert await broken.ended() == 0
+        broken.send_signal(signal.SIGTERM)
+        assert await broken.wait_for_exit() == 0
         log = max((broken.data / "log").glob("*.log"), key=lambda path: path.stat().st_size)
-        log.write_bytes(_flips(log.read_bytes(), rng))
-        code, said = await broken.refused()
-        assert code == 2, said
-        assert f"{log} is damaged at byte 0 " in said
+        log.write_bytes(_flip_bytes(log.read_bytes(), rng))
+        code, stderr = await broken.start_and_fail()
+        assert code == 2, stderr
+        assert f"{log} is damaged at byte 0 " in stderr
         await broken.start("--salvage")
-        await mesh.ready()
-        await until(partial(equal_on_disk, mesh), "all disks hold the same", 30, 1.0)
+        await mesh.wait_until_ready()
+        await wait_until(partial(are_disks_equal, mesh), "all disks hold the same", 30, 1.0)
         for node in mesh.nodes:
             await node.kill()
         await broken.start()  # what was fetched lies behind what needs it, and this start finds its way alone
         assert "envelopes wait" not in broken.log.read_text().rsplit("join others with", 2)[-2]
 
         async def all_there() -> bool:
-            return all([(await look(broken, ref)).id == ref for ref in ids])
+            return all([(await fetch_task(broken, ref)).id == ref for ref in ids])
 
-        await until(all_there, "it has every task itself", 30)
+        await wait_until(all_there, "it has every task itself", 30)
 
 
-async def equal_on_disk(mesh: Mesh) -> bool:
-    first, *others = [ledgers.contents(node.data) for node in mesh.nodes]
+async def are_disks_equal(mesh: Mesh) -> bool:
+    first, *others = [ledgers.read_contents(node.data) for node in mesh.nodes]
     return all(other == first for other in others)
 
 
-async def _alone(mesh: Mesh, name: str) -> None:
+async def _kill_others(mesh: Mesh, name: str) -> None:
     """Kill the other nodes and wait until the one that is left knows."""
     rest = [node for node in mesh.nodes if node.name != name]
     for node in rest:
         await node.kill()
 
-    async def knows() -> bool:
-        states = {one.id: one.state for one in (await cluster(mesh.node(name))).nodes}
+    async def sees_others_dead() -> bool:
+        states = {member.id: member.state for member in (await fetch_cluster(mesh.get_node(name))).nodes}
         return all(states.get(node.id) == "dead" for node in rest)
 
-    await until(knows, "the others are declared dead", 30)
+    await wait_until(sees_others_dead, "the others are declared dead", 30)
 
 
 @pytest.mark.root
 @needs_mounts
-async def test_who_cannot_write_its_disk_gives_its_slots_up(tmp_path: Path, small_disk: Path) -> None:
+async def test_a_node_that_cannot_write_its_disk_gives_up_its_slots(tmp_path: Path, small_disk: Path) -> None:
     """It answers pings all the time; its tasks are stewarded elsewhere, and come home when there is room again."""
     async with Mesh(tmp_path) as mesh:
         sick, *others = mesh.nodes
-        ids = [(await submit(mesh.nodes[number % 3], SPEC)).id for number in range(30)]
+        ids = [(await submit_task(mesh.nodes[number % 3], SPEC)).id for number in range(30)]
 
-        async def stewards() -> set[str | None]:
-            return {(await look(others[0], ref)).steward for ref in ids}
+        async def fetch_stewards() -> set[str | None]:
+            return {(await fetch_task(others[0], ref)).steward for ref in ids}
 
-        assert sick.id in await stewards()
-        ballast = _fill(small_disk, 256 << 10)
+        assert sick.id in await fetch_stewards()
+        ballast = _fill_disk(small_disk, 256 << 10)
 
         async def given_up() -> bool:
-            seen = {one.id: one for one in (await cluster(others[0])).nodes}[sick.id]
+            seen = {member.id: member for member in (await fetch_cluster(others[0])).nodes}[sick.id]
             assert seen.state in ("alive", "suspect")  # a late answer to one ping makes a suspect
-            told = seen.reason is not None and "disk" in seen.reason and not seen.ready
-            return told and seen.state == "alive" and sick.id not in await stewards()
+            blames_disk = seen.reason is not None and "disk" in seen.reason and not seen.ready
+            return blames_disk and seen.state == "alive" and sick.id not in await fetch_stewards()
 
-        await until(given_up, "the node without a disk stewards nothing", 20)
+        await wait_until(given_up, "the node without a disk stewards nothing", 20)
         ballast.unlink()
 
-        async def back() -> bool:
-            return sick.id in await stewards()
+        async def has_slots_again() -> bool:
+            return sick.id in await fetch_stewards()
 
-        await mesh.ready()
-        await until(back, "it has its slots again", 30)
+        await mesh.wait_until_ready()
+        await wait_until(has_slots_again, "it has its slots again", 30)

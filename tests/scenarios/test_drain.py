@@ -10,7 +10,17 @@ import pytest
 
 from collect_node.schema.cluster import Node as Seen
 from tests.scenarios import flights
-from tests.scenarios.mesh import Mesh, Node, cluster, finished, holders, look, submit, until, written
+from tests.scenarios.mesh import (
+    Mesh,
+    Node,
+    fetch_cluster,
+    fetch_task,
+    list_executors,
+    submit_task,
+    wait_for_end,
+    wait_for_records,
+    wait_until,
+)
 
 pytestmark = pytest.mark.processes
 
@@ -18,100 +28,100 @@ SPEC = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule"
 COLLECT = Path(sys.executable).with_name("collect")
 
 
-async def collect(node: Node, *words: str) -> "subprocess.CompletedProcess[str]":
+async def run_collect(node: Node, *words: str) -> "subprocess.CompletedProcess[str]":
     """The command line, as a user has it."""
     command = [str(COLLECT), *words, "--url", node.url]
     return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120, check=False)
 
 
-async def seen(by: Node, node: Node) -> Seen | None:
-    return next((one for one in (await cluster(by)).nodes if one.id == node.id), None)
+async def fetch_member(by: Node, node: Node) -> Seen | None:
+    return next((member for member in (await fetch_cluster(by)).nodes if member.id == node.id), None)
 
 
 @pytest.mark.shared
-@flights.present
+@flights.needs_flights
 async def test_a_drained_node_can_be_killed_without_loss(tmp_path: Path) -> None:
-    flights.lay(tmp_path / "root")
+    flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path, "abcd") as mesh:
         first = mesh.nodes[0]
-        kept = [(await submit(mesh.nodes[number % 4], SPEC)).id for number in range(60)]
-        task = (await submit(first, flights.spec(16_000))).id
-        await written(first, task, flights.ROWS // 10)
-        target = mesh.node((await holders(first, task))[-1])
+        kept = [(await submit_task(mesh.nodes[number % 4], SPEC)).id for number in range(60)]
+        task = (await submit_task(first, flights.make_spec(16_000))).id
+        await wait_for_records(first, task, flights.ROWS // 10)
+        target = mesh.get_node((await list_executors(first, task))[-1])
         asked = next(node for node in mesh.nodes if node is not target)
-        said = await collect(asked, "drain", target.name)
-        assert said.returncode == 0, said.stdout + said.stderr
-        assert "it is safe to stop" in said.stdout
-        assert "slots to hand over" in said.stdout
-        state = await seen(asked, target)
+        result = await run_collect(asked, "drain", target.name)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert "it is safe to stop" in result.stdout
+        assert "slots to hand over" in result.stdout
+        state = await fetch_member(asked, target)
         assert state is not None
         assert (state.slots, state.draining) == (0, True)
         assert state.drain is not None
         assert (state.drain.copies, state.drain.slots, state.drain.running) == (0, 0, 0)
-        target.send(signal.SIGKILL, workers=True)
-        await target.ended()
+        target.send_signal(signal.SIGKILL, workers=True)
+        await target.wait_for_exit()
         rest = [node for node in mesh.nodes if node is not target]
         for ref in kept:
-            assert (await look(rest[0], ref)).steward != target.id
-        assert (await finished(rest[1], task)).state == "succeeded"
-        flights.check_published(mesh.root / "out", flights.expected())
+            assert (await fetch_task(rest[0], ref)).steward != target.id
+        assert (await wait_for_end(rest[1], task)).state == "succeeded"
+        flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
-async def test_the_wish_outlives_whoever_heard_it_and_a_restart(tmp_path: Path) -> None:
+async def test_a_drain_request_survives_its_receiver_and_a_restart(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         a, b, c = mesh.nodes
-        async with b.client() as client:
+        async with b.open_client() as client:
             assert (await client.drain_node("c")).id == c.id
         await b.kill()
         await c.kill()
         await c.start()
 
-        async def drained() -> bool:
-            state = await seen(a, c)
+        async def is_drained() -> bool:
+            state = await fetch_member(a, c)
             return state is not None and state.state == "alive" and state.draining and state.slots == 0
 
-        async def dead() -> bool:
-            state = await seen(a, b)
+        async def is_dead() -> bool:
+            state = await fetch_member(a, b)
             return state is not None and state.state == "dead"
 
-        await until(dead, "a knows that b is dead")
-        await until(drained, "c is still drained after its restart")
-        said = await collect(a, "drain", "a")
-        assert said.returncode == 1
-        assert "no other live node stores data" in said.stderr
-        assert (await collect(a, "drain", "c", "--cancel")).returncode == 0
+        await wait_until(is_dead, "a knows that b is dead")
+        await wait_until(is_drained, "c is still drained after its restart")
+        result = await run_collect(a, "drain", "a")
+        assert result.returncode == 1
+        assert "no other live node stores data" in result.stderr
+        assert (await run_collect(a, "drain", "c", "--cancel")).returncode == 0
 
-        async def back() -> bool:
-            state = await seen(a, c)
+        async def has_slots_again() -> bool:
+            state = await fetch_member(a, c)
             return state is not None and not state.draining and state.slots > 0
 
-        await until(back, "c has its slots again")
+        await wait_until(has_slots_again, "c has its slots again")
 
 
 async def test_a_dead_node_is_forgotten_and_joins_anew(tmp_path: Path) -> None:
     async with Mesh(tmp_path, "abcd") as mesh:
         a, *_, d = mesh.nodes
         for number in range(40):
-            await submit(mesh.nodes[number % 4], SPEC)
-        said = await collect(a, "drain", "d", "--forget")
-        assert said.returncode == 1
-        assert "only a node that is dead or has left can be forgotten" in said.stderr
+            await submit_task(mesh.nodes[number % 4], SPEC)
+        result = await run_collect(a, "drain", "d", "--forget")
+        assert result.returncode == 1
+        assert "only a node that is dead or has left can be forgotten" in result.stderr
         await d.kill()
 
-        async def missed() -> bool:
+        async def has_warned() -> bool:
             logged = "".join(node.log.read_text() for node in mesh.nodes[:3])
-            found = any("had a copy on dead node d" in text for text in (await cluster(a)).warnings)
-            return found and "slots have fewer copies than they should" in logged
+            warned = any("had a copy on dead node d" in text for text in (await fetch_cluster(a)).warnings)
+            return warned and "slots have fewer copies than they should" in logged
 
-        await until(missed, "a standing warning names the dead node")
-        assert "collect drain d --forget" in (await collect(a, "cluster")).stderr
-        assert (await collect(a, "drain", "d", "--forget")).returncode == 0
+        await wait_until(has_warned, "a standing warning names the dead node")
+        assert "collect drain d --forget" in (await run_collect(a, "cluster")).stderr
+        assert (await run_collect(a, "drain", "d", "--forget")).returncode == 0
 
-        async def whole(node: Node) -> bool:
-            answer = await cluster(node)
-            return not answer.warnings and {one.id for one in answer.nodes} == {n.id for n in mesh.nodes[:3]}
+        async def is_healthy(node: Node) -> bool:
+            answer = await fetch_cluster(node)
+            return not answer.warnings and {member.id for member in answer.nodes} == {n.id for n in mesh.nodes[:3]}
 
         for node in mesh.nodes[:3]:
-            await until(lambda node=node: whole(node), f"node {node.name} misses nothing")  # type: ignore[misc]
+            await wait_until(lambda node=node: is_healthy(node), f"node {node.name} misses nothing")  # type: ignore[misc]
         await d.start()
-        await mesh.ready()
+        await mesh.wait_until_ready()

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import Client
-from tests.scenarios.mesh import PATIENT, Mesh, submit
+from tests.scenarios.mesh import LAN_SETUP, Mesh, submit_task
 
 pytestmark = pytest.mark.processes
 
@@ -15,37 +15,37 @@ SPEC = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discar
 TASKS = 30
 
 
-async def test_every_task_is_told_of_at_any_node(tmp_path: Path) -> None:
-    async with Mesh(tmp_path, place=lambda _: PATIENT) as mesh, Client([mesh.nodes[0].url]) as client:
+async def test_any_node_streams_the_events_of_every_task(tmp_path: Path) -> None:
+    async with Mesh(tmp_path, place=lambda _: LAN_SETUP) as mesh, Client([mesh.nodes[0].url]) as client:
         ended: dict[str, str] = {}
         members: list[tuple[str, str]] = []
 
-        async def follow() -> None:
+        async def follow_events() -> None:
             async for event in client.stream_events():
                 if event.kind == "task" and event.data["state"] == "succeeded":
                     ended[event.data["task"]] = event.data["run"]
                 elif event.kind == "member":
                     members.append((event.data["name"], event.data["state"]))
 
-        async def told(wanted: set[str]) -> None:
+        async def wait_for_events(wanted: set[str]) -> None:
             async with asyncio.timeout(30):
                 while not wanted <= ended.keys():
                     assert not following.done(), following.result()
                     await asyncio.sleep(0.05)
 
-        following = asyncio.create_task(follow())
+        following = asyncio.create_task(follow_events())
         async with asyncio.timeout(30):
             while not ended:  # it has begun to listen
-                await submit(mesh.nodes[1], SPEC)
+                await submit_task(mesh.nodes[1], SPEC)
                 await asyncio.sleep(0.05)
-        tasks = [await submit(mesh.nodes[number % 3], SPEC) for number in range(TASKS)]
-        await told({task.id for task in tasks})
+        tasks = [await submit_task(mesh.nodes[number % 3], SPEC) for number in range(TASKS)]
+        await wait_for_events({task.id for task in tasks})
         assert len({task.steward for task in tasks}) > 1, "else one stream would have been enough"
-        mesh.nodes[2].send(signal.SIGKILL)
-        await mesh.nodes[2].ended()
+        mesh.nodes[2].send_signal(signal.SIGKILL)
+        await mesh.nodes[2].wait_for_exit()
         async with asyncio.timeout(30):
             while (mesh.nodes[2].name, "dead") not in members:
                 await asyncio.sleep(0.05)
-        late = [(await submit(mesh.nodes[number % 2], SPEC)).id for number in range(TASKS)]
-        await told(set(late))
+        late = [(await submit_task(mesh.nodes[number % 2], SPEC)).id for number in range(TASKS)]
+        await wait_for_events(set(late))
         following.cancel()

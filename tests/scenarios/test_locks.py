@@ -8,78 +8,78 @@ import pytest
 
 from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
-from tests.scenarios.mesh import Mesh, Node, until
+from tests.scenarios.mesh import Mesh, Node, wait_until
 
 pytestmark = pytest.mark.processes
 
 TTL = 3.0
 
 
-async def hold(node: Node, name: str, holder: str, token: int | None = None, ttl: float = TTL) -> Lock:
-    async with node.client() as client:
+async def hold_lock(node: Node, name: str, holder: str, token: int | None = None, ttl: float = TTL) -> Lock:
+    async with node.open_client() as client:
         return await client.acquire_lock(name, ttl=ttl, holder=holder, token=token)
 
 
-async def taken(node: Node, name: str, holder: str, ttl: float = TTL) -> Lock:
+async def wait_for_lock(node: Node, name: str, holder: str, ttl: float = TTL) -> Lock:
     """As soon as the lock is free."""
 
     async def get() -> Lock | None:
-        return await hold(node, name, holder, ttl=ttl)
+        return await hold_lock(node, name, holder, ttl=ttl)
 
-    return await until(get, f"node {node.name} gets lock {name}", 40)
+    return await wait_until(get, f"node {node.name} gets lock {name}", 40)
 
 
-async def voting(*nodes: Node) -> None:
+async def wait_until_voting(*nodes: Node) -> None:
     """Every one of them has heard all others, and deals with locks."""
     for node in nodes:
 
-        async def answers(node: Node = node) -> bool:
-            async with node.client() as client:
+        async def is_answering(node: Node = node) -> bool:
+            async with node.open_client() as client:
                 await client.get_lock("any")
             return True
 
-        await until(answers, f"node {node.name} deals with locks", 40)
+        await wait_until(is_answering, f"node {node.name} deals with locks", 40)
 
 
-def status(caught: "pytest.ExceptionInfo[ProblemError]") -> int:
+def get_status(caught: "pytest.ExceptionInfo[ProblemError]") -> int:
     return caught.value.problem.status
 
 
 async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         a, b, c = mesh.nodes
-        await voting(a, b, c)
-        first = await taken(a, "import", "alice", ttl=3 * TTL)  # it must outlast three requests
+        await wait_until_voting(a, b, c)
+        first = await wait_for_lock(a, "import", "alice", ttl=3 * TTL)  # it must outlast three requests
         assert first.held
         assert 0 < first.expires_in < 3 * TTL
         with pytest.raises(ProblemError) as caught:
-            await hold(b, "import", "bob")
-        assert status(caught) == 409
+            await hold_lock(b, "import", "bob")
+        assert get_status(caught) == 409
         assert "alice" in str(caught.value)
-        async with c.client() as client:
+        async with c.open_client() as client:
             seen = await client.get_lock("import")
         assert (seen.holder, seen.token) == ("alice", first.token)
-        renewed = await hold(c, "import", "alice", first.token)
+        renewed = await hold_lock(c, "import", "alice", first.token)
         assert renewed.token == first.token
 
-        a.send(signal.SIGSTOP)
-        second = await taken(b, "import", "bob", ttl=60)
+        a.send_signal(signal.SIGSTOP)
+        second = await wait_for_lock(b, "import", "bob", ttl=60)
         assert second.token is not None
         assert first.token is not None
         assert second.token > first.token
-        a.send(signal.SIGCONT)
+        a.send_signal(signal.SIGCONT)
 
-        async def learns() -> bool:
+        async def knows_lock_lost() -> bool:
             try:
-                await hold(a, "import", "alice", first.token)
+                await hold_lock(a, "import", "alice", first.token)
             except ProblemError as error:
                 return error.problem.status == 409 and "bob" in str(error)
             raise AssertionError("a renewed what it has lost")
 
-        await until(learns, "the node that was frozen learns that its lock is lost", 30)
-        async with b.client() as client:
+        await wait_until(knows_lock_lost, "the node that was frozen learns that its lock is lost", 30)
+        async with b.open_client() as client:
             assert not (await client.release_lock("import", second.token)).held
-        third = await taken(a, "import", "alice")
+        third = await wait_for_lock(a, "import", "alice")
         assert third.token is not None
         assert third.token > second.token
 
@@ -87,17 +87,17 @@ async def test_a_frozen_nodes_lock_goes_to_another_with_a_larger_token(tmp_path:
 async def test_without_a_majority_nobody_gets_a_lock(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         a, b, c = mesh.nodes
-        await voting(a, b, c)
-        first = await taken(a, "x", "alice")
+        await wait_until_voting(a, b, c)
+        first = await wait_for_lock(a, "x", "alice")
         for node in (b, c):
-            node.send(signal.SIGSTOP)
+            node.send_signal(signal.SIGSTOP)
         await asyncio.sleep(TTL)
         with pytest.raises(ProblemError) as caught:
-            await hold(a, "x", "alice", first.token)
-        assert status(caught) == 503
+            await hold_lock(a, "x", "alice", first.token)
+        assert get_status(caught) == 503
         for node in (b, c):
-            node.send(signal.SIGCONT)
-        again = await taken(a, "x", "alice")
+            node.send_signal(signal.SIGCONT)
+        again = await wait_for_lock(a, "x", "alice")
         assert again.token is not None
         assert first.token is not None
         assert again.token > first.token
@@ -105,8 +105,8 @@ async def test_without_a_majority_nobody_gets_a_lock(tmp_path: Path) -> None:
             await node.kill()
         for node in mesh.nodes:
             await node.start()
-        await mesh.ready()
-        later = await taken(b, "x", "bob")
+        await mesh.wait_until_ready()
+        later = await wait_for_lock(b, "x", "bob")
         assert later.token is not None
         assert later.token > again.token
 
@@ -114,12 +114,12 @@ async def test_without_a_majority_nobody_gets_a_lock(tmp_path: Path) -> None:
 @pytest.mark.parametrize("names", [("a",), ("a", "b")])
 async def test_a_small_mesh_has_locks_too(tmp_path: Path, names: tuple[str, ...]) -> None:
     async with Mesh(tmp_path, names) as mesh:
-        await voting(*mesh.nodes)
-        first = await taken(mesh.nodes[0], "x", "alice", ttl=60)
+        await wait_until_voting(*mesh.nodes)
+        first = await wait_for_lock(mesh.nodes[0], "x", "alice", ttl=60)
         with pytest.raises(ProblemError) as caught:
-            await hold(mesh.nodes[-1], "x", "bob")
-        assert status(caught) == 409
-        async with mesh.nodes[-1].client() as client:
+            await hold_lock(mesh.nodes[-1], "x", "bob")
+        assert get_status(caught) == 409
+        async with mesh.nodes[-1].open_client() as client:
             await client.release_lock("x", first.token or 0)
-        second = await taken(mesh.nodes[-1], "x", "bob")
+        second = await wait_for_lock(mesh.nodes[-1], "x", "bob")
         assert (second.token or 0) > (first.token or 0)

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from collect_node.schema.tasks import Task
-from tests.scenarios.mesh import Node, cluster, finished, submit, until
+from tests.scenarios.mesh import Node, fetch_cluster, submit_task, wait_for_end, wait_until
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_regions import REGIONS, ROWS, RegionMesh, lay, slow, unnamed
+from tests.scenarios.test_regions import REGIONS, ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 
 DELAY, LOSS = 0.06, 0.01
 TRIES = 5
@@ -24,37 +24,39 @@ pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 
 async def test_a_region_waits_for_no_other_and_what_is_near_is_measured(tmp_path: Path) -> None:
     async with RegionMesh(tmp_path, delay=DELAY, loss=LOSS, profile="lan") as mesh:
-        lay(mesh.root)
-        eu, us = mesh.of("eu")[0], mesh.of("us")[0]
-        pinned = await answered_apart(mesh, eu, lambda out: slow(out, rate=None, placement={"region": "eu"}))
-        free = await answered_apart(mesh, us, unnamed)
+        write_source(mesh.root)
+        eu, us = mesh.nodes_in("eu")[0], mesh.nodes_in("us")[0]
+        pinned = await submit_while_wan_held(
+            mesh, eu, lambda out: make_slow_spec(out, rate=None, placement={"region": "eu"})
+        )
+        free = await submit_while_wan_held(mesh, us, make_unnamed_spec)
         assert (pinned.task.region, free.task.region) == ("eu", "us")
         for node in mesh.nodes:
-            assert (await finished(node, pinned.task.id)).state == "succeeded"
-            assert (await finished(node, free.task.id)).state == "succeeded"
-        assert mesh.rows(pinned.out) == mesh.rows(free.out) == list(range(ROWS))
+            assert (await wait_for_end(node, pinned.task.id)).state == "succeeded"
+            assert (await wait_for_end(node, free.task.id)).state == "succeeded"
+        assert mesh.read_published(pinned.out) == mesh.read_published(free.out) == list(range(ROWS))
 
-        async with served(tmp_path, mesh.net.host("u2"), mesh.net.inside("u2")) as url:
-            for node in mesh.of("eu", "ap"):
-                await measured(node, url)
-                assert (await collected(node, url, f"near-{node.name}")).region == "us", node.name
-            far = await collected(eu, url, "far", placement={"region": "ap"})
+        async with serve_record(tmp_path, mesh.net.get_address("u2"), mesh.net.build_nsenter("u2")) as url:
+            for node in mesh.nodes_in("eu", "ap"):
+                await wait_until_measured(node, url)
+                assert (await collect_url(node, url, f"near-{node.name}")).region == "us", node.name
+            far = await collect_url(eu, url, "far", placement={"region": "ap"})
             assert far.region == "ap"
-        async with served(tmp_path, mesh.net.hub) as url:
-            for node in mesh.of("eu", "us"):
-                mesh.net.hide(node.name, PORT)
-            await measured(eu, url)
-            assert (await collected(eu, url, "reached")).region == "ap"
+        async with serve_record(tmp_path, mesh.net.hub) as url:
+            for node in mesh.nodes_in("eu", "us"):
+                mesh.net.block_host_port(node.name, PORT)
+            await wait_until_measured(eu, url)
+            assert (await collect_url(eu, url, "reached")).region == "ap"
         for node in mesh.nodes:
             assert "state=dead" not in node.log.read_text(errors="replace"), node.name
 
 
-class Answered(NamedTuple):
+class AcceptedTask(NamedTuple):
     task: Task
     out: str
 
 
-async def answered_apart(mesh: RegionMesh, node: Node, spec: Callable[[str], dict[str, Any]]) -> Answered:
+async def submit_while_wan_held(mesh: RegionMesh, node: Node, spec: Callable[[str], dict[str, Any]]) -> AcceptedTask:
     """A task that was accepted while nothing passes between regions, without a wait for the others.
 
     It is answered before an overview that was asked for earlier, which waits for them as long as a submit may. On a
@@ -62,40 +64,42 @@ async def answered_apart(mesh: RegionMesh, node: Node, spec: Callable[[str], dic
     """
     for attempt in range(TRIES):
         mesh.net.wan.hold()
-        overview = asyncio.create_task(cluster(node))
+        overview = asyncio.create_task(fetch_cluster(node))
         out = f"{node.name}-{attempt}"
-        task = await submit(node, spec(out), durability=2)
+        task = await submit_task(node, spec(out), durability=2)
         first = not overview.done()
-        states = {one.state for one in (await overview).nodes}
+        states = {member.state for member in (await overview).nodes}
         mesh.net.wan.release()
         if first:
             assert "dead" not in states
-            return Answered(task, out)
+            return AcceptedTask(task, out)
         for other in mesh.nodes:
-            await mesh.sees(other, mesh.nodes)
+            await mesh.wait_for_view(other, mesh.nodes)
     raise AssertionError("a submit waits for other regions: each overview was answered before it")
 
 
-async def measured(node: Node, url: str) -> None:
+async def wait_until_measured(node: Node, url: str) -> None:
     """The first task for a new host stays in the region of the node. Return when later ones go elsewhere."""
     later = {"source": {"plugin": "http", "url": url}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
 
-    async def moved() -> bool:
-        return (await submit(node, later)).region != REGIONS[node.name]
+    async def has_moved() -> bool:
+        return (await submit_task(node, later)).region != REGIONS[node.name]
 
-    await until(moved, f"{node.name} knows which region is near {url}", 30, 0.2)
+    await wait_until(has_moved, f"{node.name} knows which region is near {url}", 30, 0.2)
 
 
-async def collected(node: Node, url: str, out: str, **more: object) -> Task:
+async def collect_url(node: Node, url: str, out: str, **more: object) -> Task:
     """The task that has fetched this, submitted through the node."""
-    task = await submit(node, {"source": {"plugin": "http", "url": url}, "sink": slow(out)["sink"], **more})
-    ended = await finished(node, task.id)
+    task = await submit_task(
+        node, {"source": {"plugin": "http", "url": url}, "sink": make_slow_spec(out)["sink"], **more}
+    )
+    ended = await wait_for_end(node, task.id)
     assert ended.state == "succeeded", ended
     return task
 
 
 @contextlib.asynccontextmanager
-async def served(folder: Path, host: str, inside: Sequence[str] = ()) -> AsyncIterator[str]:
+async def serve_record(folder: Path, host: str, inside: Sequence[str] = ()) -> AsyncIterator[str]:
     """The URL of one record on a real HTTP server. `inside`: what starts it where this address is."""
     (folder / "web").mkdir(exist_ok=True)
     (folder / "web" / "one.json").write_text('[{"n": 1}]')
@@ -103,14 +107,14 @@ async def served(folder: Path, host: str, inside: Sequence[str] = ()) -> AsyncIt
     command = [*inside, sys.executable, "-m", "http.server", str(PORT), *where]
     server = await asyncio.create_subprocess_exec(*command, stdout=DEVNULL, stderr=DEVNULL)
     try:
-        await until(lambda: _listens(host), "the HTTP server listens", 20)
+        await wait_until(lambda: _is_listening(host), "the HTTP server listens", 20)
         yield f"http://{host}:{PORT}/one.json"
     finally:
         server.kill()
         await server.wait()
 
 
-async def _listens(host: str) -> bool:
+async def _is_listening(host: str) -> bool:
     try:
         _, writer = await asyncio.open_connection(host, PORT)
     except OSError:

@@ -13,15 +13,15 @@ import pytest
 
 from collect_node import ProblemError
 from collect_node.schema.cluster import Node as Seen
-from tests.scenarios.mesh import Mesh, Node, cluster, until
+from tests.scenarios.mesh import Mesh, Node, fetch_cluster, wait_until
 
 COLLECT = Path(sys.executable).with_name("collect")
 
 pytestmark = pytest.mark.processes
 
 
-async def collect(node: Node, *words: str, code: int = 0) -> str:
-    """What `collect` prints when it speaks to this node."""
+async def run_collect(node: Node, *words: str, code: int = 0) -> str:
+    """What `run_collect` prints when it speaks to this node."""
     done = await asyncio.to_thread(
         subprocess.run,
         [str(COLLECT), *words, "--url", node.url],
@@ -31,44 +31,44 @@ async def collect(node: Node, *words: str, code: int = 0) -> str:
     return done.stdout + done.stderr if code else done.stdout
 
 
-def said_at(node: Node, word: str) -> float:
+def find_log_time(node: Node, word: str) -> float:
     """When the node logged this first, in Unix seconds."""
-    found = re.search(rf"^(\S+)Z \[\w+ *\] {word} ", node.log.read_text(), re.MULTILINE)
-    assert found is not None, f"{node.name} never said {word!r}"
-    return datetime.fromisoformat(found[1] + "+00:00").timestamp()
+    match = re.search(rf"^(\S+)Z \[\w+ *\] {word} ", node.log.read_text(), re.MULTILINE)
+    assert match is not None, f"{node.name} never said {word!r}"
+    return datetime.fromisoformat(match[1] + "+00:00").timestamp()
 
 
-async def seen(by: Node, node: Node) -> Seen | None:
-    return next((one for one in (await cluster(by)).nodes if one.id == node.id), None)
+async def fetch_member(by: Node, node: Node) -> Seen | None:
+    return next((member for member in (await fetch_cluster(by)).nodes if member.id == node.id), None)
 
 
 async def test_a_token_from_one_member_lets_one_node_in_for_good(tmp_path: Path) -> None:
     async with Mesh(tmp_path, ("a", "b")) as mesh:
         a, b = mesh.nodes
-        command = (await collect(a, "token", "join", "--expires", "10m")).split()
+        command = (await run_collect(a, "token", "join", "--expires", "10m")).split()
         assert command[:2] == ["collect-node", "--join"]
         token = command[2]
         key = (a.data / "cluster.key").read_text().strip().removeprefix("cmk1-")
         assert key not in token
         assert not re.search(rf"{key}|cm1-", a.log.read_text()), "what a node prints opens nothing"
         await asyncio.gather(mesh.add("c").start("--join", token))
-        await mesh.ready()
-        code, said = await mesh.add("d").refused("--join", token)
+        await mesh.wait_until_ready()
+        code, stderr = await mesh.add("d").start_and_fail("--join", token)
         assert code == 2
-        assert "has been used; make another with `collect token join`" in said
-        assert "Traceback" not in said
-        c = mesh.node("c")
+        assert "has been used; make another with `collect token join`" in stderr
+        assert "Traceback" not in stderr
+        c = mesh.get_node("c")
         await c.kill()
         await c.start("--join", token)  # the same command line, as a service has it
-        assert "used" in await collect(b, "token", "list")
+        assert "used" in await run_collect(b, "token", "list")
         mesh.nodes.pop()
-        await mesh.ready()
+        await mesh.wait_until_ready()
 
 
 async def test_an_expired_or_withdrawn_token_is_worthless(tmp_path: Path) -> None:
     async with Mesh(tmp_path, ("a",)) as mesh:
         (a,) = mesh.nodes
-        async with a.client() as client:
+        async with a.open_client() as client:
             short = await client.create_join_token(expires="1s", uses=1)
             withdrawn = await client.create_join_token(expires="1h", uses=5)
             assert (await client.withdraw_join_token(withdrawn.id)).state == "withdrawn"
@@ -81,15 +81,15 @@ async def test_an_expired_or_withdrawn_token_is_worthless(tmp_path: Path) -> Non
                     await client.create_join_token(**wrong)
                 assert caught.value.problem.status == 422
 
-        async def expired() -> bool:
-            async with a.client() as client:
-                return any(one.state == "expired" for one in await client.list_join_tokens())
+        async def has_expired() -> bool:
+            async with a.open_client() as client:
+                return any(join_token.state == "expired" for join_token in await client.list_join_tokens())
 
-        await until(expired, "the short token expires")
+        await wait_until(has_expired, "the short token expires")
         newcomer = Node("b", tmp_path, mesh.config)
         for token, why in ((short.token, "has expired"), (withdrawn.token, "was withdrawn")):
-            code, said = await newcomer.refused("--join", token)
-            assert (code, why in said) == (2, True), said
+            code, stderr = await newcomer.start_and_fail("--join", token)
+            assert (code, why in stderr) == (2, True), stderr
         assert not (newcomer.data / "cluster.key").exists()
 
 
@@ -98,75 +98,75 @@ async def test_a_revoked_node_is_out_within_a_second_and_stays_out(tmp_path: Pat
     async with Mesh(tmp_path, ("a", "b", "c", "away")) as mesh:
         a, b, thief, away = mesh.nodes
         await away.kill()
-        async with a.client() as client:
+        async with a.open_client() as client:
             began = time.time()
             assert (await client.revoke_node("c")).revoked
         for node in (a, b):
 
-            async def out(node: Node = node) -> bool:
-                return await seen(node, thief) is None
+            async def is_out(node: Node = node) -> bool:
+                return await fetch_member(node, thief) is None
 
-            await until(out, f"{node.name} no longer sees the revoked node", 10)
-            print(f"{node.name} shut it out {said_at(node, 'revoked') - began:.3f} s after it was told to")
+            await wait_until(is_out, f"{node.name} no longer sees the revoked node", 10)
+            print(f"{node.name} shut it out {find_log_time(node, 'revoked') - began:.3f} s after it was told to")
         for node in (a, b):
 
-            async def refuses(node: Node = node) -> bool:
-                one = await seen(node, node)
-                return one is not None and one.load["refused"] > 0
+            async def has_refused(node: Node = node) -> bool:
+                member = await fetch_member(node, node)
+                return member is not None and member.load["refused"] > 0
 
-            await until(refuses, f"{node.name} has turned the revoked node away", 10)
-        assert "generation" in (await collect(b, "token", "revoked", "-o", "json"))
+            await wait_until(has_refused, f"{node.name} has turned the revoked node away", 10)
+        assert "generation" in (await run_collect(b, "token", "revoked", "-o", "json"))
         await thief.kill()
         await thief.start("--join", b.token)
         await away.start()
-        await mesh.ready([a, b, away])
-        assert await seen(away, thief) is None
+        await mesh.wait_until_ready([a, b, away])
+        assert await fetch_member(away, thief) is None
         for _ in range(20):
-            assert await seen(a, thief) is None
+            assert await fetch_member(a, thief) is None
             await asyncio.sleep(0.1)
 
-        async def told() -> bool:
+        async def has_logged_hint() -> bool:
             return "To readmit it, run `collect token readmit-node NAME` on one of them" in thief.log.read_text()
 
-        await until(told, "the revoked node says what it can be, and the remedy", 20)
+        await wait_until(has_logged_hint, "the revoked node says what it can be, and the remedy", 20)
         assert "was revoked" in thief.log.read_text() or "refused the key" in thief.log.read_text()
-        await collect(b, "token", "readmit-node", thief.id)
-        assert "nothing found" in await collect(b, "token", "revoked")
-        await mesh.ready()
+        await run_collect(b, "token", "readmit-node", thief.id)
+        assert "nothing found" in await run_collect(b, "token", "revoked")
+        await mesh.wait_until_ready()
 
 
 async def test_the_key_rotates_under_a_running_mesh(tmp_path: Path) -> None:
     async with Mesh(tmp_path, ("a", "b", "away")) as mesh:
         a, b, away = mesh.nodes
-        old, token = mesh.token, (await collect(a, "token", "join")).split()[2]
+        old, token = mesh.token, (await run_collect(a, "token", "join")).split()[2]
         await away.kill()
-        assert "1" in await collect(b, "token", "rotate")
+        assert "1" in await run_collect(b, "token", "rotate")
 
-        async def known() -> bool:
+        async def has_new_key() -> bool:
             return (a.data / "cluster.key").read_text() == (b.data / "cluster.key").read_text()
 
-        await until(known, "both hold the new key on disk")
+        await wait_until(has_new_key, "both hold the new key on disk")
         late = Node("late", tmp_path, mesh.config)
         with contextlib.ExitStack() as stack:
             stack.callback(late.destroy)
             await late.start("--join", old)  # it cannot tell a mesh that is down from one that has moved on
 
-            async def told() -> bool:
+            async def has_logged_rotation() -> bool:
                 return "the mesh's key was rotated" in late.log.read_text()
 
-            await until(told, "the node with the old key is told why")
-            assert await seen(a, late) is None
-        assert "withdrawn" in await collect(a, "token", "list")
-        code, said = await Node("late-too", tmp_path, mesh.config).refused("--join", token)
+            await wait_until(has_logged_rotation, "the node with the old key is told why")
+            assert await fetch_member(a, late) is None
+        assert "withdrawn" in await run_collect(a, "token", "list")
+        code, stderr = await Node("late-too", tmp_path, mesh.config).start_and_fail("--join", token)
         assert code == 2
-        assert "the mesh's key was rotated" in said
+        assert "the mesh's key was rotated" in stderr
         await away.start()
-        await mesh.ready()
-        await until(lambda: same(a, away), "who was away has the new key")
+        await mesh.wait_until_ready()
+        await wait_until(lambda: have_same_key(a, away), "who was away has the new key")
         fresh = mesh.add("fresh")
-        await fresh.start("--join", (await collect(away, "token", "join")).split()[2])
-        await mesh.ready()
+        await fresh.start("--join", (await run_collect(away, "token", "join")).split()[2])
+        await mesh.wait_until_ready()
 
 
-async def same(one: Node, other: Node) -> bool:
-    return (one.data / "cluster.key").read_text() == (other.data / "cluster.key").read_text()
+async def have_same_key(node: Node, other: Node) -> bool:
+    return (node.data / "cluster.key").read_text() == (other.data / "cluster.key").read_text()

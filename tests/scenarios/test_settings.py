@@ -9,34 +9,38 @@ from msgspec.json import encode
 
 from collect_node import Client, ProblemError
 from collect_node.schema.cluster import SettingList, SettingRevision
-from tests.scenarios.mesh import until
+from tests.scenarios.mesh import wait_until
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 
 
-async def change(client: Client, changes: dict[str, Any]) -> None:
+async def change_settings(client: Client, changes: dict[str, Any]) -> None:
     await client.request("PATCH", "/v1/config", SettingRevision, body=encode({"changes": changes}))
 
 
-async def test_both_sides_of_a_cut_become_one(tmp_path: Path) -> None:
-    async with NetMesh(tmp_path, "abc") as mesh, mesh.node("a").client() as a, mesh.node("b").client() as b:
+async def test_settings_from_both_sides_of_a_cut_merge(tmp_path: Path) -> None:
+    async with (
+        NetMesh(tmp_path, "abc") as mesh,
+        mesh.get_node("a").open_client() as a,
+        mesh.get_node("b").open_client() as b,
+    ):
         token = (await a.create_access_token("leaked", role="viewer")).token
-        await until(b.list_access_tokens, "b knows the token")
+        await wait_until(b.list_access_tokens, "b knows the token")
         events = aiter(b.stream_events(after="unknown"))
         assert (await anext(events)).kind == "reset"
 
         mesh.net.cut("a", "bc")
-        await change(a, {"limits.concurrency": 1, "tenants.left": {"weight": 3}})
+        await change_settings(a, {"limits.concurrency": 1, "tenants.left": {"weight": 3}})
         await a.revoke_access_token("leaked")
-        await change(b, {"tenants.right": {"tasks": 5}})
-        await change(b, {"limits.concurrency": 2})
+        await change_settings(b, {"tenants.right": {"tasks": 5}})
+        await change_settings(b, {"limits.concurrency": 2})
         async with Client([b.url], token) as thief:
             await thief.list_plugins()
-        await mesh.node("a").kill()  # so only its disk has the changes, and no socket that waits for the heal
+        await mesh.get_node("a").kill()  # so only its disk has the changes, and no socket that waits for the heal
         mesh.net.heal()
-        await mesh.start(mesh.node("a"))
+        await mesh.start_node(mesh.get_node("a"))
 
         async with asyncio.timeout(120):
             while (event := await anext(events)).kind != "settings-conflict":
@@ -46,19 +50,21 @@ async def test_both_sides_of_a_cut_become_one(tmp_path: Path) -> None:
             ("b", 2),
         ]
         for node in mesh.nodes:
-            async with node.client() as client, Client([client.url], token) as thief:
-                await is_healed(client)
+            async with node.open_client() as client, Client([client.url], token) as thief:
+                await assert_healed(client)
                 with pytest.raises(ProblemError, match="was revoked"):
                     await thief.list_plugins()
 
 
-async def is_healed(client: Client) -> None:
+async def assert_healed(client: Client) -> None:
     async def in_step() -> SettingList | None:
-        found = await client.request("GET", "/v1/config", SettingList)
+        listing = await client.request("GET", "/v1/config", SettingList)
         revoked = (await client.list_access_tokens())[0].state == "revoked"
-        return found if revoked and sum(node.in_step for node in found.nodes) == 3 else None
+        return listing if revoked and sum(node.in_step for node in listing.nodes) == 3 else None
 
-    values = {each.key: each.value for each in (await until(in_step, "all agree", 120, 0.5)).settings if each.revision}
+    values = {
+        each.key: each.value for each in (await wait_until(in_step, "all agree", 120, 0.5)).settings if each.revision
+    }
     assert values == {"limits.concurrency": 2, "tenants.left": {"weight": 3}, "tenants.right": {"tasks": 5}}
     history = await client.request("GET", "/v1/config/history", list[SettingRevision])
     lost = [(each.after, each.lost_to) for revision in history for each in revision.changes if each.lost_to]

@@ -16,12 +16,12 @@ from aiohttp import web
 from pymongo import MongoClient
 
 from tests.plugins.buckets import Files, bucket
-from tests.plugins.databases import Base, mysql, postgres
-from tests.plugins.http_server import serving
-from tests.plugins.queues import Queue
-from tests.plugins.sample_data import table_stored
+from tests.plugins.databases import ScratchDatabase, mysql, postgres
+from tests.plugins.http_server import serve_api
+from tests.plugins.queues import ScratchQueue
+from tests.plugins.sample_data import read_sqlite_table
 from tests.scenarios import flights
-from tests.scenarios.mesh import Mesh, Node, finished, shards, submit, until, written
+from tests.scenarios.mesh import Mesh, Node, fetch_shards, submit_task, wait_for_end, wait_for_records, wait_until
 
 __all__ = ["bucket", "mysql", "postgres"]
 
@@ -33,61 +33,61 @@ ITEMS, PAGE = 10_000, 100
 
 
 @pytest.mark.shared
-@flights.present
-async def test_flights(
-    tmp_path: Path, mysql: Base, mongodb: str, bucket: Files, monkeypatch: pytest.MonkeyPatch
+@flights.needs_flights
+async def test_mariadb_to_s3_and_mongodb_survives_a_kill(
+    tmp_path: Path, mysql: ScratchDatabase, mongodb: str, bucket: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All from MariaDB into a Parquet file in a bucket, and those of a day into MongoDB."""
     monkeypatch.setenv("COLLECT_SECRET_S3_KEY", "secret")
-    flights.load(tmp_path, mysql)
+    flights.load_into_mariadb(tmp_path, mysql)
     table = {"plugin": "sql", "url": mysql.url, "table": "flights"}
     s3 = {"endpoint": bucket.url, "access_key": "me", "secret_key": {"secret": "S3_KEY"}}
     parquet = {"plugin": "parquet", "path": "s3://files/out/flights.parquet", "s3": s3}
     url = f"{mongodb}/{mysql.name}?directConnection=true"
     documents = {"plugin": "mongodb", "url": url, "collection": "flights", "key": ["id"]}
-    async with _meshed(tmp_path) as mesh:
-        await _survived(mesh, {"source": table, "sink": parquet})
+    async with _run_mesh(tmp_path) as mesh:
+        await _run_with_kill(mesh, {"source": table, "sink": parquet})
         slowly = {"limits": {"rate": 40, "concurrency": 3}}  # or the day may be done before the kill
-        await _survived(mesh, {"source": table, "sink": documents, "mode": "range", "range": DAY, **slowly})
-    with bucket.store("out").open("flights.parquet") as data:
-        flights.check_rows(pq.read_table(data), flights.table())
+        await _run_with_kill(mesh, {"source": table, "sink": documents, "mode": "range", "range": DAY, **slowly})
+    with bucket.open_store("out").open_file("flights.parquet") as data:
+        flights.check_rows(pq.read_table(data), flights.read_table())
     with MongoClient[dict[str, Any]](url) as client:
         rows = list(client.get_default_database().flights.find({}, {"_id": 0}))
-    day = flights.table().filter(pc.field("time_hour") < DAY["to"])
+    day = flights.read_table().filter(pc.field("time_hour") < DAY["to"])
     flights.check_rows(pa.Table.from_pylist(rows), day)
 
 
-async def test_queue(tmp_path: Path, rabbitmq: str, postgres: Base) -> None:
+async def test_rabbitmq_to_postgresql_survives_a_kill(tmp_path: Path, rabbitmq: str, postgres: ScratchDatabase) -> None:
     """The server gives the messages of a dead node again. The key of the sink tells them from new ones."""
-    queue = Queue(rabbitmq)
+    queue = ScratchQueue(rabbitmq)
     await queue.put({"id": number} for number in range(MESSAGES))
     source = {"plugin": "rabbitmq", "url": rabbitmq, "queue": queue.name, "idle_timeout": 3}
     sink = {"plugin": "sql", "url": postgres.url, "table": "messages", "key": ["id"]}
-    async with _meshed(tmp_path) as mesh:
-        await _survived(mesh, {"mode": "incremental", "source": source, "sink": sink}, MESSAGES // 4)
-    assert sorted(row["id"] for row in postgres.table("messages")) == list(range(MESSAGES))
-    assert queue.messages() == []
+    async with _run_mesh(tmp_path) as mesh:
+        await _run_with_kill(mesh, {"mode": "incremental", "source": source, "sink": sink}, MESSAGES // 4)
+    assert sorted(row["id"] for row in postgres.read_table("messages")) == list(range(MESSAGES))
+    assert queue.peek_messages() == []
 
 
-async def test_api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unreliable_api_to_sqlite_survives_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has a quota, its tokens expire, and now and then it fails."""
     monkeypatch.setenv("COLLECT_SECRET_CLIENT", "secret")
-    async with serving() as api, _meshed(tmp_path) as mesh:
-        api.handler = _Shop(mesh).answer
+    async with serve_api() as api, _run_mesh(tmp_path) as mesh:
+        api.handler = _ShopApi(mesh).handle_request
         auth = {
             "type": "oauth2",
-            "token_url": api.url("/token"),
+            "token_url": api.build_url("/token"),
             "client_id": "me",
             "client_secret": {"secret": "CLIENT"},
         }
-        source = {"plugin": "http", "url": api.url(), "params": {"page": "{page}"}, "auth": auth}
+        source = {"plugin": "http", "url": api.build_url(), "params": {"page": "{page}"}, "auth": auth}
         sink = {"plugin": "sqlite", "path": "out.db", "table": "items"}
         slowly = {"limits": {"rate": 40}}  # requests a second
-        await _survived(mesh, {"source": source, "sink": sink, **slowly}, ITEMS // 4)
-        assert sorted(row["id"] for row in table_stored(mesh.root / "out.db", "items")) == list(range(ITEMS))
+        await _run_with_kill(mesh, {"source": source, "sink": sink, **slowly}, ITEMS // 4)
+        assert sorted(row["id"] for row in read_sqlite_table(mesh.root / "out.db", "items")) == list(range(ITEMS))
 
 
-class _Shop:
+class _ShopApi:
     """An API with numbered pages. It holds the last page back until a node is killed."""
 
     def __init__(self, mesh: Mesh) -> None:
@@ -95,7 +95,7 @@ class _Shop:
         self._requests = itertools.count(1)
         self._token = 0
 
-    async def answer(self, request: web.Request) -> web.Response:
+    async def handle_request(self, request: web.Request) -> web.Response:
         while request.query.get("page") == str(ITEMS // PAGE) and all(node.running for node in self._mesh.nodes):
             await asyncio.sleep(0.05)
         number = next(self._requests)
@@ -112,7 +112,9 @@ class _Shop:
         return web.json_response([{"id": id_} for id_ in range(ITEMS)[PAGE * page - PAGE : PAGE * page]])
 
 
-async def test_changes(tmp_path: Path, mysql: Base, postgres: Base) -> None:
+async def test_mysql_changes_to_postgresql_survive_kills(
+    tmp_path: Path, mysql: ScratchDatabase, postgres: ScratchDatabase
+) -> None:
     """The rows change all the time, also while the node is down."""
     mysql.run("CREATE TABLE t (id int PRIMARY KEY, round int)")
     mysql.run("INSERT INTO t SELECT seq, 0 FROM seq_1_to_50000")
@@ -121,10 +123,10 @@ async def test_changes(tmp_path: Path, mysql: Base, postgres: Base) -> None:
         "source": {"plugin": "mysql-changes", "url": mysql.url, "table": "t", "idle_timeout": 3},
         "sink": {"plugin": "sql", "url": postgres.url, "table": "t", "key": ["id"], "on_delete": "delete"},
     }
-    async with _meshed(tmp_path, "a") as mesh:
+    async with _run_mesh(tmp_path, "a") as mesh:
         (node,) = mesh.nodes
-        task = (await submit(node, spec)).id
-        await written(node, task, 10_000)
+        task = (await submit_task(node, spec)).id
+        await wait_for_records(node, task, 10_000)
         for turn in range(1, 7):
             mysql.run(
                 f"UPDATE t SET round = {turn} WHERE id % 7 = {turn}",
@@ -132,18 +134,18 @@ async def test_changes(tmp_path: Path, mysql: Base, postgres: Base) -> None:
                 f"INSERT INTO t SELECT seq + {turn} * 100000, {turn} FROM seq_1_to_1000",
             )
             if turn % 2:
-                node.send(signal.SIGKILL, workers=True)
-                await node.ended()
+                node.send_signal(signal.SIGKILL, workers=True)
+                await node.wait_for_exit()
             else:
                 await node.start()
-                await mesh.ready()
-        assert (await finished(node, task)).state == "succeeded"
-    rows = {(row["id"], row["round"]) for row in mysql.table("t")}
-    assert {(row["id"], row["round"]) for row in postgres.table("t")} == rows
+                await mesh.wait_until_ready()
+        assert (await wait_for_end(node, task)).state == "succeeded"
+    rows = {(row["id"], row["round"]) for row in mysql.read_table("t")}
+    assert {(row["id"], row["round"]) for row in postgres.read_table("t")} == rows
 
 
 @contextlib.asynccontextmanager
-async def _meshed(folder: Path, names: str = "abc") -> AsyncIterator[Mesh]:
+async def _run_mesh(folder: Path, names: str = "abc") -> AsyncIterator[Mesh]:
     """Nodes that may connect to servers on this machine."""
     mesh = Mesh(folder, names)
     with mesh.config.open("a") as config:
@@ -152,24 +154,24 @@ async def _meshed(folder: Path, names: str = "abc") -> AsyncIterator[Mesh]:
         yield mesh
 
 
-async def _survived(mesh: Mesh, spec: dict[str, Any], records: int = 1) -> None:
+async def _run_with_kill(mesh: Mesh, spec: dict[str, Any], records: int = 1) -> None:
     """Run the task on three nodes. After so many records are written, kill one that has a part of it."""
     for node in mesh.nodes:
         if not node.running:
-            await until(node.deserted, "the workers of the killed node end", 20)
+            await wait_until(node.have_workers_ended, "the workers of the killed node end", 20)
             await node.start()
-    await mesh.ready()
-    task = (await submit(mesh.nodes[0], spec)).id
-    victim = await until(lambda: _busy(mesh, task, records), "a node works, and records are written")
+    await mesh.wait_until_ready()
+    task = (await submit_task(mesh.nodes[0], spec)).id
+    victim = await wait_until(lambda: _find_busy_node(mesh, task, records), "a node works, and records are written")
     await victim.kill()
     asked = next(node for node in mesh.nodes if node is not victim)
-    done = await finished(asked, task, 180)
+    done = await wait_for_end(asked, task, 180)
     assert done.state == "succeeded", done
 
 
-async def _busy(mesh: Mesh, task: str, records: int) -> Node | None:
+async def _find_busy_node(mesh: Mesh, task: str, records: int) -> Node | None:
     """A node that has a part of the task, once so many records are written. The first only if no other has one."""
-    await written(mesh.nodes[0], task, records)
-    parts = await shards(mesh.nodes[0], task)
-    found = {part.node for part in parts if part.state in ("leased", "running")}
-    return next((node for node in reversed(mesh.nodes) if node.id in found), None)
+    await wait_for_records(mesh.nodes[0], task, records)
+    parts = await fetch_shards(mesh.nodes[0], task)
+    node_ids = {part.node for part in parts if part.state in ("leased", "running")}
+    return next((node for node in reversed(mesh.nodes) if node.id in node_ids), None)

@@ -1,4 +1,4 @@
-"""`collect verify` on real nodes: what is sound, what is damaged, what is mended."""
+"""`collect verify` on real nodes: it passes healthy state, finds damage, and repairs it."""
 
 import asyncio
 import json
@@ -11,17 +11,27 @@ from typing import Any
 import pytest
 
 from tests.scenarios import flights
-from tests.scenarios.mesh import PATIENT, Mesh, Node, Place, cluster, finished, set_rate, submit, until
+from tests.scenarios.mesh import (
+    LAN_SETUP,
+    Mesh,
+    Node,
+    NodeSetup,
+    fetch_cluster,
+    set_rate,
+    submit_task,
+    wait_for_end,
+    wait_until,
+)
 from tests.scenarios.test_disk import SEED
 
 pytestmark = pytest.mark.processes
 
-LATER = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
+SCHEDULED_SPEC = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
 SHORT = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
 ROWS = 1000
 
 
-async def verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]], dict[str, int]]:
+async def run_verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]], dict[str, int]]:
     """The exit code, the findings and the summary."""
     collect = str(Path(sys.executable).with_name("collect"))
     process = await asyncio.create_subprocess_exec(
@@ -36,16 +46,16 @@ async def verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]], di
     return process.returncode, answer["findings"], answer["summary"]
 
 
-def file_task(sink: str) -> dict[str, Any]:
+def make_file_task(sink: str) -> dict[str, Any]:
     return {"source": {"plugin": "csv", "path": "rows.csv"}, "sink": {"plugin": "jsonl", "path": sink}}
 
 
-def rows(root: Path) -> None:
+def write_rows(root: Path) -> None:
     root.mkdir(parents=True, exist_ok=True)
     (root / "rows.csv").write_text("id,value\n" + "".join(f"{n},v{n}\n" for n in range(ROWS)))
 
 
-def flip(path: Path, places: list[int]) -> None:
+def flip_bytes(path: Path, places: list[int]) -> None:
     """In place, because a node may append to the file meanwhile."""
     data = path.read_bytes()
     with path.open("r+b", buffering=0) as file:
@@ -54,98 +64,100 @@ def flip(path: Path, places: list[int]) -> None:
             file.write(bytes([data[place] ^ 0xFF]))
 
 
-def log_of(node: Node) -> Path:
+def find_largest_log(node: Node) -> Path:
     return max((node.data / "log").glob("*.log"), key=lambda path: path.stat().st_size)
 
 
 @pytest.mark.parametrize("region", ["local", "eu"])
-async def test_a_sound_mesh_is_said_to_be_sound(tmp_path: Path, region: str) -> None:
-    rows(tmp_path / "root")
-    place = Place(flags=("--profile", "local", "--region", region))
+async def test_a_healthy_mesh_has_no_findings(tmp_path: Path, region: str) -> None:
+    write_rows(tmp_path / "root")
+    place = NodeSetup(flags=("--profile", "local", "--region", region))
     async with Mesh(tmp_path, place=lambda _: place) as mesh:
         for number in range(30):
-            await submit(mesh.nodes[number % 3], LATER)
-        task = await submit(mesh.nodes[0], file_task("out"))
-        assert (await finished(mesh.nodes[1], task.id)).state == "succeeded"
-        code, findings, summary = await verify(mesh.nodes[2], "--deep")
+            await submit_task(mesh.nodes[number % 3], SCHEDULED_SPEC)
+        task = await submit_task(mesh.nodes[0], make_file_task("out"))
+        assert (await wait_for_end(mesh.nodes[1], task.id)).state == "succeeded"
+        code, findings, summary = await run_verify(mesh.nodes[2], "--deep")
         assert (code, findings) == (0, [])
         assert summary["nodes"] == 3
         assert summary["slots"] > 20
         assert (summary["tasks"], summary["parts"] > 0) == (1, True)
 
 
-@flights.present
+@flights.needs_flights
 async def test_a_busy_mesh_gives_no_false_alarm(tmp_path: Path) -> None:
-    flights.lay(tmp_path / "root")
+    flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        task = (await submit(mesh.nodes[0], flights.spec(4_000))).id
-        done = asyncio.create_task(finished(mesh.nodes[0], task, 200))
+        task = (await submit_task(mesh.nodes[0], flights.make_spec(4_000))).id
+        done = asyncio.create_task(wait_for_end(mesh.nodes[0], task, 200))
         rounds = 0
         while not done.done():
-            async with mesh.nodes[rounds % 3].client() as client:
+            async with mesh.nodes[rounds % 3].open_client() as client:
                 await asyncio.gather(*(client.submit_task(SHORT) for _ in range(50)))
-            assert (await verify(mesh.nodes[rounds % 3], "--deep"))[:2] == (0, [])
+            assert (await run_verify(mesh.nodes[rounds % 3], "--deep"))[:2] == (0, [])
             rounds += 1
             if rounds == 1:
                 await set_rate(mesh.nodes[0], task, 40_000)
         assert rounds > 1
-        assert (await verify(mesh.nodes[0], "--deep"))[:2] == (0, [])
+        assert (await run_verify(mesh.nodes[0], "--deep"))[:2] == (0, [])
 
 
 async def test_damage_in_a_running_log_is_found_and_mended(tmp_path: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     rng = random.Random(SEED)
     async with Mesh(tmp_path) as mesh:
-        ids = {(await submit(mesh.nodes[number % 3], LATER)).id for number in range(60)}
+        ids = {(await submit_task(mesh.nodes[number % 3], SCHEDULED_SPEC)).id for number in range(60)}
         broken, other, _ = mesh.nodes
-        log = log_of(broken)
-        flip(log, [6, *rng.sample(range(16, log.stat().st_size - 200), 4)])
-        code, findings, _ = await verify(other)
+        log = find_largest_log(broken)
+        flip_bytes(log, [6, *rng.sample(range(16, log.stat().st_size - 200), 4)])
+        code, findings, _ = await run_verify(other)
         assert code == 1
         assert {finding["node"] for finding in findings} == {broken.id}
         assert all(finding["kind"] == "log" for finding in findings)
         assert any(finding.get("offset") == 0 and finding["file"] == str(log) for finding in findings)
-        code, findings, summary = await verify(other, "--repair")
+        code, findings, summary = await run_verify(other, "--repair")
         assert code == 0
         assert all(finding["repaired"] for finding in findings)
         assert summary["repaired"] == len(findings)
         assert not log.exists()
-        assert (await verify(other))[:2] == (0, [])
+        assert (await run_verify(other))[:2] == (0, [])
         for node in mesh.nodes:
             await node.kill()
         await broken.start()  # needs no --salvage, and nobody else
 
         async def all_there() -> bool:
-            async with broken.client() as client:
+            async with broken.open_client() as client:
                 return {task.id async for task in client.iter_tasks()} == ids
 
-        await until(all_there, "the mended node tells of all tasks alone", 30)
+        await wait_until(all_there, "the mended node tells of all tasks alone", 30)
 
 
 async def test_a_node_that_finds_damage_when_it_resends_mends_its_log(tmp_path: Path) -> None:
     """The slots must not be compacted: a node then sends the snapshot and reads no log."""
-    async with Mesh(tmp_path, place=lambda _: PATIENT) as mesh:
+    async with Mesh(tmp_path, place=lambda _: LAN_SETUP) as mesh:
         broken, other, away = mesh.nodes
         await away.kill()
 
-        async def gone() -> bool:
-            return any(one.id == away.id and one.state == "dead" for one in (await cluster(broken)).nodes)
+        async def is_dead() -> bool:
+            return any(
+                member.id == away.id and member.state == "dead" for member in (await fetch_cluster(broken)).nodes
+            )
 
-        await until(gone, "nothing is on its way to the killed node", 30)
-        ids = {(await submit(broken, LATER)).id for _ in range(30)}
-        log = log_of(broken)
-        flip(log, list(range(1000, log.stat().st_size - 100, 400)))
+        await wait_until(is_dead, "nothing is on its way to the killed node", 30)
+        ids = {(await submit_task(broken, SCHEDULED_SPEC)).id for _ in range(30)}
+        log = find_largest_log(broken)
+        flip_bytes(log, list(range(1000, log.stat().st_size - 100, 400)))
         await other.kill()  # or the returned node may ask it
         await away.start()
 
-        async def mended() -> bool:
+        async def is_repaired() -> bool:
             return not log.exists()
 
-        await until(mended, "the node that resends does without the damaged file", 30)
+        await wait_until(is_repaired, "the node that resends does without the damaged file", 30)
         await other.start()
-        await mesh.ready()
-        assert (await verify(other))[:2] == (0, [])
-        async with away.client() as client:
+        await mesh.wait_until_ready()
+        assert (await run_verify(other))[:2] == (0, [])
+        async with away.open_client() as client:
             assert {task.id async for task in client.iter_tasks()} == ids
 
 
@@ -153,55 +165,55 @@ async def test_a_node_alone_loses_nothing_while_it_runs(tmp_path: Path) -> None:
     """Nobody else has what it holds; but its memory has."""
     async with Mesh(tmp_path, "a") as mesh:
         (alone,) = mesh.nodes
-        ids = {(await submit(alone, LATER)).id for _ in range(20)}
-        flip(log_of(alone), [400])
-        code, findings, _ = await verify(alone)
+        ids = {(await submit_task(alone, SCHEDULED_SPEC)).id for _ in range(20)}
+        flip_bytes(find_largest_log(alone), [400])
+        code, findings, _ = await run_verify(alone)
         assert (code, {finding["kind"] for finding in findings}) == (1, {"log"})
-        assert (await verify(alone, "--repair"))[0] == 0
+        assert (await run_verify(alone, "--repair"))[0] == 0
         await alone.kill()
         await alone.start()
 
         async def all_there() -> bool:
-            async with alone.client() as client:
+            async with alone.open_client() as client:
                 return {task.id async for task in client.iter_tasks()} == ids
 
-        await until(all_there, "it still has every task", 30)
+        await wait_until(all_there, "it still has every task", 30)
 
 
 async def test_published_files_are_compared_with_their_manifest(tmp_path: Path) -> None:
-    rows(tmp_path / "root")
+    write_rows(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
         ids = {}
         for sink in ("gone", "short", "bits", "manifest", "whole"):
-            ids[sink] = (await submit(mesh.nodes[0], file_task(sink))).id
+            ids[sink] = (await submit_task(mesh.nodes[0], make_file_task(sink))).id
         for ref in ids.values():
-            assert (await finished(mesh.nodes[0], ref)).state == "succeeded"
+            assert (await wait_for_end(mesh.nodes[0], ref)).state == "succeeded"
         part = {sink: next((mesh.root / sink).glob("*.jsonl")) for sink in ids}
         part["gone"].unlink()
         part["short"].write_bytes(part["short"].read_bytes()[:-1])
-        flip(part["bits"], [10])
+        flip_bytes(part["bits"], [10])
         (mesh.root / "manifest" / "_manifest.json").unlink()
-        code, findings, _ = await verify(mesh.nodes[1], "--repair", "--deep")
+        code, findings, _ = await run_verify(mesh.nodes[1], "--repair", "--deep")
         assert code == 1
-        told = {finding["task"]: finding for finding in findings}
-        assert set(told) == {ids[sink] for sink in ("gone", "short", "bits", "manifest")}
+        by_task = {finding["task"]: finding for finding in findings}
+        assert set(by_task) == {ids[sink] for sink in ("gone", "short", "bits", "manifest")}
         for sink in ("gone", "short", "bits"):
-            assert told[ids[sink]]["kind"] == "part"
-            assert told[ids[sink]]["file"] == str(part[sink].relative_to(mesh.root))
-            assert "submit it again" in told[ids[sink]]["remedy"]
-        assert told[ids["gone"]]["what"].startswith("is missing, with ")
-        assert told[ids["manifest"]]["repaired"]
+            assert by_task[ids[sink]]["kind"] == "part"
+            assert by_task[ids[sink]]["file"] == str(part[sink].relative_to(mesh.root))
+            assert "submit it again" in by_task[ids[sink]]["remedy"]
+        assert by_task[ids["gone"]]["what"].startswith("is missing, with ")
+        assert by_task[ids["manifest"]]["repaired"]
         assert (mesh.root / "manifest" / "_manifest.json").exists()
 
 
-async def test_a_node_that_does_not_answer_is_said(tmp_path: Path) -> None:
+async def test_a_node_that_does_not_answer_is_reported(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         for number in range(6):
-            await submit(mesh.nodes[number % 3], LATER)
+            await submit_task(mesh.nodes[number % 3], SCHEDULED_SPEC)
         alive, *others = mesh.nodes
         for node in others:
-            node.send(signal.SIGTERM)
-            await node.ended()
-        code, findings, summary = await verify(alive)
+            node.send_signal(signal.SIGTERM)
+            await node.wait_for_exit()
+        code, findings, summary = await run_verify(alive)
         assert (code, summary["nodes"], summary["differences"]) == (3, 1, 0)
         assert [finding["kind"] for finding in findings] == ["unchecked", "unchecked"]

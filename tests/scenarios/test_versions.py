@@ -9,89 +9,99 @@ import pytest
 
 from gossip.versions import PROTOCOL
 from tests.scenarios import flights
-from tests.scenarios.mesh import Mesh, Node, cluster, finished, look, set_rate, submit, until, written
+from tests.scenarios.mesh import (
+    Mesh,
+    Node,
+    fetch_cluster,
+    fetch_task,
+    set_rate,
+    submit_task,
+    wait_for_end,
+    wait_for_records,
+    wait_until,
+)
 from tests.scenarios.test_disk import SEED
-from tests.scenarios.test_verify import LATER
-from tests.scenarios.versions import again_as, later_version
+from tests.scenarios.test_verify import SCHEDULED_SPEC
+from tests.scenarios.versions import build_later_version, restart_as
 
 pytestmark = [pytest.mark.processes, pytest.mark.shared]
 
 
 @pytest.fixture
 def later(tmp_path: Path) -> Path:
-    return later_version(tmp_path / "later")
+    return build_later_version(tmp_path / "later")
 
 
-async def warned(node: Node, text: str) -> bool:
-    return text in "\n".join((await cluster(node)).warnings)
+async def has_warning(node: Node, text: str) -> bool:
+    return text in "\n".join((await fetch_cluster(node)).warnings)
 
 
-@flights.present
+@flights.needs_flights
 async def test_a_rolling_upgrade_and_back_under_a_collection(tmp_path: Path, later: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     rng = random.Random(SEED)
-    flights.lay(tmp_path / "root")
+    flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        task = (await submit(mesh.nodes[0], flights.spec(rate=8_000))).id
+        task = (await submit_task(mesh.nodes[0], flights.make_spec(rate=8_000))).id
         first, second, third = rng.sample(mesh.nodes, 3)
         steps = [(first, later), (second, later), (second, None), (second, later), (third, later)]
-        await written(first, task, int(flights.ROWS * 0.03))
+        await wait_for_records(first, task, int(flights.ROWS * 0.03))
         for part, (node, tree) in enumerate(steps, 1):
-            await again_as(node, tree, rng.choice([signal.SIGTERM, signal.SIGKILL]))
-            await mesh.ready()
+            await restart_as(node, tree, rng.choice([signal.SIGTERM, signal.SIGKILL]))
+            await mesh.wait_until_ready()
             if part < len(steps):
-                await until(
-                    partial(warned, first, f"the mesh speaks {PROTOCOL} until all are upgraded"),
+                await wait_until(
+                    partial(has_warning, first, f"the mesh speaks {PROTOCOL} until all are upgraded"),
                     "a warning",
                     30,
                 )
-        assert not await warned(first, "several protocols")
+        assert not await has_warning(first, "several protocols")
         for node in mesh.nodes:
-            assert (await finished(node, task)).state == "succeeded"
-        flights.check_published(mesh.root / "out", flights.expected())
+            assert (await wait_for_end(node, task)).state == "succeeded"
+        flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
-@flights.present
-async def test_a_mixed_mesh_bears_kills(tmp_path: Path, later: Path) -> None:
+@flights.needs_flights
+async def test_a_mesh_of_mixed_versions_survives_kills(tmp_path: Path, later: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     rng = random.Random(SEED)
-    flights.lay(tmp_path / "root")
+    flights.copy_source(tmp_path / "root")
     async with Mesh(tmp_path) as mesh:
-        await again_as(rng.choice(mesh.nodes), later, signal.SIGTERM)
-        await mesh.ready()
-        ids = [(await submit(rng.choice(mesh.nodes), LATER)).id for _ in range(20)]
-        task = (await submit(rng.choice(mesh.nodes), flights.spec(16_000))).id
+        await restart_as(rng.choice(mesh.nodes), later, signal.SIGTERM)
+        await mesh.wait_until_ready()
+        ids = [(await submit_task(rng.choice(mesh.nodes), SCHEDULED_SPEC)).id for _ in range(20)]
+        task = (await submit_task(rng.choice(mesh.nodes), flights.make_spec(16_000))).id
         for share in (0.2, 0.5):
-            await written(mesh.nodes[0], task, int(flights.ROWS * share))
+            await wait_for_records(mesh.nodes[0], task, int(flights.ROWS * share))
             victim = rng.choice(mesh.nodes)
             await set_rate(mesh.nodes[0], task, 4_000)
             await victim.kill()
             await victim.start()
-            await mesh.ready()
+            await mesh.wait_until_ready()
             await set_rate(mesh.nodes[0], task, 16_000)
         for node in mesh.nodes:
-            assert (await finished(node, task)).state == "succeeded"
+            assert (await wait_for_end(node, task)).state == "succeeded"
             for ref in ids:
-                assert (await look(node, ref)).id == ref
-        flights.check_published(mesh.root / "out", flights.expected())
+                assert (await fetch_task(node, ref)).id == ref
+        flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
 async def test_a_directory_of_a_later_format_is_refused(tmp_path: Path) -> None:
     async with Mesh(tmp_path, "a") as mesh:
         (node,) = mesh.nodes
-        ref = (await submit(node, LATER)).id
-        node.send(signal.SIGTERM)
-        await node.ended()
+        ref = (await submit_task(node, SCHEDULED_SPEC)).id
+        node.send_signal(signal.SIGTERM)
+        await node.wait_for_exit()
         written_format = (node.data / "format").read_text()
         assert written_format.startswith("format = 2")
         (node.data / "format").write_text("format = 3\nversion = 7.0.0\n")
-        code, said = await node.refused()
+        code, stderr = await node.start_and_fail()
         assert code == 2
-        assert "was last used by collect-node 7.0.0 and has format 3; this version reads formats up to 2" in said
+        assert "was last used by collect-node 7.0.0 and has format 3; this version reads formats up to 2" in stderr
         (node.data / "format").write_text(written_format)
         await node.start()
 
-        async def there() -> bool:
-            return (await look(node, ref)).id == ref
+        async def is_readable() -> bool:
+            return (await fetch_task(node, ref)).id == ref
 
-        await until(there, "nothing was lost by the refusal", 30)
+        await wait_until(is_readable, "nothing was lost by the refusal", 30)

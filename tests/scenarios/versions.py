@@ -11,12 +11,12 @@ ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 
 
-def later_version(folder: Path) -> Path:
+def build_later_version(folder: Path) -> Path:
     """A source tree whose nodes speak the next protocol, which brought `Rates`."""
     for package in PACKAGES:
         shutil.copytree(ROOT / package, folder / package)
-    _replace(folder / "gossip/versions.py", f"PROTOCOL = {PROTOCOL}", f"PROTOCOL = {PROTOCOL + 1}")
-    _replace(
+    _replace_in_file(folder / "gossip/versions.py", f"PROTOCOL = {PROTOCOL}", f"PROTOCOL = {PROTOCOL + 1}")
+    _replace_in_file(
         folder / "node/core/protocol/messages.py",
         "    rates: list[tuple[JobKey, float]]",
         f"    since = {PROTOCOL + 1}\n    rates: list[tuple[JobKey, float]]",
@@ -24,15 +24,15 @@ def later_version(folder: Path) -> Path:
     return folder
 
 
-def _replace(path: Path, old: str, new: str) -> None:
+def _replace_in_file(path: Path, old: str, new: str) -> None:
     text = path.read_text(encoding="utf-8")
     assert text.count(old) == 1, f"{path} has changed: {old!r}"
     path.write_text(text.replace(old, new), encoding="utf-8")
 
 
-async def again_as(node: Node, tree: Path | None, number: signal.Signals) -> None:
+async def restart_as(node: Node, tree: Path | None, number: signal.Signals) -> None:
     """End the node, in order or not, and start it as another version."""
-    node.send(number)
-    await node.ended()
+    node.send_signal(number)
+    await node.wait_for_exit()
     node.tree = tree
     await node.start()

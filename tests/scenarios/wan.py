@@ -1,9 +1,9 @@
-"""The way between regions: packets arrive late, some never, and none while the way is held. No netem is needed.
+"""Emulate a WAN between regions without netem: packets are delayed, lost or held back.
 
-Each node's namespace has a tun device, `wan`, to which its routes to the nodes of other regions lead. A process
-of its own, `python -m tests.scenarios.wan`, holds all of them and passes each packet on to the device of the
-address it is for, when its time has come. It obeys lines: `delay SECONDS`, `loss SHARE`, `hold`, `release`,
-`count`; each is answered by one line when it is in force. It ends with its input.
+Each node's namespace has a tun device, `wan`, which its routes to other regions use. A separate process, `python -m
+tests.scenarios.wan`, holds all these devices and forwards each packet when it is due. It reads commands, one per line:
+`delay SECONDS`, `loss SHARE`, `hold`, `release`, `count`. It answers each with one line once the command is in force,
+and exits at the end of its input.
 """
 
 import ctypes
@@ -28,11 +28,11 @@ TUN = "/dev/net/tun"
 _TUNSETIFF = 0x400454CA  # linux/if_tun.h, as are the flags
 _IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
 _CLONE_NEWNET = 0x40000000  # linux/sched.h
-_LARGEST = 1 << 16
+_MAX_PACKET_BYTES = 1 << 16
 
 
-class Way:
-    """When a packet arrives. Pure: `put` what is sent, `due` is what arrives by now. Time: seconds of any clock."""
+class WanLink:
+    """Decides when each packet arrives. It does no I/O; times are seconds of any clock."""
 
     def __init__(self, delay: float, loss: float, rng: random.Random) -> None:
         self.delay, self.loss, self.held = delay, loss, False
@@ -42,7 +42,7 @@ class Way:
         self._queue: list[tuple[float, int, bytes, int]] = []
 
     def put(self, packet: bytes, to: int, now: float) -> None:
-        """`to`: whatever `due` is to say of it. A packet of a shorter delay overtakes those of a longer one."""
+        """`to`: whatever `pop_due` is to say of it. A packet of a shorter delay overtakes those of a longer one."""
         self.packets += 1
         self.octets += len(packet)
         if self._rng.random() < self.loss:
@@ -50,18 +50,18 @@ class Way:
         else:
             heapq.heappush(self._queue, (now + self.delay, next(self._numbers), packet, to))
 
-    def due(self, now: float) -> list[tuple[bytes, int]]:
-        found = []
+    def pop_due(self, now: float) -> list[tuple[bytes, int]]:
+        arrived = []
         while not self.held and self._queue and self._queue[0][0] <= now:
             _, _, packet, to = heapq.heappop(self._queue)
-            found.append((packet, to))
-        return found
+            arrived.append((packet, to))
+        return arrived
 
-    def wait(self, now: float) -> float | None:
+    def seconds_until_due(self, now: float) -> float | None:
         """Seconds until the next packet is due; None where none will be."""
         return None if self.held or not self._queue else max(0.0, self._queue[0][0] - now)
 
-    def obey(self, line: str) -> str:
+    def execute_command(self, line: str) -> str:
         """The answer to one line."""
         match line.split():
             case ["delay", seconds]:
@@ -73,13 +73,13 @@ class Way:
             case ["release"]:
                 self.held = False
             case ["count"]:
-                return json.dumps(Count(self.packets, self.octets, self.lost))
+                return json.dumps(TrafficCount(self.packets, self.octets, self.lost))
             case _:
                 raise ValueError(line)
         return "done"
 
 
-class Count(NamedTuple):
+class TrafficCount(NamedTuple):
     """What was sent on the way so far, and how many of these packets were lost."""
 
     packets: int
@@ -90,7 +90,7 @@ class Count(NamedTuple):
 # ---- the process
 
 
-def _attach(namespace: str) -> int:
+def _attach_device(namespace: str) -> int:
     """The device of this namespace, which the process is in from now on."""
     libc = ctypes.CDLL(None, use_errno=True)
     space = os.open(f"/run/netns/{namespace}", os.O_RDONLY)
@@ -102,12 +102,12 @@ def _attach(namespace: str) -> int:
     return device
 
 
-def _read(device: int, way: Way, outs: Mapping[bytes, int]) -> None:
+def _read_packets(device: int, way: WanLink, outs: Mapping[bytes, int]) -> None:
     """All that has been sent into this device. What is not for a node (a router solicitation, say) is dropped."""
     now = time.monotonic()
     while True:
         try:
-            packet = os.read(device, _LARGEST)
+            packet = os.read(device, _MAX_PACKET_BYTES)
         except BlockingIOError:
             return
         out = outs.get(packet[16:20]) if packet[0] >> 4 == ipaddress.IPV4LENGTH // 8 else None
@@ -115,20 +115,20 @@ def _read(device: int, way: Way, outs: Mapping[bytes, int]) -> None:
             way.put(packet, out, now)
 
 
-def _run(way: Way, namespaces: Mapping[str, str]) -> None:
+def _forward_packets(way: WanLink, namespaces: Mapping[str, str]) -> None:
     """`namespaces`: by the address of the node there."""
-    outs = {ipaddress.ip_address(host).packed: _attach(name) for host, name in namespaces.items()}
+    outs = {ipaddress.ip_address(host).packed: _attach_device(name) for host, name in namespaces.items()}
     print("ready", flush=True)
     while True:
-        ready, _, _ = select.select([0, *outs.values()], [], [], way.wait(time.monotonic()))
+        ready, _, _ = select.select([0, *outs.values()], [], [], way.seconds_until_due(time.monotonic()))
         for device in ready:
             if device:
-                _read(device, way, outs)
+                _read_packets(device, way, outs)
             elif not (line := sys.stdin.readline()):
                 return
             else:
-                print(way.obey(line), flush=True)
-        for packet, out in way.due(time.monotonic()):
+                print(way.execute_command(line), flush=True)
+        for packet, out in way.pop_due(time.monotonic()):
             os.write(out, packet)
 
 
@@ -146,36 +146,36 @@ class Wan:
             stdout=subprocess.PIPE,
             text=True,
         )
-        self._answer()
+        self._read_answer()
 
-    def delay(self, seconds: float) -> None:
+    def set_delay(self, seconds: float) -> None:
         """Of all that is sent from now on, one way."""
-        self._say(f"delay {seconds}")
+        self._send_command(f"delay {seconds}")
 
-    def loss(self, share: float) -> None:
-        self._say(f"loss {share}")
+    def set_loss(self, share: float) -> None:
+        self._send_command(f"loss {share}")
 
     def hold(self) -> None:
         """From when this returns on nothing arrives; what is sent waits."""
-        self._say("hold")
+        self._send_command("hold")
 
     def release(self) -> None:
         """What waits arrives at once, as far as its delay is over."""
-        self._say("release")
+        self._send_command("release")
 
-    def count(self) -> Count:
-        return Count(*json.loads(self._say("count")))
+    def count_traffic(self) -> TrafficCount:
+        return TrafficCount(*json.loads(self._send_command("count")))
 
     def close(self) -> None:
         self._process.kill()
         self._process.communicate()
 
-    def _say(self, line: str) -> str:
+    def _send_command(self, line: str) -> str:
         assert self._process.stdin is not None
         print(line, file=self._process.stdin, flush=True)
-        return self._answer()
+        return self._read_answer()
 
-    def _answer(self) -> str:
+    def _read_answer(self) -> str:
         assert self._process.stdout is not None
         answer = self._process.stdout.readline().strip()
         assert answer, f"the way between regions ended: {self._process.poll()}"
@@ -184,7 +184,7 @@ class Wan:
 
 def main(facts: str) -> None:
     given = json.loads(facts)
-    _run(Way(given["delay"], given["loss"], random.Random(given["seed"])), given["namespaces"])
+    _forward_packets(WanLink(given["delay"], given["loss"], random.Random(given["seed"])), given["namespaces"])
 
 
 if __name__ == "__main__":

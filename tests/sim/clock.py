@@ -1,4 +1,4 @@
-"""What happens next in virtual time: a queue of callbacks, with no real time in it."""
+"""A virtual clock: a queue of callbacks ordered by simulated time."""
 
 import heapq
 from collections.abc import Callable
@@ -24,15 +24,15 @@ class Clock:
         self._queue: list[tuple[float, int, Timer]] = []
         self._order = 0
 
-    def schedule(self, at: float, callback: Callable[[], None]) -> Timer:
+    def call_at(self, at: float, callback: Callable[[], None]) -> Timer:
         """A time in the past means now."""
         self._order += 1
         timer = Timer(callback)
         heapq.heappush(self._queue, (max(at, self.now), self._order, timer))
         return timer
 
-    def after(self, delay: float, callback: Callable[[], None]) -> Timer:
-        return self.schedule(self.now + delay, callback)
+    def call_later(self, delay: float, callback: Callable[[], None]) -> Timer:
+        return self.call_at(self.now + delay, callback)
 
     def run_until(self, end: float) -> None:
         """Runs all that is due up to and at `end`, where time then stands."""

@@ -1,4 +1,4 @@
-"""The compactor that ships, on the simulated disk: an archive in memory, whose commits come in the order of the log."""
+"""The production compactor on the simulated disk, with an in-memory archive that commits in log order."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 from gossip.identity import NodeId
 from node.core.machine import Core
-from node.runtime.compaction import Compactor, Pace
+from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer
 from node.runtime.storage import ArchivedBatches, Storage
 from state.envelope import Writer
 from state.ledger import Ledger
-from state.storage.archive import Archive, Row
+from state.storage.archive import Archive, ArchiveRow
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
 
-PACE = Pace(quiet=3.0, settled=1.0, growth=1 << 20, files=0)
+PACE = CompactionPolicy(quiet=3.0, settled=1.0, growth=1 << 20, files=0)
 
 
 class SimArchive:
@@ -27,7 +27,7 @@ class SimArchive:
 
     def __init__(self, node: "SimNode") -> None:
         self._content = node.disk.content
-        self._rows: dict[tuple[int, str], Row] = dict(self._content.rows)
+        self._rows: dict[tuple[int, str], ArchiveRow] = dict(self._content.rows)
         self._bases: dict[int, bytes] = {}
         self._staged: set[tuple[int, str]] = set()
         self.counts: dict[int, Counter[tuple[str, str]]] = {slot: Counter() for slot, _ in self._rows}
@@ -37,7 +37,7 @@ class SimArchive:
     def staged(self) -> bool:
         return bool(self._bases or self._staged)
 
-    def stage(self, slot: int, row: Row) -> None:
+    def stage(self, slot: int, row: ArchiveRow) -> None:
         self._rows[slot, row.batch] = row
         self.counts.setdefault(slot, Counter())
         self._staged.add((slot, row.batch))
@@ -49,8 +49,8 @@ class SimArchive:
         """Given to `SimStorage.run_on_log_thread`, which commits what was staged when it got this."""
         raise AssertionError("the log's thread calls what `take` returned")
 
-    def take(self) -> Callable[[], None]:
-        """What a commit of all that is staged now will do."""
+    def prepare_commit(self) -> Callable[[], None]:
+        """Return a function that commits everything that is staged now."""
         bases, rows = self._bases, {at: self._rows[at] for at in self._staged}
         self._bases, self._staged = {}, set()
 
@@ -60,19 +60,19 @@ class SimArchive:
 
         return commit
 
-    def expired(self, before_ms: int) -> list[tuple[int, Row]]:
+    def expired(self, before_ms: int) -> list[tuple[int, ArchiveRow]]:
         return [(slot, row) for (slot, _), row in self._rows.items() if not row.lasting and row.ended_ms < before_ms]
 
-    def discount(self, slot: int, row: Row, sign: int) -> None:
+    def discount(self, slot: int, row: ArchiveRow, sign: int) -> None:
         """Nobody counts here."""
 
     def bases(self) -> Iterator[bytes]:
         yield from (data for _, data in sorted(self._content.bases.items()))
 
-    def get(self, slot: int, batch: str) -> Row | None:
+    def get(self, slot: int, batch: str) -> ArchiveRow | None:
         return self._rows.get((slot, batch))
 
-    def outlines(self, slot: int, _rotten: object = None) -> list[Row]:
+    def outlines(self, slot: int, _rotten: object = None) -> list[ArchiveRow]:
         return [row for (at, _), row in sorted(self._rows.items()) if at == slot]
 
     def names(self, slot: int) -> list[str]:
@@ -89,11 +89,11 @@ class SimStorage:
         self.places = self.log = self
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
-        self._node.run_on_log_thread(self.archive.take() if work == self.archive.commit else work, done)
+        self._node.run_on_log_thread(self.archive.prepare_commit() if work == self.archive.commit else work, done)
 
     def trim(self, slot: int | None = None, floors: Mapping[Writer, int] | None = None) -> None:
         if slot is not None and floors is not None:
-            self._node.disk.let_go(slot, floors)
+            self._node.disk.drop_folded(slot, floors)
         else:  # removing log files takes a turn of the log's thread
             self._node.run_on_log_thread(lambda: None, lambda: None)
 
@@ -109,30 +109,30 @@ class SimCompactor(Compactor):
         self._node = node
         super().__init__(core, cast("Storage", storage), PACE, flush_soon=node.flush, clock=lambda: node.now)
         self._transfer = SlotTransfer(self, send=self._send, flush_soon=node.flush)
-        self._opened: dict[tuple[int, str], tuple[Row, Ledger | None]] = {}
+        self._opened: dict[tuple[int, str], tuple[ArchiveRow, Ledger | None]] = {}
 
     def _send(self, to: NodeId, message: Any) -> bool:
         self._node.send(to, message)
         return True
 
-    def read(self, slot: int, batch: str) -> Ledger | None:
+    def read_archived(self, slot: int, batch: str) -> Ledger | None:
         """As it ships, but each row is opened once: checkers read often."""
-        row = self.find(slot, batch)
+        row = self.find_archived_row(slot, batch)
         if row is None:
             return None
         opened = self._opened.get((slot, batch))
         if opened is None or opened[0] is not row:
-            opened = self._opened[slot, batch] = (row, super().read(slot, batch))
+            opened = self._opened[slot, batch] = (row, super().read_archived(slot, batch))
         return opened[1]
 
     def offer(self, to: NodeId, slot: int) -> None:
-        for message in self._transfer.transfer(slot):
+        for message in self._transfer.build_messages(slot):
             self._node.send(to, message)
 
     def run_once(self) -> None:
-        for _ in self.round():
+        for _ in self.run_round():
             pass
 
     def received(self, sender: NodeId, message: Any) -> None:
         """What one node makes, another takes: an error here is a finding."""
-        self._transfer.take(sender, message)
+        self._transfer.apply_message(sender, message)

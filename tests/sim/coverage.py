@@ -1,4 +1,4 @@
-"""How often each rare path of the code that ships was taken, seen from outside, and which of them must be."""
+"""Count how often the simulation takes each rare path of the production code, and list the required paths."""
 
 import contextlib
 from collections import Counter
@@ -6,30 +6,30 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from gossip.local_member import LocalMember
-from gossip.member import State
+from gossip.member import MemberState
 from node.core.protocol import messages
-from node.core.protocol.effects import Stop
+from node.core.protocol.effects import StopJob
 from node.core.quorum.permit import RunPermits
-from node.core.scheduling.executor import FINAL, Executor
+from node.core.scheduling.executor import FINAL_REPORT_STATES, Executor
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.results import Results
+from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward
 from state.envelope import Envelope
-from state.index import Index
+from state.index import FactIndex
 from state.ledger import Ledger
 from state.replication.messages import Send
 from state.replication.replicator import Replicator
-from state.snapshot import Base, Kept
+from state.snapshot import Snapshot, StoredFact
 from tests.sim import faults
 from tests.sim.model import ModelRunner
 from tests.sim.node import SimNode
-from tests.sim.patching import Change, around, changed
+from tests.sim.patching import Patch, apply_patches, wrap_attribute
 
 Hits = Counter[str]
 
-REQUIRED = (
+REQUIRED_PATHS = (
     *(name for name in faults.NAMES if name != "older copy"),
     "older copy restored", "crash of all", "lost for good", "torn write cut off", "unsynced write lost",
     "write refused by a full disk", "message lost", "message cut", "message duplicated",
@@ -53,39 +53,39 @@ REQUIRED = (
     *(f"member of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
 )  # fmt: skip
 """None of these is at zero over many seeds."""
-ENOUGH = 100
+MIN_SEEDS_FOR_COVERAGE = 100
 """Seeds after which a path that was never taken is a failure."""
 
 
-def missing(hits: Hits) -> list[str]:
-    return [name for name in REQUIRED if not hits[name]]
+def find_missed_paths(hits: Hits) -> list[str]:
+    return [name for name in REQUIRED_PATHS if not hits[name]]
 
 
 @contextlib.contextmanager
-def counting(hits: Hits) -> Iterator[None]:
-    with changed(*_changes(hits)):
+def count_paths(hits: Hits) -> Iterator[None]:
+    with apply_patches(*_build_patches(hits)):
         yield
 
 
-def _changes(hits: Hits) -> list[Change]:
-    parts = (_of_replication, _of_execution, _of_stewardship, _of_bulk, _of_others)
+def _build_patches(hits: Hits) -> list[Patch]:
+    parts = (_patch_replication, _patch_execution, _patch_stewardship, _patch_bulk, _patch_others)
     return [change for part in parts for change in part(hits)]
 
 
-def _counted(owner: Any, name: str, see: Callable[..., None]) -> Change:
-    """`see` is called with the arguments, before the real one."""
+def _spy_on(owner: Any, name: str, observe: Callable[..., None]) -> Patch:
+    """Return a patch that calls `observe` with the arguments, and then the real method."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any, **named: Any) -> Any:
-            see(*arguments, **named)
+            observe(*arguments, **named)
             return real(*arguments, **named)
 
         return call
 
-    return around(owner, name, wrap)
+    return wrap_attribute(owner, name, wrap)
 
 
-def _of_replication(hits: Hits) -> list[Change]:
+def _patch_replication(hits: Hits) -> list[Patch]:
     gaps: set[tuple[int, int]] = set()
 
     def ask(self: Replicator, sender: Any, slot: int, now: float) -> None:
@@ -119,15 +119,15 @@ def _of_replication(hits: Hits) -> list[Change]:
         return call
 
     return [
-        _counted(Replicator, "_ask", ask),
-        around(Replicator, "_take", take),
-        _counted(Replicator, "_settle", settle),
-        _counted(Replicator, "_compare_heads", heads),
-        around(Replicator, "_offer_strays", strays),
+        _spy_on(Replicator, "_request_missing", ask),
+        wrap_attribute(Replicator, "_apply_envelopes", take),
+        _spy_on(Replicator, "_try_settle", settle),
+        _spy_on(Replicator, "_compare_heads", heads),
+        wrap_attribute(Replicator, "_offer_strays", strays),
     ]
 
 
-def _of_execution(hits: Hits) -> list[Change]:
+def _patch_execution(hits: Hits) -> list[Patch]:
     def lease(self: Executor, owner: Any, jobs: list[Any], now: float) -> None:
         for job in jobs:
             held = self._leases.get(job.key)
@@ -141,8 +141,8 @@ def _of_execution(hits: Hits) -> list[Change]:
             hits["older revoke refused"] += held is not None and tuple(held.token) > tuple(token)
 
     def tick(self: Executor, now: float) -> None:
-        if now >= self._next_repeat:
-            hits["final report repeated"] += sum(due <= now for _, _, due in self._final.values())
+        if now >= self._next_resend_at:
+            hits["final report repeated"] += sum(due <= now for _, _, due in self._unacked_reports.values())
 
     def add(self: RunPermits, job: Any, owner: Any, now: float) -> None:
         hits["job waited for its slot's lease"] += 1
@@ -150,30 +150,30 @@ def _of_execution(hits: Hits) -> list[Change]:
     def gate(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(self: RunPermits, now: float) -> Any:
             effects = real(self, now)
-            hits["job stopped before its lease ended"] += sum(isinstance(one, Stop) for one in effects)
+            hits["job stopped before its lease ended"] += sum(isinstance(effect, StopJob) for effect in effects)
             return effects
 
         return call
 
     return [
-        _counted(RunPermits, "add", add),
-        around(RunPermits, "tick", gate),
-        _counted(Executor, "lease", lease),
-        _counted(Executor, "revoke", revoke),
-        _counted(Executor, "tick", tick),
+        _spy_on(RunPermits, "add", add),
+        wrap_attribute(RunPermits, "tick", gate),
+        _spy_on(Executor, "accept_jobs", lease),
+        _spy_on(Executor, "revoke_jobs", revoke),
+        _spy_on(Executor, "tick", tick),
     ]
 
 
-def _of_stewardship(hits: Hits) -> list[Change]:
+def _patch_stewardship(hits: Hits) -> list[Patch]:
     def handover(self: Steward, slots: Any) -> None:
-        hits["handover"] += sum(slot not in self.table.mine for slot in slots)
+        hits["handover"] += sum(slot not in self.scheduler.owned_slots for slot in slots)
 
     def token(self: SchedulerState, slot: int) -> None:
-        if self.mine[slot] is None:
+        if self.owned_slots[slot] is None:
             hits["claim"] += 1
-            holder = self.replicator.ledger(slot).claim()[1]
+            holder = self.replicator.ensure_ledger(slot).get_claim()[1]
             member = self.ownership.members.get(holder)  # type: ignore[call-overload]
-            hits["takeover from the dead"] += member is not None and member.state is State.DEAD
+            hits["takeover from the dead"] += member is not None and member.state is MemberState.DEAD
 
     def release_slot(self: Steward, slot: int) -> None:
         hits["slot released"] += 1
@@ -182,8 +182,8 @@ def _of_stewardship(hits: Hits) -> list[Change]:
         hits["lease taken back"] += len(lost)
 
     def node_lost(self: Leasing, node: Any) -> None:
-        runs = [work.run for work in self.table.tasks.values() if work.run is not None]
-        hits["lease taken back on death"] += sum(s.node == node for run in runs for s in run.leased())
+        runs = [work.run for work in self.scheduler.tasks.values() if work.run is not None]
+        hits["lease taken back on death"] += sum(s.node == node for run in runs for s in run.list_leased())
 
     def holding(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(self: Leasing, node: Any, keys: Any) -> None:
@@ -195,21 +195,21 @@ def _of_stewardship(hits: Hits) -> list[Change]:
 
     def reclaim(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(self: Leasing, node: Any, key: Any, task: Any) -> None:
-            before = len(self.table.effects)
+            before = len(self.scheduler.effects)
             real(self, node, key, task)
-            for effect in self.table.effects[before:]:
-                stopped = isinstance(effect, Send) and isinstance(effect.message, messages.Revoke)
+            for effect in self.scheduler.effects[before:]:
+                stopped = isinstance(effect, Send) and isinstance(effect.message, messages.RevokeJobs)
                 kind = "stopped" if stopped else "leased again"
                 hits[f"job without a lease {kind}"] += 1
 
         return call
 
-    def report(self: Results, sender: Any, report: Any) -> None:
-        known = (k for k in self.table.tasks.values() if str(k.id) == report.key.task)
-        if report.state in FINAL and next(known, None) is None:
+    def report(self: ResultRecorder, sender: Any, report: Any) -> None:
+        known = (k for k in self.scheduler.tasks.values() if str(k.id) == report.key.task)
+        if report.state in FINAL_REPORT_STATES and next(known, None) is None:
             hits["report of nothing known"] += 1
 
-    def failed(self: Results, work: Any, run: Any, shard: Any, report: Any) -> None:
+    def failed(self: ResultRecorder, work: Any, run: Any, shard: Any, report: Any) -> None:
         hits["retry"] += 1
 
     def elsewhere(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -225,21 +225,21 @@ def _of_stewardship(hits: Hits) -> list[Change]:
         hits["run taken over"] += facts is not None and bool(facts.facts)
 
     return [
-        _counted(Steward, "handover", handover),
-        _counted(SchedulerState, "token", token),
-        _counted(Steward, "_release_slot", release_slot),
-        _counted(Leasing, "node_lost", node_lost),
-        around(Leasing, "holding", holding),
-        around(Leasing, "_reclaim", reclaim),
-        _counted(Leasing, "_release", release),
-        _counted(Results, "report", report),
-        _counted(Results, "_failed", failed),
-        around(Steward, "_ended_elsewhere", elsewhere),
-        _counted(Steward, "_begin", begin),
+        _spy_on(Steward, "accept_handover", handover),
+        _spy_on(SchedulerState, "ensure_claim", token),
+        _spy_on(Steward, "_release_slot", release_slot),
+        _spy_on(Leasing, "on_node_lost", node_lost),
+        wrap_attribute(Leasing, "reconcile_jobs", holding),
+        wrap_attribute(Leasing, "_reclaim_job", reclaim),
+        _spy_on(Leasing, "_release_shards", release),
+        _spy_on(ResultRecorder, "handle_report", report),
+        _spy_on(ResultRecorder, "_handle_failure", failed),
+        wrap_attribute(Steward, "_drop_if_ended", elsewhere),
+        _spy_on(Steward, "_start_run", begin),
     ]
 
 
-def _of_bulk(hits: Hits) -> list[Change]:
+def _patch_bulk(hits: Hits) -> list[Patch]:
     def take(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(self: BulkGroup, count: int, node: Any, now: float) -> Any:
             taken = real(self, count, node, now)
@@ -265,9 +265,9 @@ def _of_bulk(hits: Hits) -> list[Change]:
     def take_outcomes(self: BulkGroup, at_ms: int) -> None:
         hits["outcomes of a batch"] += bool(self.outcomes)
 
-    def succeeded(self: Results, sender: Any, success: Any) -> None:
+    def succeeded(self: ResultRecorder, sender: Any, success: Any) -> None:
         hits["succeeded in a bundle"] += len(success.keys)
-        hits["succeeded in a bundle on another node"] += sender != self.table.me
+        hits["succeeded in a bundle on another node"] += sender != self.scheduler.me
 
     def own_report(self: Executor, key: Any) -> None:
         hits["success of a bundle repeated"] += 1
@@ -282,34 +282,34 @@ def _of_bulk(hits: Hits) -> list[Change]:
         hits["left its bundle"] += len(keys or self._bundles[bundle].members)
 
     return [
-        _counted(Results, "succeeded", succeeded),
-        _counted(Executor, "_own_report", own_report),
-        _counted(ModelRunner, "_leave_bundle", leave),
-        _counted(SimNode, "crash", crash),
-        _counted(Executor, "_unbundle", unbundle),
-        around(BulkGroup, "take", take),
-        around(BulkGroup, "give_up", give_up),
-        _counted(BulkGroup, "give_back", give_back),
-        _counted(BulkGroup, "remove", remove),
-        _counted(BulkGroup, "take_outcomes", take_outcomes),
+        _spy_on(ResultRecorder, "handle_bundle_success", succeeded),
+        _spy_on(Executor, "_split_report", own_report),
+        _spy_on(ModelRunner, "_leave_bundle", leave),
+        _spy_on(SimNode, "crash", crash),
+        _spy_on(Executor, "_split_bundle", unbundle),
+        wrap_attribute(BulkGroup, "lease_tasks", take),
+        wrap_attribute(BulkGroup, "requeue_node_tasks", give_up),
+        _spy_on(BulkGroup, "requeue_tasks", give_back),
+        _spy_on(BulkGroup, "remove", remove),
+        _spy_on(BulkGroup, "take_outcomes", take_outcomes),
     ]
 
 
-def _of_others(hits: Hits) -> list[Change]:
+def _patch_others(hits: Hits) -> list[Patch]:
     def refute(self: LocalMember, accused: int, now: float) -> None:
         hits["suspicion refuted"] += 1
 
-    def index_fact(self: Index, batch: Any, parts: list[str], fact: Any) -> None:
+    def index_fact(self: FactIndex, batch: Any, parts: list[str], fact: Any) -> None:
         hits["fact before its task"] += not batch.parts
         if parts[0] == "p":
-            run = batch.task(int(parts[2])).run(parts[3])
+            run = batch.ensure_task(int(parts[2])).ensure_run(parts[3])
             hits["two plans of one run"] += bool(run.plans) and parts[4] not in run.plans
 
     def compact(self: Ledger, over: Any = (), gone: Any = ()) -> None:
         hits["ledger folded"] += 1
         hits["batch archived"] += len(over)
 
-    def adopt(self: Ledger, base: Base, rows: Any = None) -> None:
+    def adopt(self: Ledger, base: Snapshot, rows: Any = None) -> None:
         ahead = any(head > base.heads.get(str(a), 0) for a, head in self.heads.items())
         hits["base taken"] += bool(self.heads)
         hits["base taken by one that was ahead elsewhere"] += ahead
@@ -322,15 +322,15 @@ def _of_others(hits: Hits) -> list[Change]:
         late = item.segment.number <= self._compacted.get(item.segment.opener, 0)
         hits["late update of a folded segment"] += late
 
-    def overtaken(self: Ledger, fact: Kept) -> None:
+    def overtaken(self: Ledger, fact: StoredFact) -> None:
         hits["archived fact put anew"] += (fact.client, fact.clock) in self.unresolved
 
     return [
-        _counted(LocalMember, "_refute", refute),
-        _counted(Index, "_fact", index_fact),
-        _counted(Ledger, "compact", compact),
-        _counted(Ledger, "adopt", adopt),
-        _counted(Ledger, "unarchive", unarchive),
-        _counted(Ledger, "_merge", merge),
-        _counted(Ledger, "_newest_value", overtaken),
+        _spy_on(LocalMember, "_refute_claim", refute),
+        _spy_on(FactIndex, "_add_batch_fact", index_fact),
+        _spy_on(Ledger, "compact", compact),
+        _spy_on(Ledger, "merge_snapshot", adopt),
+        _spy_on(Ledger, "restore_batch", unarchive),
+        _spy_on(Ledger, "_merge_update", merge),
+        _spy_on(Ledger, "_apply_overwrites", overtaken),
     ]

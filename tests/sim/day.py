@@ -11,148 +11,147 @@ from typing import NamedTuple
 
 from collect_node.client.connection import MIN_ROUNDS, TIMEOUT, compute_retry_delay
 from gossip.config import SwimConfig
-from node.core.user_facts import group
-from sharding.slots import LOCAL
+from node.core.user_facts import split_submit
+from sharding.slots import DEFAULT_REGION
 from tests.sim import faults
-from tests.sim.disk import Name
-from tests.sim.model import spec
+from tests.sim.disk import RecordId
+from tests.sim.model import make_spec
 from tests.sim.node import SimNode
-from tests.sim.run import cheap_processes, tune
-from tests.sim.workload import FIRST, Submitted, Workload
+from tests.sim.run import get_forkserver, tune_process
+from tests.sim.workload import FIRST_TENANT, SubmittedTask, Workload
 from tests.sim.world import World
 
 SECONDS = 600
 """Of one seed. Each begins with a new mesh, and has one of the long faults."""
 REQUEST_EVERY, FAULT_EVERY = 4.0, 60.0
-LONG = 120.0
-LOOK = 0.05
-"""Seconds between two looks for an answer."""
+LONG_FAULT_SECONDS = 120.0
+POLL_INTERVAL = 0.05
 
 
-class Direct(Workload):
+class DirectWorkload(Workload):
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._answered: set[Name] = set()
+        self._answered: set[RecordId] = set()
 
-    def forwarded(self, node: SimNode, slot: int) -> SimNode | None:
+    def find_write_target(self, node: SimNode, slot: int) -> SimNode | None:
         """Each of three nodes is a replica, so it writes itself."""
         return node
 
-    def _acknowledged(self, names: list[Name], level: int) -> None:
-        super()._acknowledged(names, level)
+    def _check_acknowledgement(self, names: list[RecordId], level: int) -> None:
+        super()._check_acknowledgement(names, level)
         self._answered.update(names)
 
-    def answered(self, task: Submitted) -> bool:
+    def is_answered(self, task: SubmittedTask) -> bool:
         """Whether its last write has an answer. That may be a refusal, because the disk is full."""
         return task.names[-1] in self._answered
 
 
 class Outcome(NamedTuple):
-    """`found`: the seed, the time, and the state of the nodes when the request began."""
+    """`context`: the seed, the time, and the state of the nodes when the request began."""
 
     answered: bool
     seconds: float
     rounds: int
-    found: str
+    context: str
 
 
 class Request:
     def __init__(self, world: World, key: str) -> None:
         self._world, self._key, self._began = world, key, world.clock.now
-        assert isinstance(world.workload, Direct)
+        assert isinstance(world.workload, DirectWorkload)
         self._workload = world.workload
-        raw = spec(1, sharded=False, secret=False, name=key)
-        (self._group,) = group([raw], tenant=FIRST, key=key, region=LOCAL, slots=world.slots)
-        self._task = Submitted(self._group.ids[0], self._group.slot, self._group.batch, 0, raw, FIRST)
-        world.workload.owners[self._task.id] = FIRST
-        self._found = f"seed {world.seed} at {self._began:.0f} s: {', '.join(map(_state, world.members))}"
+        raw = make_spec(1, sharded=False, secret=False, name=key)
+        (self._group,) = split_submit([raw], tenant=FIRST_TENANT, key=key, region=DEFAULT_REGION, slots=world.slots)
+        self._task = SubmittedTask(self._group.ids[0], self._group.slot, self._group.batch, 0, raw, FIRST_TENANT)
+        world.workload.owners[self._task.id] = FIRST_TENANT
+        self._context = f"seed {world.seed} at {self._began:.0f} s: {', '.join(map(_describe_node, world.members))}"
         self._nodes = world.rng.sample(world.members, len(world.members))
         self._rounds = 0
         self.outcome: Outcome | None = None
-        self._ask(0)
+        self._ask_node(0)
 
-    def _ask(self, place: int) -> None:
+    def _ask_node(self, index: int) -> None:
         clock = self._world.clock
-        self._rounds += place == 0
-        if place < len(self._nodes):
-            self._wait(place, self._nodes[place].life, clock.now + TIMEOUT, sent=False)
+        self._rounds += index == 0
+        if index < len(self._nodes):
+            self._await_answer(index, self._nodes[index].life, clock.now + TIMEOUT, sent=False)
         elif (pause := compute_retry_delay(self._rounds, self._began + TIMEOUT - clock.now)) is not None:
-            clock.after(pause, partial(self._ask, 0))
+            clock.call_later(pause, partial(self._ask_node, 0))
         else:
-            self._end(answered=False)
+            self._record_outcome(answered=False)
 
-    def _wait(self, place: int, life: int, until: float, *, sent: bool) -> None:
+    def _await_answer(self, index: int, life: int, until: float, *, sent: bool) -> None:
         """A frozen node reads the request when it thaws. The connection to a node breaks when it dies."""
-        world, node = self._world, self._nodes[place]
-        takes = not sent and _state(node) == "up"
-        refuses = self._workload.answered(self._task) if sent else _state(node) not in ("up", "frozen")
-        if self._task.acked or (takes and world.workload.entry(node, self._task)):
-            self._end(answered=True)
+        world, node = self._world, self._nodes[index]
+        takes = not sent and _describe_node(node) == "up"
+        refuses = self._workload.is_answered(self._task) if sent else _describe_node(node) not in ("up", "frozen")
+        if self._task.acked or (takes and world.workload.find_entry(node, self._task)):
+            self._record_outcome(answered=True)
         elif refuses or node.life != life or world.clock.now >= until:
-            self._ask(place + 1)
+            self._ask_node(index + 1)
         else:
             if takes:
-                world.workload._send(self._group, self._key, [self._task], node)
-            world.clock.after(LOOK, partial(self._wait, place, life, until, sent=sent or takes))
+                world.workload._send_submission(self._group, self._key, [self._task], node)
+            world.clock.call_later(POLL_INTERVAL, partial(self._await_answer, index, life, until, sent=sent or takes))
 
-    def _end(self, *, answered: bool) -> None:
-        self.outcome = Outcome(answered, self._world.clock.now - self._began, self._rounds, self._found)
+    def _record_outcome(self, *, answered: bool) -> None:
+        self.outcome = Outcome(answered, self._world.clock.now - self._began, self._rounds, self._context)
 
 
-def _state(node: SimNode) -> str:
-    if not node.up or node.left:
+def _describe_node(node: SimNode) -> str:
+    if not node.up or node.has_left:
         return "down"
     return "frozen" if node.frozen else "disk full" if node.stalled else "up"
 
 
-def rolling_restart(world: World) -> None:
+def restart_in_turn(world: World) -> None:
     def restart(node: SimNode) -> None:
-        if _state(node) == "up":
-            world.troubles.restart(node, 10.0)
+        if _describe_node(node) == "up":
+            world.injector.restart_node(node, 10.0)
 
     for turn, node in enumerate(world.members):
-        world.clock.after(20.0 * turn, partial(restart, node))
+        world.clock.call_later(20.0 * turn, partial(restart, node))
 
 
-def lost_node(world: World) -> None:
-    """It comes back with an empty disk."""
+def lose_node(world: World) -> None:
+    """Crash a node, which comes back with an empty disk."""
     node = world.rng.choice(world.members)
     if node.up:
-        world.troubles._down(node, LONG)
-        world.troubles.lost(node.disk.wipe())
+        world.injector._take_down(node, LONG_FAULT_SECONDS)
+        world.injector.record_loss(node.disk.wipe())
 
 
-def long_cut(world: World) -> None:
+def isolate_for_long(world: World) -> None:
     """The end of a short cut heals it too."""
-    world.troubles.isolate(LONG)
+    world.injector.isolate_node(LONG_FAULT_SECONDS)
 
 
-def play(seed: int) -> tuple[int, list[Outcome]]:
+def simulate_seed(seed: int) -> tuple[int, list[Outcome]]:
     """The number of short faults, and what became of each request."""
     world = World(seed, nodes=3, seconds=SECONDS, faults=(), gossip=SwimConfig.lan(), counted=False)
-    world.workload, world.troubles.enabled = Direct(world), list(faults.ACTIONS)
-    world._begin()
+    world.workload, world.injector.enabled = DirectWorkload(world), list(faults.ACTIONS)
+    world._start_nodes()
     for _ in range(int(SECONDS / FAULT_EVERY)):
-        world.clock.after(world.rng.uniform(0, SECONDS), world.troubles.strike)
-    long_fault = (rolling_restart, lost_node, long_cut)[seed % 3]
-    world.clock.after(world.rng.uniform(0, SECONDS - LONG), partial(long_fault, world))
+        world.clock.call_later(world.rng.uniform(0, SECONDS), world.injector.inject_random)
+    long_fault = (restart_in_turn, lose_node, isolate_for_long)[seed % 3]
+    world.clock.call_later(world.rng.uniform(0, SECONDS - LONG_FAULT_SECONDS), partial(long_fault, world))
     requests = []
     for number in range(int(SECONDS / REQUEST_EVERY)):
         requests.append(Request(world, f"request-{number}"))
         world.clock.run_for(REQUEST_EVERY)
-    while len(outcomes := [one.outcome for one in requests if one.outcome]) < len(requests):
+    while len(outcomes := [request.outcome for request in requests if request.outcome]) < len(requests):
         world.clock.run_for(1.0)
     return sum(world.hits[name] for name in faults.ACTIONS), outcomes
 
 
 def main(hours: int) -> int:
-    with cheap_processes().Pool(initializer=tune, maxtasksperchild=10) as pool:
-        played = pool.map(play, range(1, hours * 3600 // SECONDS + 1), chunksize=1)
-    outcomes = [one for _, some in played for one in some]
-    for one in outcomes:
-        if one.rounds > MIN_ROUNDS or not one.answered:
-            print(f"{one.found}; {'answered' if one.answered else 'GIVEN UP'} after {one.seconds:.1f} s")
-    times = [one.seconds for one in outcomes if one.answered]
+    with get_forkserver().Pool(initializer=tune_process, maxtasksperchild=10) as pool:
+        played = pool.map(simulate_seed, range(1, hours * 3600 // SECONDS + 1), chunksize=1)
+    outcomes = [outcome for _, seed_outcomes in played for outcome in seed_outcomes]
+    for outcome in outcomes:
+        if outcome.rounds > MIN_ROUNDS or not outcome.answered:
+            print(f"{outcome.context}; {'answered' if outcome.answered else 'GIVEN UP'} after {outcome.seconds:.1f} s")
+    times = [outcome.seconds for outcome in outcomes if outcome.answered]
     print(f"{sum(count for count, _ in played):,} short faults and {len(played)} long ones")
     for limit in (1, 5, 10):
         print(f"within {limit} s: {sum(time <= limit for time in times) / len(outcomes):.3%}")

@@ -1,8 +1,8 @@
-"""A simulated disk: the records of the production log, in memory, with all that can happen to them.
+"""A simulated disk: the records of the production log in memory, with injectable faults.
 
-What was not synced is lost at a crash, but for a prefix of its bytes that chance lets through, so the last record may
-be torn. A full disk refuses each write and a slow one takes long. `snapshot` and `restore` are a backup and its
-return; `wipe` is a new disk. Start-up reads the bytes with the scanner that ships.
+A crash loses unsynced bytes except for a random prefix, so the last record may be torn. A full disk refuses writes and
+a slow one delays them. `snapshot` and `restore` model a backup; `wipe` models a new disk. Startup reads the bytes with
+the production scanner.
 """
 
 import random
@@ -13,23 +13,23 @@ from typing import cast
 
 from state.envelope import Writer
 from state.storage import log
-from state.storage.archive import Row
+from state.storage.archive import ArchiveRow
 
-Name = tuple[int, str, int]
+RecordId = tuple[int, str, int]
 Item = tuple[int, str, int, bytes]
 
 _NUMBER = 1
 
 
 @dataclass
-class Content:
+class DiskContent:
     """What the disk holds: framed records with their names, the bytes behind them, and the node's small files."""
 
-    records: list[tuple[Name, bytes]] = field(default_factory=list)
+    records: list[tuple[RecordId, bytes]] = field(default_factory=list)
     tail: bytes = b""
     bases: dict[int, bytes] = field(default_factory=dict)
-    rows: dict[tuple[int, str], Row] = field(default_factory=dict)
-    folded: set[Name] = field(default_factory=set)
+    rows: dict[tuple[int, str], ArchiveRow] = field(default_factory=dict)
+    folded: set[RecordId] = field(default_factory=set)
     """Names of the records that the bases and rows stand for."""
     floors: dict[tuple[int, str], int] = field(default_factory=dict)
     """The last of them by slot and author"""
@@ -38,17 +38,17 @@ class Content:
     promises: list[bytes] = field(default_factory=list)
     """Of the node as a voter; each is written ahead of its answer, so a crash takes none that was told."""
 
-    def copy(self) -> "Content":
-        return Content(
+    def copy(self) -> "DiskContent":
+        return DiskContent(
             list(self.records), self.tail, dict(self.bases), dict(self.rows), set(self.folded), dict(self.floors),
             self.boot, list(self.contacts), list(self.promises),
         )  # fmt: skip
 
-    def names(self) -> set[Name]:
+    def list_record_ids(self) -> set[RecordId]:
         return {name for name, _ in self.records} | self.folded
 
 
-class _InMemory:
+class _InMemoryPath:
     """The one thing that the scanner asks of a path."""
 
     def __init__(self, data: bytes) -> None:
@@ -63,9 +63,9 @@ class SimDisk:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
-        self.content = Content()
+        self.content = DiskContent()
         self.pending: list[Item] = []
-        self.by_name: dict[Name, bytes] = {}
+        self.by_name: dict[RecordId, bytes] = {}
         self.delay = (0.001, 0.02)
         self.full = False
         self.lost = self.torn = 0
@@ -73,7 +73,7 @@ class SimDisk:
         """How often something else took its place"""
 
     @property
-    def synced(self) -> dict[Name, bytes]:
+    def synced(self) -> dict[RecordId, bytes]:
         return self.by_name
 
     def write(self, items: list[Item]) -> None:
@@ -84,12 +84,12 @@ class SimDisk:
         done, self.pending = self.pending[:count], self.pending[count:]
         for slot, author, seq, data in done:
             name = (slot, author, seq)
-            self.content.records.append((name, log.frame(data)))
+            self.content.records.append((name, log.frame_record(data)))
             self.by_name[name] = data
 
     def crash(self) -> None:
         """Power is gone: a prefix of the bytes that were not synced has reached the disk all the same."""
-        frames = [log.frame(item[3]) for item in self.pending]
+        frames = [log.frame_record(item[3]) for item in self.pending]
         left = self.rng.randint(0, sum(map(len, frames)))
         whole = 0
         while whole < len(frames) and len(frames[whole]) <= left:
@@ -107,11 +107,11 @@ class SimDisk:
 
     def read(self) -> list[bytes]:
         """What a start finds, by the rules of `state.storage.log`: an interrupted write is cut off."""
-        header = log.header(log.VERSION, _NUMBER)
+        header = log.encode_header(log.VERSION, _NUMBER)
         data = header + b"".join(frame for _, frame in self.content.records) + self.content.tail
-        scan = log._Scan(_NUMBER, cast("Path", _InMemory(data)))
-        payloads = [payload for _, _, payload in scan.records()]
-        assert scan.complete() or (scan.torn() and log.Log._nothing_intact_after(scan)), (
+        scan = log._FileScanner(_NUMBER, cast("Path", _InMemoryPath(data)))
+        payloads = [payload for _, _, payload in scan.iter_records()]
+        assert scan.is_intact() or (scan.has_torn_tail() and log.Log._is_tail_disposable(scan)), (
             "I11: a torn write looks like damage"
         )
         assert len(payloads) == len(self.content.records), "I11: a start reads what was synced, no more and no less"
@@ -120,7 +120,7 @@ class SimDisk:
         self.by_name = dict.fromkeys(self.content.folded, b"") | dict(zip(names, payloads, strict=True))
         return payloads
 
-    def let_go(self, slot: int, floors: Mapping[Writer, int]) -> None:
+    def drop_folded(self, slot: int, floors: Mapping[Writer, int]) -> None:
         """The records up to the floors are in the base, which is durable."""
         self.content.records = [
             (name, frame)
@@ -135,18 +135,18 @@ class SimDisk:
             for name in names:
                 self.by_name.setdefault(name, b"")
 
-    def snapshot(self) -> Content:
+    def snapshot(self) -> DiskContent:
         return self.content.copy()
 
-    def restore(self, content: Content) -> list[Name]:
+    def restore(self, content: DiskContent) -> list[RecordId]:
         """An older copy takes the disk's place; the names of what is gone with the newer one."""
         before = self.by_name
         self.replaced += 1
         self.content = content.copy()
         self.pending.clear()
-        kept = self.content.names()
+        kept = self.content.list_record_ids()
         self.by_name = {name: data for name, data in before.items() if name in kept}
         return [name for name in before if name not in kept]
 
-    def wipe(self) -> list[Name]:
-        return self.restore(Content())
+    def wipe(self) -> list[RecordId]:
+        return self.restore(DiskContent())

@@ -1,8 +1,8 @@
-"""How fast and how quiet membership is: the figures, taken from the machine that ships.
+"""Measure the speed and the traffic of the production membership state machine.
 
-`python -m tests.sim.membership --n 3 10 100 1000 --loss 0 5 25 --seeds 20` prints the table that stands in
-`docs/membership.md`; each value is the median over the seeds, except where the head says otherwise. Runs on
-one core; n = 1000 takes some minutes a seed.
+`python -m tests.sim.membership --n 3 10 100 1000 --loss 0 5 25 --seeds 20` prints the table in `docs/membership.md`.
+Each value is the median over the seeds, unless its heading says otherwise. It runs on one core; n = 1000 takes some
+minutes per seed.
 """
 
 import argparse
@@ -20,12 +20,12 @@ import msgspec
 from gossip.config import SwimConfig
 from gossip.effects import SetMeta
 from gossip.identity import NodeId
-from gossip.member import State
-from tests.sim.membership import Mesh, Seen
+from gossip.member import MemberState
+from tests.sim.membership import GossipMesh, ObservedChange
 from tests.sim.network import Link
 
 PROFILES = {"lan": SwimConfig.lan, "wan": SwimConfig.wan, "local": SwimConfig.local}
-WORK = 6000.0
+IDLE_NODE_SECONDS = 6000.0
 """Node-seconds of idling in one seed; a large mesh needs fewer seconds for as many messages."""
 FROZEN = 60.0
 """Seconds that members freeze and thaw in turn, in probe intervals."""
@@ -56,12 +56,12 @@ class Figures:
     seeds: int = 0
 
 
-def settled(n: int, seed: int, config: SwimConfig, link: Link) -> Mesh:
+def build_settled_mesh(n: int, seed: int, config: SwimConfig, link: Link) -> GossipMesh:
     """n nodes that know each other as if they had for long: no news under way, probes out of step."""
-    mesh = Mesh(seed, config=config, link=link)
+    mesh = GossipMesh(seed, config=config, link=link)
     nodes = [NodeId(f"n{number}") for number in range(n)]
     for node in nodes:
-        mesh.start(node)
+        mesh.start_node(node)
     cores = [mesh.live[node].swim._core for node in nodes]
     for core in cores:
         for other in cores:
@@ -71,11 +71,11 @@ def settled(n: int, seed: int, config: SwimConfig, link: Link) -> Mesh:
     return mesh
 
 
-def idle(mesh: Mesh, figures: Figures) -> None:
+def measure_idle(mesh: GossipMesh, figures: Figures) -> None:
     """After the first push-pull of each node, which all have within its base interval."""
     n = len(mesh.live)
     mesh.clock.run_for(mesh.config.sync_interval)
-    seconds = max(10.0, min(60.0, WORK / n)) * mesh.config.probe_interval
+    seconds = max(10.0, min(60.0, IDLE_NODE_SECONDS / n)) * mesh.config.probe_interval
     before, start = mesh.network.kinds["sent"], len(mesh.buried)
     mesh.clock.run_for(seconds)
     figures.idle.append((mesh.network.kinds["sent"] - before) / n / seconds)
@@ -83,49 +83,49 @@ def idle(mesh: Mesh, figures: Figures) -> None:
     figures.idle_hours += n * seconds / 3600
 
 
-def change(mesh: Mesh, figures: Figures) -> None:
+def measure_change(mesh: GossipMesh, figures: Figures) -> None:
     """A random node changes its meta; who has not heard of it after twenty rounds of gossip counts as never."""
-    for _ in range(_rounds(len(mesh.live))):
+    for _ in range(_count_rounds(len(mesh.live))):
         node = mesh.rng.choice(sorted(mesh.live))
         own = mesh.live[node].swim.members[node]
         start, first = mesh.clock.now, len(mesh.changes)
-        mesh.tell(node, SetMeta(msgspec.structs.replace(own.meta, weight=own.meta.weight + 1)))
+        mesh.send_event(node, SetMeta(msgspec.structs.replace(own.meta, weight=own.meta.weight + 1)))
         mesh.clock.run_for(20 * mesh.config.gossip_interval)
-        seen = [one for one in mesh.changes[first:] if one.changed.member.id == node]
-        weights = {one.observer: one.at - start for one in reversed(seen) if one.observer != node}
+        seen = [observed for observed in mesh.changes[first:] if observed.changed.member.id == node]
+        weights = {observed.observer: observed.at - start for observed in reversed(seen) if observed.observer != node}
         times, others = sorted(weights.values()), len(mesh.live) - 1
         times += [math.inf] * (others - len(times))
         figures.half.append(times[(others - 1) // 2])
         figures.everybody.append(times[others - 1])
 
 
-def crash(mesh: Mesh, figures: Figures) -> None:
+def measure_crash(mesh: GossipMesh, figures: Figures) -> None:
     """Random nodes stop without a word, one after another; each comes back when all know."""
-    for _ in range(_rounds(len(mesh.live))):
+    for _ in range(_count_rounds(len(mesh.live))):
         node = mesh.rng.choice(sorted(mesh.live))
         start, first = mesh.clock.now, len(mesh.changes)
-        contacts = mesh.crash(node)
-        _run_while(mesh, lambda: not _all_bury(mesh, node), limit=120, step=0.1)  # noqa: B023  (called at once)
-        seen = [one for one in mesh.changes[first:] if one.changed.member.id == node]
-        deaths = seen_at(seen, State.DEAD)
-        if suspected := seen_at(seen, State.SUSPECT):
+        contacts = mesh.crash_node(node)
+        _run_while(mesh, lambda: not _is_dead_to_all(mesh, node), limit=120, step=0.1)  # noqa: B023  (called at once)
+        seen = [observed for observed in mesh.changes[first:] if observed.changed.member.id == node]
+        deaths = list_change_times(seen, MemberState.DEAD)
+        if suspected := list_change_times(seen, MemberState.SUSPECT):
             figures.suspected.append(min(suspected) - start)
         if deaths:
             figures.dead.append(min(deaths) - start)
             figures.known.append(max(deaths) - start)
-        mesh.start(node, contacts=contacts)
+        mesh.start_node(node, contacts=contacts)
         mesh.clock.run_for(10 * mesh.config.probe_interval)
 
 
-def _all_bury(mesh: Mesh, node: NodeId) -> bool:
+def _is_dead_to_all(mesh: GossipMesh, node: NodeId) -> bool:
     for observer in mesh.live:
-        belief = mesh.member(observer, node)
-        if belief is None or belief.state is not State.DEAD:
+        belief = mesh.get_member(observer, node)
+        if belief is None or belief.state is not MemberState.DEAD:
             return False
     return True
 
 
-def frozen(mesh: Mesh, figures: Figures) -> None:
+def measure_freezes(mesh: GossipMesh, figures: Figures) -> None:
     """Some members stand still and run in turn; every death that anybody tells of is a false one.
 
     A suspicion lasts at least 4 s up to ten members, 8 s at a hundred: only there is standing still for 8 s
@@ -134,32 +134,32 @@ def frozen(mesh: Mesh, figures: Figures) -> None:
     n = len(mesh.live)
     seconds = FROZEN if n <= 100 else FROZEN / 2
     few = min(16, max(1, n // 6))
-    figures.stalled.append(_stand_still(mesh, few, still=2.0, running=0.5, seconds=seconds))
+    figures.stalled.append(_freeze_in_turn(mesh, few, still=2.0, running=0.5, seconds=seconds))
     if n >= 100:
-        figures.stopped.append(_stand_still(mesh, few, still=8.0, running=1.0, seconds=seconds))
+        figures.stopped.append(_freeze_in_turn(mesh, few, still=8.0, running=1.0, seconds=seconds))
 
 
-def _stand_still(mesh: Mesh, count: int, *, still: float, running: float, seconds: float) -> int:
+def _freeze_in_turn(mesh: GossipMesh, count: int, *, still: float, running: float, seconds: float) -> int:
     interval, first = mesh.config.probe_interval, len(mesh.changes)
     chosen = mesh.rng.sample(sorted(mesh.live), count)
     end = mesh.clock.now + seconds * interval
 
     def stop(node: NodeId) -> None:
-        mesh.freeze(node)
-        mesh.clock.after(still * interval, lambda: go_on(node))
+        mesh.freeze_node(node)
+        mesh.clock.call_later(still * interval, lambda: go_on(node))
 
     def go_on(node: NodeId) -> None:
-        mesh.thaw(node)
+        mesh.thaw_node(node)
         if mesh.clock.now < end:
-            mesh.clock.after(running * interval, lambda: stop(node))
+            mesh.clock.call_later(running * interval, lambda: stop(node))
 
     for node in chosen:
-        mesh.clock.after(mesh.rng.random() * (still + running) * interval, partial(stop, node))
+        mesh.clock.call_later(mesh.rng.random() * (still + running) * interval, partial(stop, node))
     mesh.clock.run_for((seconds + 2 * (still + running)) * interval)
-    return len(seen_at(mesh.changes[first:], State.DEAD))
+    return len(list_change_times(mesh.changes[first:], MemberState.DEAD))
 
 
-def heal(mesh: Mesh, figures: Figures) -> None:
+def measure_healing(mesh: GossipMesh, figures: Figures) -> None:
     """Two halves (of a thousand: twenty and the rest) are cut until each has buried the other, and joined."""
     n, config = len(mesh.live), mesh.config
     nodes = sorted(mesh.live)
@@ -169,39 +169,41 @@ def heal(mesh: Mesh, figures: Figures) -> None:
     mesh.network.split(*sides)
     both = [(len(few), set(few)), (n - len(few), set(nodes) - set(few))]
 
-    def apart() -> bool:
-        return all(mesh.live[node].swim._core.table.live == size for size, side in both for node in side)
+    def is_split() -> bool:
+        return all(mesh.live[node].swim._core.table.live_count == size for size, side in both for node in side)
 
-    _run_while(mesh, lambda: not apart(), limit=HEAL_LIMIT, step=1.0)
+    _run_while(mesh, lambda: not is_split(), limit=HEAL_LIMIT, step=1.0)
     mesh.clock.run_for(10 * config.probe_interval)
     mesh.network.heal()
-    figures.healed.append(_run_while(mesh, lambda: not _whole(mesh), limit=HEAL_LIMIT, step=0.25))
+    figures.healed.append(_run_while(mesh, lambda: not _is_healed(mesh), limit=HEAL_LIMIT, step=0.25))
 
 
-def _whole(mesh: Mesh) -> bool:
+def _is_healed(mesh: GossipMesh) -> bool:
     """Nobody holds anybody for dead. Under loss somebody is suspected at almost any time; that ends in a refutation."""
     n = len(mesh.live)
-    return all(one.swim._core.table.live == n for one in mesh.live.values())
+    return all(station.swim._core.table.live_count == n for station in mesh.live.values())
 
 
-def _run_while(mesh: Mesh, condition: Callable[[], bool], *, limit: float, step: float) -> float:
+def _run_while(mesh: GossipMesh, condition: Callable[[], bool], *, limit: float, step: float) -> float:
     interval = mesh.config.probe_interval
     return mesh.clock.run_while(condition, limit=limit * interval, step=step * interval)
 
 
-def _rounds(n: int) -> int:
+def _count_rounds(n: int) -> int:
     return 5 if n <= 100 else 2
 
 
-def seen_at(seen: list[Seen], state: State) -> list[float]:
-    return [one.at for one in seen if one.changed.member.state is state]
+def list_change_times(seen: list[ObservedChange], state: MemberState) -> list[float]:
+    return [observed.at for observed in seen if observed.changed.member.state is state]
 
 
 GROUPS: tuple[tuple[str, ...], ...] = (("idle", "change", "crash"), ("frozen",), ("heal",))
-MEASURES = dict(zip(PARTS, (idle, change, crash, frozen, heal), strict=True))
+MEASURES = dict(
+    zip(PARTS, (measure_idle, measure_change, measure_crash, measure_freezes, measure_healing), strict=True)
+)
 
 
-def measure(
+def measure_figures(
     n: int,
     loss: float,
     seeds: range,
@@ -220,7 +222,7 @@ def measure(
             wanted = [part for part in group if part in parts and not (group == ("frozen",) and loss)]
             if not wanted:
                 continue
-            mesh = settled(n, seed, PROFILES[profile](), Link(loss=loss / 100))
+            mesh = build_settled_mesh(n, seed, PROFILES[profile](), Link(loss=loss / 100))
             for part in wanted:
                 MEASURES[part](mesh, figures)
             figures.handled += mesh.network.kinds["delivered"]
@@ -229,21 +231,22 @@ def measure(
     return figures
 
 
-def row(n: int, loss: float, figures: Figures) -> str:
-    def middle(values: list[float]) -> str:
+def format_row(n: int, loss: float, figures: Figures) -> str:
+    def format_median(values: list[float]) -> str:
         return f"{median(values):.2f}" if values else "-"
 
-    def both(values: list[float]) -> str:
-        return f"{middle(values)} ({max(values):.1f})" if values else "-"
+    def format_median_and_max(values: list[float]) -> str:
+        return f"{format_median(values)} ({max(values):.1f})" if values else "-"
 
     rate = figures.false_deaths / figures.idle_hours if figures.idle_hours else math.nan
     cost = figures.seconds / max(1, figures.handled) * 1e6
-    still = [f"{sum(one) / len(one):.2f}" if one else "-" for one in (figures.stalled, figures.stopped)]
+    still = [f"{sum(deaths) / len(deaths):.2f}" if deaths else "-" for deaths in (figures.stalled, figures.stopped)]
     return (
-        f"| {n} | {loss:g} % | {figures.seeds} | {middle(figures.idle)} "
-        f"| {middle(figures.half)} / {middle(figures.everybody)} "
-        f"| {both(figures.suspected)} | {both(figures.dead)} | {both(figures.known)} "
-        f"| {rate:.2f} | {still[0]} / {still[1]} | {both(figures.healed)} | {cost:.0f} |"
+        f"| {n} | {loss:g} % | {figures.seeds} | {format_median(figures.idle)} "
+        f"| {format_median(figures.half)} / {format_median(figures.everybody)} "
+        f"| {format_median_and_max(figures.suspected)} | {format_median_and_max(figures.dead)} | "
+        f"{format_median_and_max(figures.known)} "
+        f"| {rate:.2f} | {still[0]} / {still[1]} | {format_median_and_max(figures.healed)} | {cost:.0f} |"
     )
 
 
@@ -269,9 +272,9 @@ def main() -> None:
         for loss in options.loss:
             figures = Figures()
             for seed in range(options.seeds):
-                measure(n, loss, range(seed, seed + 1), options.profile, tuple(options.parts), figures)
+                measure_figures(n, loss, range(seed, seed + 1), options.profile, tuple(options.parts), figures)
                 gc.collect()
                 if figures.seconds > options.budget:
                     break
-            print(row(n, loss, figures))
+            print(format_row(n, loss, figures))
             sys.stdout.flush()

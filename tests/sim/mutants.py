@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.sim import mutants_execution, mutants_gossip, mutants_state
-from tests.sim.patching import Change
+from tests.sim.patching import Patch
 
 
 class Mutant(NamedTuple):
@@ -15,7 +15,7 @@ class Mutant(NamedTuple):
 
     name: str
     description: str
-    change: Callable[[], list[Change]]
+    change: Callable[[], list[Patch]]
 
 
 CATALOGUE = {

@@ -7,15 +7,15 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import ordering
-from gossip.member import State
+from gossip.member import MemberState
 from node.core import user_facts
-from node.core.protocol.jobs import Counts
+from node.core.protocol.jobs import JobCounts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.results import Results
+from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.steward import Steward
 from node.core.scheduling.task import LiveTask
@@ -23,15 +23,15 @@ from node.execution import job as failures
 from node.services.tasks.listing import SlotSearch
 from sharding import ownership
 from sharding.ownership import Ownership, Token
-from sharding.slots import group_digest
+from sharding.slots import hash_submit_group
 from state import facts
-from tests.sim.model import ModelSink, Place
-from tests.sim.patching import Change, around
+from tests.sim.model import ModelSink, ShardKey
+from tests.sim.patching import Patch, wrap_attribute
 
-MUTANTS: dict[str, Callable[[], list[Change]]] = {}
+MUTANTS: dict[str, Callable[[], list[Patch]]] = {}
 
 
-def planted(change: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
+def planted(change: Callable[[], list[Patch]]) -> Callable[[], list[Patch]]:
     MUTANTS[change.__name__.replace("_", "-")] = change
     return change
 
@@ -40,52 +40,57 @@ def planted(change: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
 
 
 @planted
-def no_takeover_delay() -> list[Change]:
+def no_takeover_delay() -> list[Patch]:
     """The slots of a dead steward are taken over without a delay."""
-    return [(Ownership, "_recently_dead", lambda self, holder, boot, now: False)]
+    return [(Ownership, "_is_recently_dead", lambda self, holder, boot, now: False)]
 
 
 @planted
-def suspects_lose_their_slots() -> list[Change]:
+def suspects_lose_their_slots() -> list[Patch]:
     """A node loses its slots as soon as it is suspected."""
-    return [(ownership, "_alive", lambda member: member.state is State.ALIVE)]
+    return [(ownership, "_is_live", lambda member: member.state is MemberState.ALIVE)]
 
 
 @planted
-def epoch_is_not_raised() -> list[Change]:
+def epoch_is_not_raised() -> list[Patch]:
     """A new claim reuses the epoch of the claim that it replaces."""
     return [(table, "next_token", lambda claim, me, boot: (max(1, claim[0]), me, boot))]
 
 
 @planted
-def leases_under_a_replaced_claim() -> list[Change]:
+def leases_under_a_replaced_claim() -> list[Patch]:
     """A steward whose claim was replaced keeps leasing under it once the newer steward is gone."""
-    return [(table.SchedulerState, "overtaken", lambda self, slot: False)]
+    return [(table.SchedulerState, "is_claim_superseded", lambda self, slot: False)]
 
 
 @planted
-def handover_keeps_the_epoch() -> list[Change]:
+def handover_keeps_the_epoch() -> list[Patch]:
     """After a handover, the new steward claims the slot with the old steward's epoch."""
 
     def handover(self: Steward, slots: Any) -> None:
         for slot in slots:
-            if slot not in self.table.mine and self.table.me in self.table.ownership.placement.owners(slot):
-                claim = self.table.replicator.ledger(slot).claim()
-                self.table.mine[slot] = (claim[0], self.table.me, self.table.boot)
-                self.table.write(slot, None, facts.key_of("e", self.table.writer), facts.StewardClaim(claim[0]))
+            if (
+                slot not in self.scheduler.owned_slots
+                and self.scheduler.me in self.scheduler.ownership.placement.get_replicas(slot)
+            ):
+                claim = self.scheduler.replicator.ensure_ledger(slot).get_claim()
+                self.scheduler.owned_slots[slot] = (claim[0], self.scheduler.me, self.scheduler.boot)
+                self.scheduler.queue_fact(
+                    slot, None, facts.make_key("e", self.scheduler.writer), facts.StewardClaim(claim[0])
+                )
                 self._adopt_slot(slot)
 
-    return [(Steward, "handover", handover)]
+    return [(Steward, "accept_handover", handover)]
 
 
 @planted
-def slots_never_go_home() -> list[Change]:
+def slots_never_go_home() -> list[Patch]:
     """A replica that returns does not get its slots back."""
-    return [(handing, "returned", lambda table: [])]
+    return [(handing, "offer_to_preferred", lambda table: [])]
 
 
 @planted
-def adopted_once_for_ever() -> list[Change]:
+def adopted_once_for_ever() -> list[Patch]:
     """A steward that regains a slot does not adopt its tasks again."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -96,40 +101,40 @@ def adopted_once_for_ever() -> list[Change]:
 
         return release
 
-    return [around(Steward, "_release_slot", wrap)]
+    return [wrap_attribute(Steward, "_release_slot", wrap)]
 
 
 @planted
-def runs_before_the_task_is_saved() -> list[Change]:
+def runs_before_the_task_is_saved() -> list[Patch]:
     """A task is leased as soon as it is known, even if it is not on disk yet."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def changed(self: Steward, slot: int, changes: Any, author: Any) -> None:
             real(self, slot, changes, author)
-            self.table.unsaved.clear()
+            self.scheduler.unsaved.clear()
 
         return changed
 
-    return [around(Steward, "changed", wrap)]
+    return [wrap_attribute(Steward, "on_facts_changed", wrap)]
 
 
 # ---- leases
 
 
 @planted
-def leases_outlive_their_node() -> list[Change]:
+def leases_outlive_their_node() -> list[Patch]:
     """Shards that were leased to a dead node are not leased again."""
-    return [(Leasing, "node_lost", lambda self, node: None)]
+    return [(Leasing, "on_node_lost", lambda self, node: None)]
 
 
 @planted
-def lost_leases_stay_lost() -> list[Change]:
+def lost_leases_stay_lost() -> list[Patch]:
     """A lease that never reached its executor is not granted again."""
-    return [(Leasing, "holding", lambda self, node, keys: None)]
+    return [(Leasing, "reconcile_jobs", lambda self, node, keys: None)]
 
 
 @planted
-def any_token_is_taken() -> list[Change]:
+def any_token_is_taken() -> list[Patch]:
     """An executor accepts the token and the owner of an older lease."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -142,25 +147,25 @@ def any_token_is_taken() -> list[Change]:
 
         return lease
 
-    return [around(Executor, "lease", wrap)]
+    return [wrap_attribute(Executor, "accept_jobs", wrap)]
 
 
 @planted
-def final_reports_are_said_once() -> list[Change]:
+def final_reports_are_said_once() -> list[Patch]:
     """An unacknowledged final report is not sent again."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def tick(self: Executor, now: float) -> None:
-            self._next_repeat = now + 1.0
+            self._next_resend_at = now + 1.0
             real(self, now)
 
         return tick
 
-    return [around(Executor, "tick", wrap)]
+    return [wrap_attribute(Executor, "tick", wrap)]
 
 
 @planted
-def bulk_leases_vanish_with_their_node() -> list[Change]:
+def bulk_leases_vanish_with_their_node() -> list[Patch]:
     """Small tasks that were leased to a dead node are dropped."""
 
     def give_up(self: BulkGroup, node: Any) -> int:
@@ -169,11 +174,11 @@ def bulk_leases_vanish_with_their_node() -> list[Change]:
             del self.leased[index]
         return len(lost)
 
-    return [(BulkGroup, "give_up", give_up)]
+    return [(BulkGroup, "requeue_node_tasks", give_up)]
 
 
 @planted
-def members_leave_a_bundle_without_a_lease() -> list[Change]:
+def members_leave_a_bundle_without_a_lease() -> list[Patch]:
     """An executor forgets the jobs that leave a bundle to run on their own."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -184,32 +189,32 @@ def members_leave_a_bundle_without_a_lease() -> list[Change]:
 
         return unbundle
 
-    return [around(Executor, "_unbundle", wrap)]
+    return [wrap_attribute(Executor, "_split_bundle", wrap)]
 
 
 @planted
-def a_dissolved_bundle_has_succeeded() -> list[Change]:
+def a_dissolved_bundle_has_succeeded() -> list[Patch]:
     """Tasks that leave a bundle count as succeeded."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def report_bundle(self: Executor, report: Any, now: float) -> Any:
             if report.last and not report.done:
-                report.done.append((Counts(), list(report.bundle.specs)))
+                report.done.append((JobCounts(), list(report.bundle.specs)))
             return real(self, report, now)
 
         return report_bundle
 
-    return [around(Executor, "report_bundle", wrap)]
+    return [wrap_attribute(Executor, "handle_bundle_report", wrap)]
 
 
 @planted
-def members_of_a_bundle_start_twice() -> list[Change]:
+def members_of_a_bundle_start_twice() -> list[Patch]:
     """If a member of a bundle is leased again or revoked, the executor does not find it."""
-    return [(Executor, "_held", lambda self, key: self._leases.get(key))]
+    return [(Executor, "_find_lease", lambda self, key: self._leases.get(key))]
 
 
 @planted
-def pause_lets_run() -> list[Change]:
+def pause_lets_run() -> list[Patch]:
     """A pause holds back new leases, but lets running shards continue."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -219,11 +224,11 @@ def pause_lets_run() -> list[Change]:
 
         return queue
 
-    return [around(Steward, "_queue", wrap)]
+    return [wrap_attribute(Steward, "_queue_task", wrap)]
 
 
 @planted
-def cancel_lets_run() -> list[Change]:
+def cancel_lets_run() -> list[Patch]:
     """A cancel ends the run in the ledger, but does not stop its executors."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -233,47 +238,47 @@ def cancel_lets_run() -> list[Change]:
 
         return revoke
 
-    return [around(Leasing, "revoke", wrap)]
+    return [wrap_attribute(Leasing, "revoke_leases", wrap)]
 
 
 # ---- runs
 
 
 @planted
-def leases_before_the_plan_is_durable() -> list[Change]:
+def leases_before_the_plan_is_durable() -> list[Patch]:
     """Shards are leased before their plan is on disk."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def planned(self: Results, work: Any, run: LiveRun, report: Any) -> None:
+        def planned(self: ResultRecorder, work: Any, run: LiveRun, report: Any) -> None:
             real(self, work, run, report)
             if run.phase == "wait":
-                made = [facts.PlannedShard(p.key, p.start, p.end) for p in report.plans]
-                run.adopt_plan(made)
-                run.advance()
-                self.table.backlog.push(work)
+                shards = [facts.PlannedShard(p.key, p.start, p.end) for p in report.plans]
+                run.adopt_plan(shards)
+                run.advance_phase()
+                self.scheduler.backlog.push(work)
 
         return planned
 
-    return [around(Results, "_planned_run", wrap)]
+    return [wrap_attribute(ResultRecorder, "_store_plan", wrap)]
 
 
 @planted
-def attempts_are_not_counted() -> list[Change]:
+def attempts_are_not_counted() -> list[Patch]:
     """A failed shard is retried as if it were the first attempt."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def failed(self: Results, work: Any, run: Any, shard: LiveShard, report: Any) -> None:
+        def failed(self: ResultRecorder, work: Any, run: Any, shard: LiveShard, report: Any) -> None:
             attempt = shard.attempt
             real(self, work, run, shard, report)
             shard.attempt = attempt
 
         return failed
 
-    return [around(Results, "_failed", wrap)]
+    return [wrap_attribute(ResultRecorder, "_handle_failure", wrap)]
 
 
 @planted
-def outcomes_of_a_last_portion_are_dropped() -> list[Change]:
+def outcomes_of_a_last_portion_are_dropped() -> list[Patch]:
     """The last outcomes of a batch are not written once all its tasks are done."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -282,16 +287,16 @@ def outcomes_of_a_last_portion_are_dropped() -> list[Change]:
 
         return take
 
-    return [around(BulkGroup, "take_outcomes", wrap)]
+    return [wrap_attribute(BulkGroup, "take_outcomes", wrap)]
 
 
 @planted
-def finished_tasks_are_adopted() -> list[Change]:
+def finished_tasks_are_adopted() -> list[Patch]:
     """A steward that takes over a slot runs its finished small tasks again."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def adopt(self: Steward, slot: int, name: str) -> None:
-            entry = self.table.replicator.ledger(slot).batches[name]
+            entry = self.scheduler.replicator.ensure_ledger(slot).batches[name]
             done, entry.done = entry.done, type(entry.done)()
             try:
                 real(self, slot, name)
@@ -300,11 +305,11 @@ def finished_tasks_are_adopted() -> list[Change]:
 
         return adopt
 
-    return [around(Steward, "_adopt_batch", wrap)]
+    return [wrap_attribute(Steward, "_adopt_batch", wrap)]
 
 
 @planted
-def checkpoints_are_forgotten() -> list[Change]:
+def checkpoints_are_forgotten() -> list[Patch]:
     """A shard that is leased again starts from the beginning."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -314,17 +319,17 @@ def checkpoints_are_forgotten() -> list[Change]:
 
         return release
 
-    return [around(LiveShard, "release", wrap)]
+    return [wrap_attribute(LiveShard, "release", wrap)]
 
 
 @planted
-def cursor_moves_in_the_run() -> list[Change]:
+def cursor_moves_in_the_run() -> list[Patch]:
     """The cursor moves with each fact of a run, instead of once when the run succeeds."""
-    return [_cursor_in(("running", "failed", "succeeded", "partial"))]
+    return [_move_cursor_in(("running", "failed", "succeeded", "partial"))]
 
 
 @planted
-def cursor_at_the_end_of_the_plan() -> list[Change]:
+def cursor_at_the_end_of_the_plan() -> list[Patch]:
     """The cursor is set to the end of the plan, which is past the highest value that was read."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -335,30 +340,30 @@ def cursor_at_the_end_of_the_plan() -> list[Change]:
 
         return fact
 
-    return [around(LiveRun, "fact", wrap)]
+    return [wrap_attribute(LiveRun, "to_fact", wrap)]
 
 
-def _cursor_in(states: tuple[str, ...]) -> Change:
+def _move_cursor_in(states: tuple[str, ...]) -> Patch:
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def fact(self: LiveRun, state: str, **fields: Any) -> Any:
             if state in states and self.effective.spec.incremental is not None:
                 for shard in self.shards.values():
-                    fields["cursor"] = ordering.pick_higher(fields.get("cursor"), shard.high)
+                    fields["cursor"] = ordering.pick_higher(fields.get("cursor"), shard.max_cursor)
             return real(self, state, **fields)
 
         return fact
 
-    return around(LiveRun, "fact", wrap)
+    return wrap_attribute(LiveRun, "to_fact", wrap)
 
 
 # ---- sinks
 
 
 @planted
-def commit_without_comparing() -> list[Change]:
+def commit_without_comparing() -> list[Patch]:
     """A sink accepts every commit without checking its stored position."""
 
-    def commit(self: ModelSink, place: Place, start: int, expected: int, to: int, token: Token) -> bool:
+    def commit(self: ModelSink, place: ShardKey, start: int, expected: int, to: int, token: Token) -> bool:
         self.positions[place] = to
         self.append(place, expected, to)
         return True
@@ -367,45 +372,45 @@ def commit_without_comparing() -> list[Change]:
 
 
 @planted
-def position_without_the_data() -> list[Change]:
+def position_without_the_data() -> list[Patch]:
     """A commit with a stale position advances the sink's position without storing its records."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def commit(self: ModelSink, place: Place, start: int, expected: int, to: int, token: Token) -> bool:
+        def commit(self: ModelSink, place: ShardKey, start: int, expected: int, to: int, token: Token) -> bool:
             if not real(self, place, start, expected, to, token):
                 self.positions[place] = max(self.positions.get(place, start), to)
             return True
 
         return commit
 
-    return [around(ModelSink, "commit", wrap)]
+    return [wrap_attribute(ModelSink, "commit", wrap)]
 
 
 @planted
-def commit_under_a_token_of_its_own() -> list[Change]:
+def commit_under_a_token_of_its_own() -> list[Patch]:
     """An executor commits with the epoch that it would have as a steward, not the epoch of its lease."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def commit(self: ModelSink, place: Place, start: int, expected: int, to: int, token: Token) -> bool:
+        def commit(self: ModelSink, place: ShardKey, start: int, expected: int, to: int, token: Token) -> bool:
             taken: bool = real(self, place, start, expected, to, (token[0] + 1, *token[1:]))
             return taken
 
         return commit
 
-    return [around(ModelSink, "commit", wrap)]
+    return [wrap_attribute(ModelSink, "commit", wrap)]
 
 
 # ---- secrets
 
 
 @planted
-def errors_tell_secrets() -> list[Change]:
+def errors_tell_secrets() -> list[Patch]:
     """A plugin's error text is reported without masking secrets."""
-    return [(failures, "scrub", lambda text, values: text)]
+    return [(failures, "mask_secrets", lambda text, values: text)]
 
 
 @planted
-def each_side_of_a_cut_keeps_its_own_plan() -> list[Change]:
+def each_side_of_a_cut_keeps_its_own_plan() -> list[Patch]:
     """Two stewards that plan the same run do not agree on one plan."""
     return [(ModelSink, "agree", lambda self, run, plan: plan)]
 
@@ -414,19 +419,19 @@ def each_side_of_a_cut_keeps_its_own_plan() -> list[Change]:
 
 
 @planted
-def jobs_of_nobody() -> list[Change]:
+def jobs_of_nobody() -> list[Patch]:
     """All work is leased for the default tenant, whichever tenant owns the task."""
     return [(LiveTask, "tenant", property(lambda self: "default"))]
 
 
 @planted
-def keys_of_all_tenants() -> list[Change]:
+def keys_of_all_tenants() -> list[Patch]:
     """An idempotency key identifies the same request, whichever tenant uses it."""
-    return [(user_facts, "group_digest", lambda tenant, key, number: group_digest("", key, number))]
+    return [(user_facts, "hash_submit_group", lambda tenant, key, number: hash_submit_group("", key, number))]
 
 
 @planted
-def lists_of_all_tenants() -> list[Change]:
+def lists_of_all_tenants() -> list[Patch]:
     """A task list for one tenant contains the tasks of all tenants."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -435,4 +440,4 @@ def lists_of_all_tenants() -> list[Change]:
 
         return matching
 
-    return [around(SlotSearch, "_matching", wrap)]
+    return [wrap_attribute(SlotSearch, "_iter_matching", wrap)]

@@ -8,25 +8,25 @@ from msgspec import structs
 
 from gossip.versions import PROTOCOL
 from node.core.machine import Core
-from node.core.protocol.messages import Stored
+from node.core.protocol.messages import StoredAck
 from node.core.scheduling import pruning
 from state import document, merge
 from state import facts as model
-from state.entries import Batch
-from state.envelope import Writer, writer_boot, writer_node
-from state.index import Index
+from state.entries import TaskGroup
+from state.envelope import Writer, get_writer_boot, get_writer_node
+from state.index import FactIndex
 from state.ledger import Ledger
 from state.replication import antientropy
-from state.replication.messages import Resend, Send, Settled
+from state.replication.messages import Resend, Send, WriteSettled
 from state.replication.replicator import PendingWrite, Replicator
 from state.storage import log
 from tests.sim import node, workload
-from tests.sim.patching import Change, around
+from tests.sim.patching import Patch, wrap_attribute
 
-MUTANTS: dict[str, Callable[[], list[Change]]] = {}
+MUTANTS: dict[str, Callable[[], list[Patch]]] = {}
 
 
-def planted(change: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
+def planted(change: Callable[[], list[Patch]]) -> Callable[[], list[Patch]]:
     MUTANTS[change.__name__.replace("_", "-")] = change
     return change
 
@@ -35,28 +35,28 @@ def planted(change: Callable[[], list[Change]]) -> Callable[[], list[Change]]:
 
 
 @planted
-def acknowledge_before_fsync() -> list[Change]:
+def acknowledge_before_fsync() -> list[Patch]:
     """A write counts as locally durable as soon as it is handed to the log."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def write(self: Replicator, slot: int, facts: Any, now: float, *, disks: int = 2) -> int:
             write_id: int = real(self, slot, facts, now, disks=disks)
-            self._writes[write_id].local = True
+            self._writes[write_id].locally_durable = True
             return write_id
 
         return write
 
-    return [around(Replicator, "write", wrap)]
+    return [wrap_attribute(Replicator, "write", wrap)]
 
 
 @planted
-def acknowledge_before_replicate() -> list[Change]:
+def acknowledge_before_replicate() -> list[Patch]:
     """The node's own disk counts as two copies."""
-    return [(PendingWrite, "level", property(lambda self: 2 if self.local else 0))]
+    return [(PendingWrite, "level", property(lambda self: 2 if self.locally_durable else 0))]
 
 
 @planted
-def stored_before_fsync() -> list[Change]:
+def stored_before_fsync() -> list[Patch]:
     """A replica sends Stored once it has applied an envelope, before the envelope is on disk."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -64,15 +64,15 @@ def stored_before_fsync() -> list[Change]:
             real(self, sender, items, now)
             for _, to, names in self._waiting:
                 if to is not None:
-                    self._effects.append(Send(to, Stored(names)))
+                    self._effects.append(Send(to, StoredAck(names)))
 
         return take
 
-    return [around(Replicator, "_take", wrap)]
+    return [wrap_attribute(Replicator, "_apply_envelopes", wrap)]
 
 
 @planted
-def relayed_is_not_logged() -> list[Change]:
+def relayed_is_not_logged() -> list[Patch]:
     """A replica applies and acknowledges the writes of other nodes, but does not log them."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -83,41 +83,41 @@ def relayed_is_not_logged() -> list[Change]:
 
         return take
 
-    return [around(Replicator, "_take", wrap)]
+    return [wrap_attribute(Replicator, "_apply_envelopes", wrap)]
 
 
 @planted
-def time_out_claims_two() -> list[Change]:
+def time_out_claims_two() -> list[Patch]:
     """A write that no other replica confirmed in time is reported as confirmed."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def settle(self: Replicator, write_id: int, write: Any, *, late: bool = False) -> None:
             real(self, write_id, write, late=late)
             if late:
-                self._effects[-1] = Settled(write_id, write.want)
+                self._effects[-1] = WriteSettled(write_id, write.required_disks)
 
         return settle
 
-    return [around(Replicator, "_settle", wrap)]
+    return [wrap_attribute(Replicator, "_try_settle", wrap)]
 
 
 @planted
-def torn_write_is_damage() -> list[Change]:
+def torn_write_is_damage() -> list[Patch]:
     """A log record that was truncated by a crash keeps the node from starting."""
-    return [(log._Scan, "torn", lambda self: False)]
+    return [(log._FileScanner, "has_torn_tail", lambda self: False)]
 
 
 @planted
-def boot_from_the_counter_alone() -> list[Change]:
+def boot_from_the_counter_alone() -> list[Patch]:
     """A restored data directory continues its boot counter from the value in the backup."""
-    return [(node, "boot_floor", lambda wall: 0)]
+    return [(node, "compute_boot_floor", lambda wall: 0)]
 
 
 # ---- sequences and digests
 
 
 @planted
-def gaps_are_skipped() -> list[Change]:
+def gaps_are_skipped() -> list[Patch]:
     """An envelope is accepted although an earlier one from its author is missing."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -128,11 +128,11 @@ def gaps_are_skipped() -> list[Change]:
 
         return apply
 
-    return [around(Ledger, "apply", wrap)]
+    return [wrap_attribute(Ledger, "apply_envelope", wrap)]
 
 
 @planted
-def nothing_is_resent() -> list[Change]:
+def nothing_is_resent() -> list[Patch]:
     """A replica detects the envelopes that a peer lacks, but does not send them."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -142,11 +142,11 @@ def nothing_is_resent() -> list[Change]:
 
         return compare
 
-    return [around(Replicator, "_compare_heads", wrap)]
+    return [wrap_attribute(Replicator, "_compare_heads", wrap)]
 
 
 @planted
-def first_of_a_range_is_not_resent() -> list[Change]:
+def first_of_a_range_is_not_resent() -> list[Patch]:
     """A resend begins one envelope too late."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -155,17 +155,17 @@ def first_of_a_range_is_not_resent() -> list[Change]:
 
         return missing
 
-    return [around(antientropy, "missing", wrap)]
+    return [wrap_attribute(antientropy, "find_missing_ranges", wrap)]
 
 
 @planted
-def digests_are_ignored() -> list[Change]:
+def digests_are_ignored() -> list[Patch]:
     """A peer counts as in sync whatever its digest says."""
     return [(Replicator, "_compare_root", lambda self, sender, root: self.synced.add(sender))]
 
 
 @planted
-def hash_of_authors_alone() -> list[Change]:
+def hash_of_authors_alone() -> list[Patch]:
     """A slot's digest covers its authors, but not their sequence numbers."""
 
     def of(self: Ledger) -> bytes:
@@ -175,13 +175,13 @@ def hash_of_authors_alone() -> list[Change]:
 
 
 @planted
-def strays_stay() -> list[Change]:
+def strays_stay() -> list[Patch]:
     """A former replica of a slot never hands over the data that only it holds."""
     return [(Replicator, "_offer_strays", lambda self, peer: None)]
 
 
 @planted
-def client_id_is_reused() -> list[Change]:
+def client_id_is_reused() -> list[Patch]:
     """The CRDT documents of all nodes and boots share one client id."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -190,14 +190,14 @@ def client_id_is_reused() -> list[Change]:
 
         return init
 
-    return [around(document.Document, "__init__", wrap)]
+    return [wrap_attribute(document.Document, "__init__", wrap)]
 
 
 # ---- merge rules
 
 
 @planted
-def wishes_are_not_numbered() -> list[Change]:
+def wishes_are_not_numbered() -> list[Patch]:
     """Every user request gets revision 1, whatever revisions already exist."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -207,23 +207,23 @@ def wishes_are_not_numbered() -> list[Change]:
 
         return wish
 
-    return [around(workload, "build_command_fact", wrap)]
+    return [wrap_attribute(workload, "build_command_fact", wrap)]
 
 
 @planted
-def wishes_in_order_of_arrival() -> list[Change]:
+def wishes_in_order_of_arrival() -> list[Patch]:
     """User requests apply in the order in which they reached a replica."""
-    return [(merge, "_order", lambda wish: 0)]
+    return [(merge, "_command_sort_key", lambda wish: 0)]
 
 
 @planted
-def wishes_by_wall_clock() -> list[Change]:
+def wishes_by_wall_clock() -> list[Patch]:
     """User requests are ordered by wall clock, even if one was made in response to the other."""
-    return [(merge, "_order", lambda wish: (wish.at_ms, wish.revision, wish.kind))]
+    return [(merge, "_command_sort_key", lambda wish: (wish.at_ms, wish.revision, wish.kind))]
 
 
 @planted
-def resume_undoes_cancel() -> list[Change]:
+def resume_undoes_cancel() -> list[Patch]:
     """A resume undoes a cancel."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -234,22 +234,22 @@ def resume_undoes_cancel() -> list[Change]:
 
         return compact
 
-    return [around(merge, "_apply_command", wrap)]
+    return [wrap_attribute(merge, "_apply_command", wrap)]
 
 
 @planted
-def terminal_is_not_final() -> list[Change]:
+def terminal_is_not_final() -> list[Patch]:
     """The fact with the larger token wins, even if it says running and another says succeeded."""
 
     def fact_of(facts: Any) -> Any:
         values: Iterable[Any] = facts.values() if hasattr(facts, "values") else facts
         return max(values, key=lambda fact: (fact.token, fact.finished_ms), default=None)
 
-    return [(merge, "run_fact", fact_of)]
+    return [(merge, "pick_run_fact", fact_of)]
 
 
 @planted
-def delete_is_forgotten_on_resume() -> list[Change]:
+def delete_is_forgotten_on_resume() -> list[Patch]:
     """Any user request after a delete brings the task back."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -260,55 +260,55 @@ def delete_is_forgotten_on_resume() -> list[Change]:
 
         return compact
 
-    return [around(merge, "_apply_command", wrap)]
+    return [wrap_attribute(merge, "_apply_command", wrap)]
 
 
 @planted
-def last_claim_heard_counts() -> list[Change]:
+def last_claim_heard_counts() -> list[Patch]:
     """The claim that arrived last decides the steward, instead of the largest claim."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def add(self: Index, segment: Any, key: str, fact: Any) -> None:
+        def add(self: FactIndex, segment: Any, key: str, fact: Any) -> None:
             real(self, segment, key, fact)
             if isinstance(fact, model.StewardClaim):
                 author = Writer(key.split("|")[1])
-                self.claim = (fact.epoch, writer_node(author), writer_boot(author))
+                self.claim = (fact.epoch, get_writer_node(author), get_writer_boot(author))
 
         return add
 
-    return [around(Index, "add", wrap)]
+    return [wrap_attribute(FactIndex, "add", wrap)]
 
 
 @planted
-def early_facts_are_dropped() -> list[Change]:
+def early_facts_are_dropped() -> list[Patch]:
     """Facts that arrive before a task's spec are dropped when the spec arrives."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def index(self: Index, segment: Any, key: str, name: str, part: Any) -> None:
+        def index(self: FactIndex, segment: Any, key: str, name: str, part: Any) -> None:
             known = self.batches.get(name)
             if known is not None and not known.parts:
-                self.batches[name] = Batch(segment, part)
+                self.batches[name] = TaskGroup(segment, part)
             real(self, segment, key, name, part)
 
         return index
 
-    return [around(Index, "_part", wrap)]
+    return [wrap_attribute(FactIndex, "_add_part", wrap)]
 
 
 # ---- versions
 
 
 @planted
-def newer_kinds_go_to_everybody() -> list[Change]:
+def newer_kinds_go_to_everybody() -> list[Patch]:
     """An older node is sent kinds of messages that it does not know."""
-    return [(Core, "protocol_of", lambda self, node: PROTOCOL + 1)]
+    return [(Core, "get_peer_protocol", lambda self, node: PROTOCOL + 1)]
 
 
 # ---- pruning
 
 
 @planted
-def summary_forgets_the_one_before() -> list[Change]:
+def summary_forgets_the_one_before() -> list[Patch]:
     """A summary of pruned runs drops what earlier summaries recorded."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -318,4 +318,4 @@ def summary_forgets_the_one_before() -> list[Change]:
 
         return collected
 
-    return [around(pruning, "_collected", wrap)]
+    return [wrap_attribute(pruning, "_merge_carried_state", wrap)]

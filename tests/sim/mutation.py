@@ -9,17 +9,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.sim.mutants import CATALOGUE
-from tests.sim.patching import changed
-from tests.sim.run import cheap_processes, play, tune
+from tests.sim.patching import apply_patches
+from tests.sim.run import get_forkserver, simulate_world, tune_process
 
 PAGE = Path(__file__).parents[2] / "docs" / "mutants.md"
 ROUNDS = (4, 20, 120, 620)
 """All mutants get the seeds up to each of these before any gets more."""
-WANTED = 28 / 30
+MIN_DETECTED_SHARE = 28 / 30
 """The share of the mutants that must be found."""
 
 
-class Find(NamedTuple):
+class Detection(NamedTuple):
     """`seed`: of the world that failed; `checker`: the invariant's name, or the error."""
 
     mutant: str
@@ -28,63 +28,63 @@ class Find(NamedTuple):
     text: str
 
 
-_found: MutableMapping[str, int] = {}
+_smallest_seeds: MutableMapping[str, int] = {}
 """mutant -> smallest seed that found it, over all processes."""
 
 
-def hunt(mutant: str, seeds: Iterable[int], *, seconds: float = 60.0) -> Find | None:
+def hunt_mutant(mutant: str, seeds: Iterable[int], *, seconds: float = 60.0) -> Detection | None:
     """The first of these seeds that finds the mutant."""
-    with changed(*CATALOGUE[mutant].change()):
+    with apply_patches(*CATALOGUE[mutant].change()):
         for seed in seeds:
-            if _found.get(mutant, seed) < seed:
+            if _smallest_seeds.get(mutant, seed) < seed:
                 return None
-            failure = play(seed, seconds=seconds).failure
+            failure = simulate_world(seed, seconds=seconds).failure
             if failure is not None:
-                _found[mutant] = seed
-                return Find(mutant, seed, checker_of(failure), failure)
+                _smallest_seeds[mutant] = seed
+                return Detection(mutant, seed, parse_checker_name(failure), failure)
     return None
 
 
-def checker_of(failure: str) -> str:
+def parse_checker_name(failure: str) -> str:
     """The name of the invariant in the failure's text; of another error, its type."""
     named = re.match(r"AssertionError: (I\d+)", failure)
     return named[1] if named else failure.partition(":")[0]
 
 
-def _start(found: MutableMapping[str, int]) -> None:
-    global _found  # noqa: PLW0603 -- what the processes of a pool share is given to each when it starts
-    _found = found
-    tune()
+def _init_worker(smallest_seeds: MutableMapping[str, int]) -> None:
+    global _smallest_seeds  # noqa: PLW0603 -- what the processes of a pool share is given to each when it starts
+    _smallest_seeds = smallest_seeds
+    tune_process()
 
 
-def _hunt(work: tuple[str, range]) -> Find | None:
-    return hunt(*work)
+def _hunt_chunk(work: tuple[str, range]) -> Detection | None:
+    return hunt_mutant(*work)
 
 
-def documented_seeds() -> dict[str, int]:
+def read_documented_seeds() -> dict[str, int]:
     """Mutant -> the seed that has found it before."""
     rows = re.findall(r"^\| (\S+) \| \S+ \| (\d+) \|", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
     return {name: int(seed) for name, seed in rows}
 
 
-def _rounds(names: Sequence[str], cap: int) -> Iterator[list[tuple[str, range]]]:
+def _plan_rounds(names: Sequence[str], cap: int) -> Iterator[list[tuple[str, range]]]:
     """The documented seeds come first. A change of the code may spoil them, so all seeds up to `cap` follow."""
-    yield [(name, range(seed, seed + 1)) for name, seed in documented_seeds().items() if name in names]
+    yield [(name, range(seed, seed + 1)) for name, seed in read_documented_seeds().items() if name in names]
     for done, last in itertools.pairwise((0, *(end for end in ROUNDS if end < cap), cap)):
         yield [(name, range(s, min(s + 4, last + 1))) for s in range(done + 1, last + 1, 4) for name in names]
 
 
-def hunt_all(names: Sequence[str], *, cap: int, processes: int) -> dict[str, Find]:
+def hunt_all(names: Sequence[str], *, cap: int, processes: int) -> dict[str, Detection]:
     """Mutants by name with the find of the documented seed, or else of the smallest seed."""
-    finds: dict[str, Find] = {}
-    context = cheap_processes()
+    finds: dict[str, Detection] = {}
+    context = get_forkserver()
     with (
         context.Manager() as manager,
-        context.Pool(processes, _start, (manager.dict(),), maxtasksperchild=2) as pool,
+        context.Pool(processes, _init_worker, (manager.dict(),), maxtasksperchild=2) as pool,
     ):
-        for chunks in _rounds(names, cap):
+        for chunks in _plan_rounds(names, cap):
             left = [(name, seeds) for name, seeds in chunks if name not in finds]
-            for find in pool.imap_unordered(_hunt, left):
+            for find in pool.imap_unordered(_hunt_chunk, left):
                 if find is not None and (find.mutant not in finds or find.seed < finds[find.mutant].seed):
                     finds[find.mutant] = find
                     print(f"  {find.mutant}: seed {find.seed}: {find.text[:150]}", flush=True)
@@ -105,7 +105,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         checker, seeds = (find.checker, str(find.seed)) if find else ("nobody", f">{flags.cap}")
         print(f"{name:<42}{checker:<16}{seeds:>6}  {CATALOGUE[name].description}")
     print(f"{len(finds)} of {len(names)} found")
-    return 0 if len(finds) >= WANTED * len(names) else 1
+    return 0 if len(finds) >= MIN_DETECTED_SHARE * len(names) else 1
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ Deliver = Callable[[str, bytes], None]
 """Called with the source and the payload when a message arrives."""
 
 
-FOLD = 4096
+HASH_BATCH_SIZE = 4096
 """Events that are hashed at once."""
 
 
@@ -67,10 +67,10 @@ class Network:
         """What is under way to it gets lost, unless the name is registered again before it arrives."""
         self._endpoints.pop(name, None)
 
-    def digest(self) -> str:
+    def hash_log(self) -> str:
         """Of what became of all messages so far: (time, source, destination, kind)."""
         assert self.logged
-        self._fold()
+        self._hash_events()
         return self._hash.hexdigest()
 
     def send(self, source: str, destination: str, payload: bytes) -> None:
@@ -79,20 +79,20 @@ class Network:
         self.sent_by[source] += 1
         assert self.kinds["sent"] <= self.limit, f"I18: {self.limit} messages have been sent"
         link = self._links.get((source, destination), self._default)
-        if self._cuts and not self.passes(source, destination):
-            self._note("cut", source, destination)
+        if self._cuts and not self.can_reach(source, destination):
+            self._record_event("cut", source, destination)
             return
         if link.loss and self._rng.random() < link.loss:
-            self._note("lost", source, destination)
+            self._record_event("lost", source, destination)
             return
         doubled = link.duplication > 0 and self._rng.random() < link.duplication
         if doubled:
-            self._note("duplicated", source, destination)
+            self._record_event("duplicated", source, destination)
         for _ in range(1 + doubled):
-            at = self._arrival(link, source, destination)
-            self._clock.schedule(at, lambda: self._arrive(source, destination, payload))
+            at = self._draw_arrival_time(link, source, destination)
+            self._clock.call_at(at, lambda: self._deliver_message(source, destination, payload))
 
-    def shape(self, link: Link, *, sources: Iterable[str] = (), destinations: Iterable[str] = ()) -> None:
+    def shape_links(self, link: Link, *, sources: Iterable[str] = (), destinations: Iterable[str] = ()) -> None:
         """Gives the links from each source to each destination this character; all, if none is named."""
         sources, destinations = list(sources), list(destinations)
         if not sources and not destinations:
@@ -103,22 +103,22 @@ class Network:
             for destination in destinations or self.names:
                 self._links[source, destination] = link
 
-    def lose(self, loss: float) -> None:
+    def set_loss(self, loss: float) -> None:
         """Every link loses this share from now on."""
-        self.shape(replace(self._default, loss=loss))
+        self.shape_links(replace(self._default, loss=loss))
 
     def cut(self, source: str, destination: str) -> None:
-        """One way. Cuts add up: each is taken back by a `join`, all by `heal`."""
+        """One way. Cuts add up: each is taken back by a `undo_cut`, all by `heal`."""
         self._cuts[source, destination] += 1
 
-    def join(self, source: str, destination: str) -> None:
+    def undo_cut(self, source: str, destination: str) -> None:
         left = self._cuts.pop((source, destination), 0) - 1
         if left > 0:
             self._cuts[source, destination] = left
 
     def split(self, *groups: Sequence[str]) -> None:
         """No message passes between the groups; all names that ever talk must be in one."""
-        for pair in _across(groups):
+        for pair in _list_cross_pairs(groups):
             self.cut(*pair)
 
     def isolate(self, name: str, others: Iterable[str]) -> None:
@@ -134,26 +134,26 @@ class Network:
         """Split for half a period, whole for the other half, until then or until `heal`; whole in the end."""
         heals = self._heals
 
-        def turn(split: bool) -> None:
+        def toggle(split: bool) -> None:
             if self._heals != heals:
                 return
-            for pair in _across(groups):
-                (self.cut if split else self.join)(*pair)
+            for pair in _list_cross_pairs(groups):
+                (self.cut if split else self.undo_cut)(*pair)
             if not split and self._clock.now >= until:
                 return
-            self._clock.after(period / 2, lambda: turn(not split))
+            self._clock.call_later(period / 2, lambda: toggle(not split))
 
-        turn(split=True)
+        toggle(split=True)
 
     def heal(self) -> None:
         """Takes all cuts back and ends all flapping; links keep their character."""
         self._heals += 1
         self._cuts.clear()
 
-    def passes(self, source: str, destination: str) -> bool:
+    def can_reach(self, source: str, destination: str) -> bool:
         return (source, destination) not in self._cuts
 
-    def _arrival(self, link: Link, source: str, destination: str) -> float:
+    def _draw_arrival_time(self, link: Link, source: str, destination: str) -> float:
         at = self._clock.now + self._rng.uniform(*link.delay)
         if link.reorder and self._rng.random() < link.reorder:
             return at + self._rng.random() * link.hold
@@ -161,35 +161,35 @@ class Network:
             at = self._last[source, destination] = max(at, self._last.get((source, destination), 0.0))
         return at
 
-    def _arrive(self, source: str, destination: str, payload: bytes) -> None:
+    def _deliver_message(self, source: str, destination: str, payload: bytes) -> None:
         deliver = self._endpoints.get(destination)
-        if self._cuts and not self.passes(source, destination):
-            self._note("cut", source, destination)
+        if self._cuts and not self.can_reach(source, destination):
+            self._record_event("cut", source, destination)
         elif deliver is None:
-            self._note("nobody", source, destination)
+            self._record_event("nobody", source, destination)
         else:
-            self._note("delivered", source, destination)
+            self._record_event("delivered", source, destination)
             deliver(source, payload)
 
-    def _note(self, kind: str, source: str, destination: str) -> None:
+    def _record_event(self, kind: str, source: str, destination: str) -> None:
         self.kinds[kind] += 1
         if not self.logged:
             return
         self._events.append((self._clock.now, source, destination, kind))
-        if len(self._events) >= FOLD:
-            self._fold()
+        if len(self._events) >= HASH_BATCH_SIZE:
+            self._hash_events()
 
-    def _fold(self) -> None:
+    def _hash_events(self) -> None:
         self._hash.update(repr(self._events).encode())
         self._events.clear()
 
 
-def _across(groups: Sequence[Sequence[str]]) -> list[tuple[str, str]]:
+def _list_cross_pairs(groups: Sequence[Sequence[str]]) -> list[tuple[str, str]]:
     return [
-        (one, other)
+        (source, destination)
         for number, group in enumerate(groups)
-        for one in group
+        for source in group
         for position, others in enumerate(groups)
         if position != number
-        for other in others
+        for destination in others
     ]

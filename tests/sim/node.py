@@ -1,5 +1,7 @@
-"""A whole node in the simulator: the production machines of membership and of the node, on simulated time, network
-and disk. `SimNode` does what `node.app` does in production: it hands events in and carries effects out."""
+"""A whole node in the simulator: the production state machines on a simulated clock, network and disk.
+
+`SimNode` does what `node.app` does in production: it feeds events in and carries out the effects.
+"""
 
 import functools
 import random
@@ -13,23 +15,23 @@ from gossip.config import SwimConfig
 from gossip.effects import Changed, Conflict, Contact, Leave, Received, SetMeta, Tick
 from gossip.effects import Send as Gossip
 from gossip.identity import Boot, NodeId
-from gossip.member import Member, Meta, State
+from gossip.member import Member, MemberState, Meta
 from gossip.swim import Swim
 from gossip.versions import PROTOCOL
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
-from node.core.protocol.effects import Effect, Keep, Run, Stop
-from node.core.protocol.jobs import BundleReport, JobKey, Report
+from node.core.protocol.effects import Effect, RunJobs, SavePromises, StopJob
+from node.core.protocol.jobs import BundleReport, JobKey, JobReport
 from node.core.protocol.messages import NodeFacts
-from node.core.user_facts import FactOf
-from node.security.keys import boot_floor
-from state.entries import Batch
+from node.core.user_facts import FactWrite
+from node.security.keys import compute_boot_floor
+from state.entries import TaskGroup
 from state.ledger import Ledger
-from state.replication.messages import Append, Resend, Send, SendBase, Settled
+from state.replication.messages import Append, Resend, Send, SendSnapshot, WriteSettled
 from tests.sim import secrecy
 from tests.sim.clock import Clock
 from tests.sim.compaction import SimCompactor, SimStorage
-from tests.sim.disk import Content, Name, SimDisk
+from tests.sim.disk import DiskContent, RecordId, SimDisk
 from tests.sim.model import ModelRunner, ModelSink
 from tests.sim.network import Network
 
@@ -39,19 +41,19 @@ TICK = 0.2
 PLUGINS = {"collector:model": "1", "collector:solo": "1", "sink:model": "1", "sink:plain": "1"}
 
 
-class Later(messages.Message, frozen=True, array_like=True):
+class Later(messages.ReplicaMessage, frozen=True, array_like=True):
     """A message of a made-up later version, which this version cannot read."""
 
     since: ClassVar[int] = PROTOCOL + 1
 
 
 class Watcher(Protocol):
-    """Who is told what a node does, to hold the invariants against it."""
+    """Is notified of what a node does, and checks the invariants."""
 
-    def born(self, node: "SimNode") -> None: ...
-    def settled(self, node: "SimNode", write_id: int, level: int) -> None: ...
-    def member_changed(self, node: "SimNode", member: Member) -> None: ...
-    def reported(self, node: "SimNode", key: JobKey) -> None: ...
+    def on_node_started(self, node: "SimNode") -> None: ...
+    def on_write_settled(self, node: "SimNode", write_id: int, level: int) -> None: ...
+    def on_member_changed(self, node: "SimNode", member: Member) -> None: ...
+    def on_job_reported(self, node: "SimNode", key: JobKey) -> None: ...
 
 
 class SimNode:
@@ -76,7 +78,7 @@ class SimNode:
         self.rng = random.Random(f"{seed}:{name}")
         self.config, self.gossip_config = config, gossip
         self.disk = SimDisk(self.rng)
-        self.backup: Content | None = None
+        self.backup: DiskContent | None = None
         self.boot = 0
         self.life = 0
         self.up = False
@@ -85,7 +87,7 @@ class SimNode:
         self.compared = False
         self.weight = 1.0
         self.rate, self.offset, self.skew = 1.0, 0.0, 0
-        self.held: list[Callable[[], None]] = []
+        self.deferred: list[Callable[[], None]] = []
         self.seeds: list[tuple[NodeId, str]] = []
         self.hits = hits
         self._watcher = watcher
@@ -108,60 +110,70 @@ class SimNode:
         return WALL + int(self.clock.now * self.rate * 1000) + self.skew
 
     @property
-    def able(self) -> bool:
+    def is_responsive(self) -> bool:
         """Whether a client gets an answer from it."""
         return self.up and not self.frozen and not self.stalled
 
     @property
-    def left(self) -> bool:
+    def has_left(self) -> bool:
         """Whether it has taken its leave and waits for its end."""
-        return self.swim.members[self.name].state is State.LEFT
+        return self.swim.members[self.name].state is MemberState.LEFT
 
     # ---- life
 
     def start(self) -> None:
         """Begin a new life from what the disk holds."""
         assert not self.up
-        found = self.disk.read()
-        self.boot = self.disk.content.boot = max(self.disk.content.boot, boot_floor(self.wall / 1000)) + 1
+        records = self.disk.read()
+        self.boot = self.disk.content.boot = max(self.disk.content.boot, compute_boot_floor(self.wall / 1000)) + 1
         self.life += 1
-        self.up, self.frozen, self.held = True, False, []
+        self.up, self.frozen, self.deferred = True, False, []
         self.stalled = self.compared = self._writing = False
         self._appends.clear()
         contacts = [(NodeId(a), b) for a, b in self.disk.content.contacts] or self.seeds
         self.swim = Swim(
-            me=self.name, boot=Boot(self.boot), address=self.address, meta=self._meta(), config=self.gossip_config,
-            rng=self.rng, contacts=contacts,
-        )  # fmt: skip
+            me=self.name,
+            boot=Boot(self.boot),
+            address=self.address,
+            meta=self._build_meta(),
+            config=self.gossip_config,
+            rng=self.rng,
+            contacts=contacts,
+        )
         storage = SimStorage(self)
         self.core = Core(
-            self.name, Boot(self.boot), self.config, rng=self.rng, client_id=lambda: self.rng.getrandbits(52),
-            sharded=lambda plugin: plugin != "solo", load_archived=storage.batches.load,
-        )  # fmt: skip
-        self.core.table.keep_runs = KEEP_RUNS
-        self.runner = ModelRunner(self.clock, self.sink, self.rng, self._reported, self._later)
+            self.name,
+            Boot(self.boot),
+            self.config,
+            rng=self.rng,
+            client_id=lambda: self.rng.getrandbits(52),
+            sharded=lambda plugin: plugin != "solo",
+            load_archived=storage.batches.take_intact_facts,
+        )
+        self.core.scheduler.keep_runs = KEEP_RUNS
+        self.runner = ModelRunner(self.clock, self.sink, self.rng, self._on_report, self._call_later)
         for promise in self.disk.content.promises:
-            self.core.leases.load(promise)
+            self.core.leases.load_record(promise)
         self.compactor = SimCompactor(self, self.core, storage)
-        self.compactor.load()
-        for data in found:
-            self.core.load(data)
-        self._watcher.born(self)
-        self.compactor.begin()
+        self.compactor.load_snapshots()
+        for data in records:
+            self.core.load_envelope(data)
+        self._watcher.on_node_started(self)
+        self.compactor.start()
         self.core.start(self.now, self.wall)
-        self._keep()
-        self.network.register(self.name, self._deliver)
+        self._tick_compactor()
+        self.network.register(self.name, self._on_packet)
         for contact in contacts:
-            self._gossip(Contact(*contact))
+            self._handle_gossip_event(Contact(*contact))
         self._ready_at = self.now + 5.0
-        self._say_facts()
-        self._tick(self.life)
+        self._broadcast_facts()
+        self._tick_core(self.life)
         self._gossip_tick(self.life)
 
     def crash(self) -> None:
         self.up = False
         self.life += 1
-        self.disk.content.contacts = [(str(a), b) for a, b in self.swim.contacts()]
+        self.disk.content.contacts = [(str(a), b) for a, b in self.swim.list_contacts()]
         self.network.unregister(self.name)
         self.disk.crash()
 
@@ -173,38 +185,41 @@ class SimNode:
         self.start()
 
     def leave(self) -> None:
-        self.core.executor.pause(paused=True)
-        self.core.steward.give_away()
+        self.core.executor.set_paused(paused=True)
+        self.core.steward.hand_over_all()
         self.flush()
-        self._gossip(Leave())
+        self._handle_gossip_event(Leave())
 
     def freeze(self) -> None:
         self.frozen = True
 
     def thaw(self) -> None:
         self.frozen = False
-        held, self.held = self.held, []
+        held, self.deferred = self.deferred, []
         for callback in held:
             callback()
 
-    def speak(self, protocol: int) -> None:
-        """From its next start on it is of the version that has this protocol."""
+    def set_protocol(self, protocol: int) -> None:
+        """Use this protocol version from the next start on."""
         self.config = structs.replace(self.config, protocol=protocol)
 
-    def weigh(self, weight: float) -> None:
+    def set_weight(self, weight: float) -> None:
         """The operator changed its weight."""
         self.weight = weight
         if self.up and not self.frozen:
-            self._gossip(SetMeta(self._meta()))
+            self._handle_gossip_event(SetMeta(self._build_meta()))
 
-    def _meta(self) -> Meta:
+    def _build_meta(self) -> Meta:
         ready = self.compared and not self.stalled
         return Meta(
-            name=self.name, region=self.config.region, ready=ready, weight=self.weight,
+            name=self.name,
+            region=self.config.region,
+            ready=ready,
+            weight=self.weight,
             protocol=self.config.protocol,
-        )  # fmt: skip
+        )
 
-    def _later(self, delay: float, callback: Callable[[], None]) -> None:
+    def _call_later(self, delay: float, callback: Callable[[], None]) -> None:
         """After a while, in this life; held back while frozen."""
         life = self.life
 
@@ -212,67 +227,67 @@ class SimNode:
             if self.life != life or not self.up:
                 return
             if self.frozen:
-                self.held.append(lambda: callback() if self.life == life and self.up else None)
+                self.deferred.append(lambda: callback() if self.life == life and self.up else None)
             else:
                 callback()
 
-        self.clock.after(delay / self.rate, run)
+        self.clock.call_later(delay / self.rate, run)
 
     # ---- events
 
-    def write(self, slot: int, facts: Sequence[FactOf]) -> tuple[int, list[Name]]:
+    def write(self, slot: int, facts: Sequence[FactWrite]) -> tuple[int, list[RecordId]]:
         """Write a user's facts; the id of the write, and the names of the envelopes that hold them."""
         writer = self.core.writer
-        heads = self.core.replicator.ledger(slot).heads
+        heads = self.core.replicator.ensure_ledger(slot).heads
         before = heads.get(writer, 0)
-        write_id = self.core.write(slot, facts, self.now, self.wall)
+        write_id = self.core.write_facts(slot, facts, self.now, self.wall)
         return write_id, [(slot, str(writer), seq) for seq in range(before + 1, heads[writer] + 1)]
 
-    def _deliver(self, source: str, payload: bytes) -> None:
+    def _on_packet(self, source: str, payload: bytes) -> None:
         if self.frozen:
             life = self.life
-            self.held.append(lambda: self._deliver(source, payload) if self.up and self.life == life else None)
+            self.deferred.append(lambda: self._on_packet(source, payload) if self.up and self.life == life else None)
         elif payload[:1] == b"g":
-            self._gossip(Received(NodeId(source), payload[1:]))
+            self._handle_gossip_event(Received(NodeId(source), payload[1:]))
         else:
             try:
-                message = messages.decode(payload[1:])
+                message = messages.decode_message(payload[1:])
             except messages.UnknownKind as error:
                 if self.config.protocol < Later.since:
                     raise AssertionError(f"{self.name} got a newer message") from error
                 return
-            if isinstance(message, messages.Archived | messages.BasePiece):
+            if isinstance(message, messages.ArchivedRows | messages.SnapshotChunk):
                 self.compactor.received(NodeId(source), message)
             else:
-                self.core.receive(NodeId(source), message, self.now, self.wall)
+                self.core.handle_message(NodeId(source), message, self.now, self.wall)
             self.flush()
 
-    def _tick(self, life: int) -> None:
+    def _tick_core(self, life: int) -> None:
         self.core.tick(self.now, self.wall)
         self._consider_ready()
         self.flush()
-        self._later(TICK, lambda: self._tick(life))
+        self._call_later(TICK, lambda: self._tick_core(life))
 
-    def _keep(self) -> None:
+    def _tick_compactor(self) -> None:
         self.compactor.run_once()
         self.flush()
-        self._later(1.0, self._keep)
+        self._call_later(1.0, self._tick_compactor)
 
-    def ledger_of(self, slot: int, batch: str) -> Ledger | None:
+    def find_ledger(self, slot: int, batch: str) -> Ledger | None:
         """Where the facts of the batch are, in memory or in the archive."""
-        return self.compactor.read(slot, batch) or self.core.replicator.ledgers.get(slot)
+        return self.compactor.read_archived(slot, batch) or self.core.replicator.ledgers.get(slot)
 
-    def entry_of(self, slot: int, batch: str) -> Batch | None:
-        ledger = self.ledger_of(slot, batch)
+    def find_entry(self, slot: int, batch: str) -> TaskGroup | None:
+        ledger = self.find_ledger(slot, batch)
         return ledger.batches.get(batch) if ledger is not None else None
 
     def _gossip_tick(self, life: int) -> None:
-        self._gossip(Tick())
-        due = self.swim.due()
+        self._handle_gossip_event(Tick())
+        due = self.swim.next_deadline()
         wait = 0.5 if due is None else max(0.001, due - self.now)
-        self._later(wait, lambda: self._gossip_tick(life))
+        self._call_later(wait, lambda: self._gossip_tick(life))
 
-    def _gossip(self, event: object) -> None:
+    def _handle_gossip_event(self, event: object) -> None:
         changed = False
         for effect in self.swim.handle(event, self.now):  # type: ignore[arg-type]
             match effect:
@@ -280,52 +295,59 @@ class SimNode:
                     self.network.send(self.name, effect.to, b"g" + effect.payload)
                 case Changed():
                     changed = True
-                    self._watcher.member_changed(self, effect.member)
+                    self._watcher.on_member_changed(self, effect.member)
                 case Conflict():
                     self.hits["key seen twice"] += 1
                     if effect.id == self.name and effect.boot > self.boot:
-                        self._later(0.0, functools.partial(self._on_boot_reused, effect.boot))
+                        self._call_later(0.0, functools.partial(self._on_boot_reused, effect.boot))
                 case _:
                     pass
         if changed:
-            self.core.members(dict(self.swim.members), self.now, self.wall)
-            self._say_facts()
+            self.core.update_members(dict(self.swim.members), self.now, self.wall)
+            self._broadcast_facts()
             self.flush()
 
     def _consider_ready(self) -> None:
         """Ready once it has compared itself with every live peer, or after a while (as `node.app` does), unless it
         cannot write."""
-        others = self.core.ownership.live() - {self.name}
+        others = self.core.ownership.get_live_nodes() - {self.name}
         if self.now >= self._ready_at or (others and others <= self.core.replicator.synced):
             self.compared = True
-        if self.swim.members[self.name].meta != self._meta():
-            self._gossip(SetMeta(self._meta()))
+        if self.swim.members[self.name].meta != self._build_meta():
+            self._handle_gossip_event(SetMeta(self._build_meta()))
 
-    def _say_facts(self) -> None:
+    def _broadcast_facts(self) -> None:
         facts = NodeFacts(
-            name=self.name, roots={}, plugins=PLUGINS, secrets=[secrecy.NAME], labels={}, http="", version="1",
-            paused=self.core.executor.paused, region=self.config.region,
-        )  # fmt: skip
-        self.core.receive(self.name, facts, self.now, self.wall)
+            name=self.name,
+            roots={},
+            plugins=PLUGINS,
+            secrets=[secrecy.NAME],
+            labels={},
+            http="",
+            version="1",
+            paused=self.core.executor.paused,
+            region=self.config.region,
+        )
+        self.core.handle_message(self.name, facts, self.now, self.wall)
         if self.config.protocol >= Later.since:
-            peers = sorted(self.core.ownership.live() - {self.name})
+            peers = sorted(self.core.ownership.get_live_nodes() - {self.name})
             self.core.replicator._effects += [Send(peer, Later()) for peer in peers]
-        for peer in sorted(self.core.ownership.live() - {self.name}):
+        for peer in sorted(self.core.ownership.get_live_nodes() - {self.name}):
             self.send(peer, facts)
 
-    def _reported(self, report: Report | BundleReport) -> None:
-        if isinstance(report, Report):
-            self._watcher.reported(self, report.key)
-        self.core.reported([report], self.now, self.wall)
+    def _on_report(self, report: JobReport | BundleReport) -> None:
+        if isinstance(report, JobReport):
+            self._watcher.on_job_reported(self, report.key)
+        self.core.handle_runner_reports([report], self.now, self.wall)
         self.flush()
 
-    def members(self) -> dict[NodeId, Member]:
+    def get_members(self) -> dict[NodeId, Member]:
         return dict(self.swim.members)
 
     # ---- effects
 
-    def send(self, to: NodeId, message: messages.Message) -> None:
-        self.network.send(self.name, to, b"m" + messages.encode(message))
+    def send(self, to: NodeId, message: messages.ReplicaMessage) -> None:
+        self.network.send(self.name, to, b"m" + messages.encode_message(message))
 
     def flush(self) -> None:
         for effect in self.core.flush():
@@ -339,26 +361,26 @@ class SimNode:
                 self.disk.write(items)
                 count = len(items)
                 self.run_on_log_thread(
-                    lambda: self.disk.sync(count), lambda: self.core.appended(batch, self.now, self.wall)
+                    lambda: self.disk.sync(count), lambda: self.core.on_appended(batch, self.now, self.wall)
                 )
             case Resend(to, ranges):
-                self._resend(to, ranges)
-            case SendBase(to, slot):
+                self._resend_ranges(to, ranges)
+            case SendSnapshot(to, slot):
                 self.compactor.offer(to, slot)
-            case Run(jobs):
+            case RunJobs(jobs):
                 self.runner.run_all(jobs)
-            case Stop(key, drain):
+            case StopJob(key, drain):
                 self.runner.stop(key, drain=drain)
-            case Keep(batch, items):
+            case SavePromises(batch, items):
                 self.disk.content.promises += items
-                self._later(0.01, lambda: self._kept(batch))
-            case Settled(write_id, level):
-                self._watcher.settled(self, write_id, level)
+                self._call_later(0.01, lambda: self._on_promises_saved(batch))
+            case WriteSettled(write_id, level):
+                self._watcher.on_write_settled(self, write_id, level)
             case _:
                 pass
 
-    def _kept(self, batch: int) -> None:
-        self.core.kept(batch, self.now, self.wall)
+    def _on_promises_saved(self, batch: int) -> None:
+        self.core.on_promises_saved(batch, self.now, self.wall)
         self.flush()
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
@@ -369,29 +391,29 @@ class SimNode:
             done()
 
         self._appends.append(both)
-        self._write()
+        self._start_disk_write()
 
-    def _write(self) -> None:
+    def _start_disk_write(self) -> None:
         """As the writer of `state.storage`: one write at a time, of all that has gathered."""
         if not self._writing and self._appends:
             self._writing = True
             count = len(self._appends)
-            self._later(self.rng.uniform(*self.disk.delay), lambda: self._written(count))
+            self._call_later(self.rng.uniform(*self.disk.delay), lambda: self._finish_disk_write(count))
 
-    def _written(self, batches: int) -> None:
+    def _finish_disk_write(self, batches: int) -> None:
         if self.disk.full:
             self.stalled = self.core.replicator.stalled = True
             self.hits["write refused by a full disk"] += 1
-            self._later(0.5, lambda: self._written(batches))
+            self._call_later(0.5, lambda: self._finish_disk_write(batches))
             return
         self.stalled = self.core.replicator.stalled = False
         for _ in range(batches):
             self._appends.popleft()()
         self._writing = False
         self.flush()
-        self._write()
+        self._start_disk_write()
 
-    def _resend(self, to: NodeId, ranges: list[tuple[int, str, int, int]]) -> None:
+    def _resend_ranges(self, to: NodeId, ranges: list[tuple[int, str, int, int]]) -> None:
         """What lies on the disk, as far as it has no hole."""
         items = []
         for slot, author, first, last in ranges:

@@ -1,15 +1,15 @@
-"""Replacing parts of the code that ships for a while: to count what it does, and to plant bugs into it."""
+"""Patch production code temporarily, to count what it does or to plant bugs."""
 
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any
 
-Change = tuple[Any, str, Any]
+Patch = tuple[Any, str, Any]
 """(owner: a class or module, name of the attribute, what stands there meanwhile)"""
 
 
 @contextlib.contextmanager
-def changed(*changes: Change) -> Iterator[None]:
+def apply_patches(*changes: Patch) -> Iterator[None]:
     before = [(owner, name, owner.__dict__[name]) for owner, name, _ in changes]
     try:
         for owner, name, value in changes:
@@ -20,6 +20,6 @@ def changed(*changes: Change) -> Iterator[None]:
             setattr(owner, name, value)
 
 
-def around(owner: Any, name: str, wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> Change:
-    """The attribute replaced by `wrap(what stands there now)`."""
+def wrap_attribute(owner: Any, name: str, wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> Patch:
+    """Return a patch that replaces the attribute with `wrap(its current value)`."""
     return owner, name, wrap(owner.__dict__[name])

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from multiprocessing.context import ForkServerContext
 from typing import NamedTuple
 
-from node.tuning import freeze_loaded, tune_interpreter
+from node.tuning import freeze_loaded_objects, tune_interpreter
 from tests.sim import coverage
 from tests.sim.world import World
 
@@ -26,10 +26,9 @@ class Result(NamedTuple):
     digest: str
 
 
-def play(
+def simulate_world(
     seed: int, *, nodes: int | None = None, seconds: float = 60.0, counted: bool = True, logged: bool = False
 ) -> Result:
-    """One world from its start to its end."""
     world = World(seed, nodes=nodes, seconds=seconds, counted=counted, logged=logged)
     failure = None
     try:
@@ -37,64 +36,66 @@ def play(
     except Exception as error:  # noqa: BLE001 -- a crash of the code under test is a finding like any other
         where = traceback.extract_tb(error.__traceback__)[-1]
         failure = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"
-    return Result(seed, world.hits, failure, world.clock.now, world.network.digest() if logged else "")
+    return Result(seed, world.hits, failure, world.clock.now, world.network.hash_log() if logged else "")
 
 
-WORLDS = 10
-"""That a process plays. To free a world, full of cycles, takes a twentieth of its time; who ends need not."""
+WORLDS_PER_PROCESS = 10
+"""Freeing a world's reference cycles takes 5 % of its time. A process that exits skips that."""
 
 
-def cheap_processes() -> ForkServerContext:
-    """What starts them: they are forked off one that has loaded the code, and end without freeing anything."""
+def get_forkserver() -> ForkServerContext:
+    """Return a context whose processes are forked with the code loaded, and exit without freeing anything."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.sim.world"])
     return context
 
 
-def tune() -> None:
-    """As a node is."""
+def tune_process() -> None:
+    """Tune the interpreter as a node does."""
     tune_interpreter()
-    freeze_loaded()
+    freeze_loaded_objects()
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    flags = _flags(argv)
+    flags = _parse_flags(argv)
     seeds = range(flags.seed, flags.seed + flags.seeds)
-    one = functools.partial(play, nodes=flags.nodes or None, seconds=flags.seconds, logged=flags.seeds == 1)
+    simulate = functools.partial(
+        simulate_world, nodes=flags.nodes or None, seconds=flags.seconds, logged=flags.seeds == 1
+    )
     hits, met, failed, simulated = Counter[str](), Counter[str](), 0, 0.0
-    with cheap_processes().Pool(flags.processes, tune, maxtasksperchild=WORLDS) as pool:
-        for done, result in enumerate(pool.imap_unordered(one, seeds), 1):
+    with get_forkserver().Pool(flags.processes, tune_process, maxtasksperchild=WORLDS_PER_PROCESS) as pool:
+        for done, result in enumerate(pool.imap_unordered(simulate, seeds), 1):
             hits += result.hits
             met += Counter(dict.fromkeys(+result.hits, 1))
             simulated += result.seconds
             if result.failure is not None:
                 failed += 1
                 print(f"seed {result.seed} failed: {result.failure}")
-                print(f"  again: {_again(result.seed, flags)}", flush=True)
+                print(f"  again: {_format_repro_command(result.seed, flags)}", flush=True)
             elif flags.seeds == 1:
                 print(f"seed {result.seed}: event log {result.digest}")
             if done % 50 == 0:
                 print(f"{done} of {len(seeds)} seeds, {failed} failed", flush=True)
-    _report(hits, met, len(seeds))
-    never = coverage.missing(hits) if len(seeds) >= coverage.ENOUGH else []
+    _print_coverage(hits, met, len(seeds))
+    never = coverage.find_missed_paths(hits) if len(seeds) >= coverage.MIN_SEEDS_FOR_COVERAGE else []
     if never:
         print(f"never met: {', '.join(never)}")
     print(f"{len(seeds) - failed} of {len(seeds)} seeds hold all invariants; {simulated / 3600:.1f} simulated hours")
     return 1 if failed or never else 0
 
 
-def _again(seed: int, flags: argparse.Namespace) -> str:
+def _format_repro_command(seed: int, flags: argparse.Namespace) -> str:
     nodes = f" NODES={flags.nodes}" if flags.nodes else ""
     return f"make sim SEED={seed} SEEDS=1{nodes} SECONDS={flags.seconds:g}"
 
 
-def _report(hits: Counter[str], met: Counter[str], seeds: int) -> None:
+def _print_coverage(hits: Counter[str], met: Counter[str], seeds: int) -> None:
     print(f"{'fault or path':<52}{'times':>10}{'seeds':>8}")
     for name in sorted(hits):
         print(f"{name:<52}{hits[name]:>10,}{met[name] / seeds:>8.0%}")
 
 
-def _flags(argv: Sequence[str] | None) -> argparse.Namespace:
+def _parse_flags(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.run", description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--seeds", type=int, default=300, help="how many")

@@ -10,11 +10,11 @@ import msgspec
 
 from collect_node.plugin import Retryable
 from node.core.task_view import TaskReader
-from node.execution.job import failure
-from node.execution.secrets import PREFIX, Secrets
-from sharding.ids import parse
-from state.storage.archive import unpacked
-from tests.sim.disk import Content
+from node.execution.job import classify_error
+from node.execution.secrets import VARIABLE_PREFIX, Secrets
+from sharding.ids import parse_task_id
+from state.storage.archive import decompress_facts
+from tests.sim.disk import DiskContent
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -22,45 +22,46 @@ if TYPE_CHECKING:
 NAME = "canary"
 VALUE = "yellow-feathers-41"
 _NEEDLE = VALUE.encode()
-_SECRETS = Secrets(None, {PREFIX + NAME: VALUE})
+_SECRETS = Secrets(None, {VARIABLE_PREFIX + NAME: VALUE})
 
 
-def refused(source: dict[str, Any]) -> dict[str, str]:
-    """What is reported of a source that failed and said what it was given."""
+def build_failure_report(source: dict[str, Any]) -> dict[str, str]:
+    """Return the report of a source whose error message contains its secret."""
     values = [_SECRETS.get(source["password"]["secret"])] if "password" in source else []
-    found = failure(Retryable(f"model failure of {' '.join(values)}", code="model"), "source model", values)
-    return {"error": found.message, "code": found.code}
+    error = classify_error(Retryable(f"model failure of {' '.join(values)}", code="model"), "source model", values)
+    return {"error": error.message, "code": error.code}
 
 
-def told(payload: bytes) -> None:
-    """A message goes out."""
+def check_message(payload: bytes) -> None:
     assert _NEEDLE not in payload, f"I21: a message holds a secret: {payload!r}"
 
 
-def kept(world: "World") -> None:
+def check_disks(world: "World") -> None:
     """Logs, bases, archives and the small files of all disks."""
     for node in world.members:
-        assert _NEEDLE not in b"".join(_parts(node.disk.content)), f"I21: the disk of {node.name} holds a secret"
+        assert _NEEDLE not in b"".join(_list_stored_bytes(node.disk.content)), (
+            f"I21: the disk of {node.name} holds a secret"
+        )
 
 
-def _parts(content: Content) -> list[bytes]:
-    rows = [msgspec.msgpack.encode(unpacked(row.data)) for row in content.rows.values()]
+def _list_stored_bytes(content: DiskContent) -> list[bytes]:
+    rows = [msgspec.msgpack.encode(decompress_facts(row.data)) for row in content.rows.values()]
     return [*(frame for _, frame in content.records), *content.bases.values(), *rows, *content.promises]
 
 
-def answered(world: "World") -> None:
+def check_answers(world: "World") -> None:
     """What the API says of each task that failed at first: itself, its runs, its errors."""
     for task in world.tasks:
-        if not world.source(task)["fail"]:
+        if not world.get_source_options(task)["fail"]:
             continue
-        at = parse(task.id)
+        at = parse_task_id(task.id)
         assert at is not None
-        node = next(one for one in world.members if one.core.replicates(task.slot))
-        entry = node.entry_of(task.slot, task.batch)
+        node = next(member for member in world.members if member.core.is_holder(task.slot))
+        entry = node.find_entry(task.slot, task.batch)
         if entry is None or task.index not in entry.present:
             continue
-        reader = TaskReader(node.core, at, node.wall, node.ledger_of(task.slot, task.batch))
-        errors = reader.errors()
-        said = msgspec.json.encode((reader.task(), reader.runs(), errors))
-        assert _NEEDLE not in said, f"I21: an answer about {task.id} holds a secret: {said!r}"
+        reader = TaskReader(node.core, at, node.wall, node.find_ledger(task.slot, task.batch))
+        errors = reader.list_errors()
+        response = msgspec.json.encode((reader.describe_task(), reader.list_runs(), errors))
+        assert _NEEDLE not in response, f"I21: an answer about {task.id} holds a secret: {response!r}"
         world.hits["error answered without its secret"] += len(errors)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from node.services.tasks.listing import SlotSearch
 from node.services.tasks.replicas import ListTasks
-from tests.sim.sessions import desired
-from tests.sim.workload import SECOND
+from tests.sim.sessions import read_desired
+from tests.sim.workload import SECOND_TENANT
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -18,16 +18,18 @@ if TYPE_CHECKING:
 
 def lists_are_apart(world: "World") -> None:
     """The list of the second tenant, slot by slot, by a replica of each."""
-    owned = {task.id: task for task in world.tasks if task.tenant == SECOND}
+    owned = {task.id: task for task in world.tasks if task.tenant == SECOND_TENANT}
     for slot in world.all_slots:
-        node = next(one for one in world.members if one.core.replicates(slot))
+        node = next(member for member in world.members if member.core.is_holder(slot))
         if slot not in node.core.replicator.ledgers:
             continue
-        search = ListTasks(slots=[slot], tenant=SECOND, limit=0)
-        listed = {task.id for task in SlotSearch(node.core, node.compactor)._matching(search, (-1, "", -1)) if task}
-        assert listed <= owned.keys(), f"I22: the list of {SECOND} at {node.name} has {listed - owned.keys()}"
+        search = ListTasks(slots=[slot], tenant=SECOND_TENANT, limit=0)
+        listed = {
+            task.id for task in SlotSearch(node.core, node.compactor)._iter_matching(search, (-1, "", -1)) if task
+        }
+        assert listed <= owned.keys(), f"I22: the list of {SECOND_TENANT} at {node.name} has {listed - owned.keys()}"
         for task in owned.values():
-            wishes = desired(node, task) if task.slot == slot and task.acked and not task.excused else None
+            wishes = read_desired(node, task) if task.slot == slot and task.acked and not task.excused else None
             hidden = wishes is None or wishes.deleted or task.id in listed
-            assert hidden, f"I22: the list of {SECOND} at {node.name} lacks {task.id}"
+            assert hidden, f"I22: the list of {SECOND_TENANT} at {node.name} lacks {task.id}"
         world.hits["list of one tenant"] += bool(listed)

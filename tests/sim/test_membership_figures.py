@@ -2,11 +2,11 @@
 
 from statistics import median
 
-from tests.sim.membership_figures import measure
+from tests.sim.membership_figures import measure_figures
 
 
-def test_ten_members_without_loss() -> None:
-    figures = measure(10, 0.0, range(2), "lan")
+def test_ten_members_without_loss_meet_the_documented_figures() -> None:
+    figures = measure_figures(10, 0.0, range(2), "lan")
     assert median(figures.idle) <= 2.07 * 1.05
     assert median(figures.everybody) <= 0.29 * 1.5
     assert 1.0 <= median(figures.suspected) <= 3.5

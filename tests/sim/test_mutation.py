@@ -5,8 +5,8 @@ import inspect
 import pytest
 
 from tests.sim.mutants import CATALOGUE
-from tests.sim.mutation import checker_of, documented_seeds, hunt
-from tests.sim.patching import changed
+from tests.sim.mutation import hunt_mutant, parse_checker_name, read_documented_seeds
+from tests.sim.patching import apply_patches
 
 SAMPLE = {
     "acknowledge-before-fsync": "I1 I3",
@@ -19,7 +19,7 @@ SAMPLE = {
 
 @pytest.mark.parametrize("name", SAMPLE)
 def test_a_planted_bug_is_found(name: str) -> None:
-    find = hunt(name, range(1, 21), seconds=30.0)
+    find = hunt_mutant(name, range(1, 21), seconds=30.0)
     assert find is not None, f"{name} lives"
     assert find.checker in SAMPLE[name].split(), find.text
 
@@ -30,13 +30,13 @@ def test_each_mutant_can_be_planted_and_is_taken_back() -> None:
         assert mutant.description.endswith("."), mutant.name
         changes = mutant.change()
         before = [owner.__dict__[name] for owner, name, _ in changes]
-        with changed(*changes):
+        with apply_patches(*changes):
             assert all(owner.__dict__[name] is value for owner, name, value in changes)
         assert [owner.__dict__[name] for owner, name, _ in changes] == before
 
 
 @pytest.mark.parametrize("name", sorted(CATALOGUE))
-def test_a_mutant_takes_what_it_replaces_was_given(name: str) -> None:
+def test_a_mutant_accepts_the_arguments_of_what_it_replaces(name: str) -> None:
     """Else it would be found by its own TypeError."""
     for owner, place, planted in CATALOGUE[name].change():
         both = [getattr(each, "__func__", each) for each in (owner.__dict__[place], planted)]
@@ -47,9 +47,9 @@ def test_a_mutant_takes_what_it_replaces_was_given(name: str) -> None:
 
 
 def test_each_mutant_has_a_documented_seed() -> None:
-    assert documented_seeds().keys() == CATALOGUE.keys()
+    assert read_documented_seeds().keys() == CATALOGUE.keys()
 
 
 def test_a_failure_is_named_after_its_checker() -> None:
-    assert checker_of("AssertionError: I13: somebody is not seen (members_agree, line 3)") == "I13"
-    assert checker_of("KeyError: 'x' (apply, line 3)") == "KeyError"
+    assert parse_checker_name("AssertionError: I13: somebody is not seen (members_agree, line 3)") == "I13"
+    assert parse_checker_name("KeyError: 'x' (apply, line 3)") == "KeyError"

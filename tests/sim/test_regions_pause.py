@@ -1,7 +1,7 @@
 """`on_partition = "pause"` over regions: the replicas of its home region vote, so a task runs there or nowhere.
 
 Three regions of three nodes. In every script, whenever a job of such a task starts, nobody else has that very job, and
-no node on the other side of the cut has one of another steward (`Apart`).
+no node on the other side of the cut has one of another steward (`PartitionWatch`).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -12,13 +12,13 @@ import pytest
 from node.core.protocol.jobs import Job
 from node.core.task_view import TaskReader
 from sharding.ids import TaskId
-from sharding.slots import region_of
+from sharding.slots import get_region
 from tests.sim import faults
 from tests.sim.model import ModelRunner
 from tests.sim.node import SimNode
-from tests.sim.patching import around, changed
-from tests.sim.regions import REGIONS, Planet
-from tests.sim.workload import Submitted
+from tests.sim.patching import apply_patches, wrap_attribute
+from tests.sim.regions import REGIONS, MultiRegionWorld
+from tests.sim.workload import SubmittedTask
 from tests.sim.world import World
 
 SEEDS = range(1, 4)
@@ -26,7 +26,7 @@ PAUSE = {"on_partition": "pause"}
 TTL = 5.0
 
 
-class Apart:
+class PartitionWatch:
     """`sides`: who is on which side of the cut now; empty: there is none."""
 
     def __init__(self, world: World) -> None:
@@ -37,7 +37,7 @@ class Apart:
         self.woken: dict[str, float] = {}
         """When nodes that had stood still went on."""
 
-    def starting(self, runner: ModelRunner, job: Job) -> None:
+    def on_job_start(self, runner: ModelRunner, job: Job) -> None:
         world = self.world
         here = next(node for node in world.members if node.up and node.runner is runner)
         if not job.pause:
@@ -49,10 +49,14 @@ class Apart:
             assert job.key not in node.runner.jobs, f"{job.key} runs on {node.name} and {here.name}"
             if self.sides.get(node.name) != self.sides.get(here.name):
                 jobs = node.runner.jobs.values()
-                both = [one.key for one in jobs if one.key.task == job.key.task and one.token != job.token]
+                both = [
+                    other_job.key
+                    for other_job in jobs
+                    if other_job.key.task == job.key.task and other_job.token != job.token
+                ]
                 assert not both, f"{job.key} starts on {here.name}, and {both} run across the cut on {node.name}"
 
-    def cut(self, inside: Iterable[SimNode]) -> None:
+    def cut_off(self, inside: Iterable[SimNode]) -> None:
         names = {node.name for node in inside}
         self.sides = {node.name: int(node.name in names) for node in self.world.members}
         self.world.network.split(sorted(names), sorted(self.sides.keys() - names))
@@ -61,49 +65,49 @@ class Apart:
         self.sides = {}
         self.world.network.heal()
 
-    def ran_in(self, tasks: list[Submitted], since: float = 0.0) -> set[str]:
+    def ran_in(self, tasks: list[SubmittedTask], since: float = 0.0) -> set[str]:
         """The regions in which jobs of these started."""
         return {node.config.region for task in tasks for at, node in self.starts.get(task.id, ()) if at >= since}
 
 
 @contextmanager
-def apart(world: World) -> Iterator[Apart]:
-    found = Apart(world)
+def watch_partitions(world: World) -> Iterator[PartitionWatch]:
+    watch = PartitionWatch(world)
 
     def wrap(real: Callable[[ModelRunner, Job], None]) -> Callable[[ModelRunner, Job], None]:
         def run(self: ModelRunner, job: Job) -> None:
-            found.starting(self, job)
+            watch.on_job_start(self, job)
             real(self, job)
 
         return run
 
     def waking(real: Callable[[SimNode], None]) -> Callable[[SimNode], None]:
         def thaw(self: SimNode) -> None:
-            found.woken[self.name] = world.clock.now
+            watch.woken[self.name] = world.clock.now
             real(self)
 
         return thaw
 
-    with changed(around(ModelRunner, "run", wrap), around(SimNode, "thaw", waking)):
-        yield found
+    with apply_patches(wrap_attribute(ModelRunner, "run", wrap), wrap_attribute(SimNode, "thaw", waking)):
+        yield watch
 
 
-def over(planet: Planet, tasks: list[Submitted], nodes: list[SimNode]) -> Callable[[], None]:
-    return lambda: planet.over(tasks, seen_by=nodes)
+def make_ended_check(planet: MultiRegionWorld, tasks: list[SubmittedTask], nodes: list[SimNode]) -> Callable[[], None]:
+    return lambda: planet.assert_ended(tasks, seen_by=nodes)
 
 
-def why(node: SimNode, task: Submitted) -> str | None:
-    """What people are told who ask the steward."""
-    if task.slot not in node.core.table.mine:
+def get_wait_reason(node: SimNode, task: SubmittedTask) -> str | None:
+    """Return the reason that the steward gives for the task's state."""
+    if task.slot not in node.core.scheduler.owned_slots:
         return None
-    return TaskReader(node.core, TaskId(task.slot, task.batch, task.index), node.wall).state()[1]
+    return TaskReader(node.core, TaskId(task.slot, task.batch, task.index), node.wall).get_state()[1]
 
 
-def stewarded(planet: Planet, region: str, *, by: list[SimNode]) -> Callable[[], None]:
-    """Somebody of these has taken slots of the region over."""
+def make_takeover_check(planet: MultiRegionWorld, region: str, *, by: list[SimNode]) -> Callable[[], None]:
+    """Return a check that one of the nodes `by` has taken over slots of the region."""
 
     def check() -> None:
-        assert any(region_of(slot) == region for node in by for slot in node.core.table.mine)
+        assert any(get_region(slot) == region for node in by for slot in node.core.scheduler.owned_slots)
 
     return check
 
@@ -111,20 +115,20 @@ def stewarded(planet: Planet, region: str, *, by: list[SimNode]) -> Callable[[],
 @pytest.mark.parametrize("seed", SEEDS)
 def test_in_a_cut_between_regions_a_task_goes_on_at_home_alone(seed: int) -> None:
     """Longer than the takeover: the others hold the slots of the lone region by then, and not the leases."""
-    planet = Planet(seed, each=3)
-    rest = planet.of("us") + planet.of("ap")
-    with apart(planet.world) as watch:
-        before = planet.submit("eu", records=400, more=PAUSE)
-        theirs = planet.submit("us", records=400, more=PAUSE)
+    planet = MultiRegionWorld(seed, each=3)
+    rest = planet.nodes_in("us") + planet.nodes_in("ap")
+    with watch_partitions(planet.world) as watch:
+        before = planet.submit_tasks("eu", records=400, more=PAUSE)
+        theirs = planet.submit_tasks("us", records=400, more=PAUSE)
         planet.run(6.0)
-        watch.cut(planet.of("eu"))
-        planet.until(60.0, lambda: planet.buried("eu", by="us"))
-        inside, outside = planet.submit("eu", more=PAUSE), planet.submit("us", more=PAUSE)
-        planet.until(60.0, stewarded(planet, "eu", by=rest))
+        watch.cut_off(planet.nodes_in("eu"))
+        planet.wait_until(60.0, lambda: planet.assert_region_dead("eu", by="us"))
+        inside, outside = planet.submit_tasks("eu", more=PAUSE), planet.submit_tasks("us", more=PAUSE)
+        planet.wait_until(60.0, make_takeover_check(planet, "eu", by=rest))
         planet.run(15.0)
-        planet.until(60.0, over(planet, inside, planet.of("eu")))
-        planet.until(60.0, over(planet, theirs + outside, rest))
-        assert not any(planet.state(node, task) == "succeeded" for task in inside for node in rest)
+        planet.wait_until(60.0, make_ended_check(planet, inside, planet.nodes_in("eu")))
+        planet.wait_until(60.0, make_ended_check(planet, theirs + outside, rest))
+        assert not any(planet.get_run_state(node, task) == "succeeded" for task in inside for node in rest)
         watch.heal()
         planet.settle()
     assert watch.ran_in(before + inside) == {"eu"}
@@ -133,54 +137,54 @@ def test_in_a_cut_between_regions_a_task_goes_on_at_home_alone(seed: int) -> Non
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_dead_regions_task_waits_for_it_and_ends_at_home(seed: int) -> None:
-    planet = Planet(seed, each=3)
-    rest = planet.of("us") + planet.of("ap")
-    with apart(planet.world) as watch:
-        held, free = planet.submit("eu", records=300, more=PAUSE), planet.submit("eu", records=300)
+    planet = MultiRegionWorld(seed, each=3)
+    rest = planet.nodes_in("us") + planet.nodes_in("ap")
+    with watch_partitions(planet.world) as watch:
+        held, free = planet.submit_tasks("eu", records=300, more=PAUSE), planet.submit_tasks("eu", records=300)
         planet.run(5.0)
-        planet.kill("eu")
+        planet.kill_region("eu")
         gone = planet.world.clock.now
-        planet.until(120.0, over(planet, free, rest))
+        planet.wait_until(120.0, make_ended_check(planet, free, rest))
         planet.run(20.0)
         assert watch.ran_in(held, since=gone) == set()
         for task in held:
-            reasons = {reason for node in rest if (reason := why(node, task))}
+            reasons = {reason for node in rest if (reason := get_wait_reason(node, task))}
             assert any("waits for region eu" in reason for reason in reasons), reasons
-        planet.revive("eu")
+        planet.revive_region("eu")
         planet.settle()
     assert watch.ran_in(held, since=gone) == {"eu"}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_tasks_of_a_region_that_is_forgotten_go_on_elsewhere(seed: int) -> None:
-    planet = Planet(seed, each=3)
-    rest = planet.of("us") + planet.of("ap")
-    with apart(planet.world) as watch:
-        tasks = planet.submit("eu", records=200, more=PAUSE)
+    planet = MultiRegionWorld(seed, each=3)
+    rest = planet.nodes_in("us") + planet.nodes_in("ap")
+    with watch_partitions(planet.world) as watch:
+        tasks = planet.submit_tasks("eu", records=200, more=PAUSE)
         planet.run(5.0)
-        planet.kill("eu")
-        planet.until(60.0, stewarded(planet, "eu", by=rest))
+        planet.kill_region("eu")
+        planet.wait_until(60.0, make_takeover_check(planet, "eu", by=rest))
         planet.run(15.0)
-        first, *others = [node.name for node in planet.of("eu")]
-        rest[0].core.leases.forget(frozenset(others))
+        first, *others = [node.name for node in planet.nodes_in("eu")]
+        rest[0].core.leases.forget_nodes(frozenset(others))
         planet.run(20.0)
         assert watch.ran_in(tasks) == {"eu"}, "one who votes may still be there"
-        rest[0].core.leases.forget(frozenset([first]))
-        planet.until(90.0, over(planet, tasks, rest))
+        rest[0].core.leases.forget_nodes(frozenset([first]))
+        planet.wait_until(90.0, make_ended_check(planet, tasks, rest))
     assert watch.ran_in(tasks) > {"eu"}
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_of_a_region_that_is_cut_in_two_the_greater_part_goes_on(seed: int) -> None:
+def test_the_majority_of_a_split_region_goes_on(seed: int) -> None:
     """The lesser part has all other regions on its side; they have no vote."""
-    planet = Planet(seed, each=3)
-    lone, *pair = planet.of("eu")
-    with apart(planet.world) as watch:
-        tasks = planet.submit("eu", records=400, more=PAUSE)
+    planet = MultiRegionWorld(seed, each=3)
+    lone, *pair = planet.nodes_in("eu")
+    with watch_partitions(planet.world) as watch:
+        tasks = planet.submit_tasks("eu", records=400, more=PAUSE)
         planet.run(6.0)
-        watch.cut(pair)
+        watch.cut_off(pair)
         cut = planet.world.clock.now
-        planet.until(120.0, over(planet, tasks, pair))
+        planet.wait_until(120.0, make_ended_check(planet, tasks, pair))
         late = {node for task in tasks for at, node in watch.starts[task.id] if at > cut + TTL}
         assert late <= set(pair)
         watch.heal()
@@ -191,14 +195,14 @@ def test_of_a_region_that_is_cut_in_two_the_greater_part_goes_on(seed: int) -> N
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_executor_in_another_region_stops_in_a_cut_and_goes_on_after_it(seed: int) -> None:
-    planet = Planet(seed, each=3)
-    far = planet.of("us")[0]
-    with apart(planet.world) as watch:
+    planet = MultiRegionWorld(seed, each=3)
+    far = planet.nodes_in("us")[0]
+    with watch_partitions(planet.world) as watch:
         placed = {**PAUSE, "placement": {"nodes": [far.name]}}
-        tasks = planet.submit("eu", many=2, records=600, more=placed)
+        tasks = planet.submit_tasks("eu", many=2, records=600, more=placed)
         planet.run(6.0)
         assert watch.ran_in(tasks) == {"us"}
-        watch.cut(planet.of("eu"))
+        watch.cut_off(planet.nodes_in("eu"))
         planet.run(TTL)
         assert not [key for key in far.runner.jobs if key.task in watch.starts], "it runs beyond the lease"
         cut = planet.world.clock.now
@@ -215,6 +219,6 @@ def test_no_job_runs_twice_under_faults(seed: int) -> None:
     names = tuple(name for name in faults.NAMES if name != "older copy")
     world = World(seed, nodes=9, regions=REGIONS, slots=8, pausing=0.5, faults=names, counted=False)
     print(f"seed {seed}; faults: {', '.join(world.enabled)}")
-    with apart(world) as watch:
+    with watch_partitions(world) as watch:
         world.run()
     assert watch.starts

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.run import WORLDS, Result, cheap_processes, play, tune
+from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_world, tune_process
 
 SEEDS = int(os.environ.get("SIM_SEEDS", "30"))
 FIRST = int(os.environ.get("SIM_SEED", "1"))
@@ -18,45 +18,44 @@ FAILED_ONCE = (89,)
 ROOT = Path(__file__).parents[2]
 
 
-def _give_way() -> None:
+def _lower_priority() -> None:
     os.nice(10)
-    tune()
+    tune_process()
 
 
-class Beside:
-    """Plays worlds in one process at a time, which gives way to the real nodes of other tests: time in a world does
-    not depend on ours."""
+class WorldRunner:
+    """Runs simulations in a low-priority process, so that they do not slow the real nodes of other tests."""
 
     def __init__(self) -> None:
         self._played = 0
-        self._process = self._fresh()
+        self._process = self._start_process()
 
-    def play(self, seed: int) -> Result:
-        if self._played == WORLDS:
-            self.end()
-            self._played, self._process = 0, self._fresh()
+    def run_seed(self, seed: int) -> Result:
+        if self._played == WORLDS_PER_PROCESS:
+            self.close()
+            self._played, self._process = 0, self._start_process()
         self._played += 1
-        return self._process.submit(play, seed, counted=False).result()
+        return self._process.submit(simulate_world, seed, counted=False).result()
 
-    def end(self) -> None:
+    def close(self) -> None:
         self._process.shutdown()
 
     @staticmethod
-    def _fresh() -> ProcessPoolExecutor:
-        return ProcessPoolExecutor(1, cheap_processes(), _give_way)
+    def _start_process() -> ProcessPoolExecutor:
+        return ProcessPoolExecutor(1, get_forkserver(), _lower_priority)
 
 
 @pytest.fixture(scope="module")
-def beside() -> Iterator[Beside]:
-    worlds = Beside()
+def beside() -> Iterator[WorldRunner]:
+    worlds = WorldRunner()
     yield worlds
-    worlds.end()
+    worlds.close()
 
 
 @pytest.mark.parametrize("seed", sorted({*range(FIRST, FIRST + SEEDS), *FAILED_ONCE}))
-def test_invariants_hold_under_faults(seed: int, beside: Beside) -> None:
+def test_invariants_hold_under_faults(seed: int, beside: WorldRunner) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")
-    assert beside.play(seed).failure is None
+    assert beside.run_seed(seed).failure is None
 
 
 def test_same_seed_same_log_whatever_the_hash_seed() -> None:

@@ -9,9 +9,9 @@ from tests.sim.node import SimNode
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-LATER = PROTOCOL + 1
+NEXT_PROTOCOL = PROTOCOL + 1
 """The protocol of the later version."""
-LEAVES = 1.5
+LEAVE_SECONDS = 1.5
 """Seconds from an orderly leave to the end of the process."""
 
 
@@ -25,45 +25,45 @@ class Upgrade:
         order = rng.sample(world.members, len(world.members))
         for number, node in enumerate(order):
             share = (number + rng.random()) / len(order)
-            world.clock.after(3.0 + 0.9 * world.seconds * share, lambda node=node: self._change(node))  # type: ignore[misc]
+            world.clock.call_later(3.0 + 0.9 * world.seconds * share, lambda node=node: self._upgrade_node(node))  # type: ignore[misc]
 
     def finish(self) -> None:
-        """The faults are over: who still runs the old version is stopped, and `Faults.end` starts the newest."""
+        """The faults are over: who still runs the old version is stopped, and `Faults.end_all` starts the newest."""
         self._over = True
         for node in self.world.members:
-            if node.config.protocol < LATER:
+            if node.config.protocol < NEXT_PROTOCOL:
                 if node.up:
                     node.crash()
-                self._renew(node)
+                self._install_new_version(node)
 
-    def _change(self, node: SimNode) -> None:
+    def _upgrade_node(self, node: SimNode) -> None:
         if self._over or node not in self.world.members:
             return
-        if node.able and self.rng.random() < 0.5:
+        if node.is_responsive and self.rng.random() < 0.5:
             node.leave()
             self.world.hits["left to be upgraded"] += 1
             life = node.life
-            self.world.clock.after(LEAVES, lambda: self._stop(node, life))
+            self.world.clock.call_later(LEAVE_SECONDS, lambda: self._stop_node(node, life))
         else:
-            self._stop(node, node.life)
+            self._stop_node(node, node.life)
 
-    def _stop(self, node: SimNode, life: int) -> None:
+    def _stop_node(self, node: SimNode, life: int) -> None:
         """Unless it was stopped by something else meanwhile."""
         if self._over:
             return
         if node.up and node.life == life:
             node.crash()
-        self.world.clock.after(self.rng.uniform(0.2, 3.0), lambda: self._start(node))
+        self.world.clock.call_later(self.rng.uniform(0.2, 3.0), lambda: self._start_node(node))
 
-    def _start(self, node: SimNode) -> None:
+    def _start_node(self, node: SimNode) -> None:
         if self._over or node not in self.world.members:
             return
         if node.up:  # somebody started the old version again
             node.crash()
-        self._renew(node)
+        self._install_new_version(node)
         node.start()
 
-    def _renew(self, node: SimNode) -> None:
+    def _install_new_version(self, node: SimNode) -> None:
         """The next start is of the newest version."""
-        node.speak(LATER)
+        node.set_protocol(NEXT_PROTOCOL)
         self.world.hits["rolling upgrade"] += 1

@@ -19,29 +19,29 @@ from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from node.core.machine import CoreConfig
 from node.core.quorum.quorum import LeaseConfig
-from node.spec.rules import PAUSE_NEEDS
+from node.spec.rules import MIN_PAUSE_REPLICAS
 from sharding.ownership import OwnershipConfig
-from sharding.slots import LOCAL, slot_in
+from sharding.slots import DEFAULT_REGION, make_slot
 from state import merge
 from tests.sim import checkers, coverage, faults, secrecy, tenants
 from tests.sim.clock import Clock
-from tests.sim.disk import Name
-from tests.sim.model import ModelSink, decoded
+from tests.sim.disk import RecordId
+from tests.sim.model import ModelSink, decode_spec
 from tests.sim.network import Network
 from tests.sim.node import SimNode
 from tests.sim.schedules import Schedules
 from tests.sim.sessions import Sessions
-from tests.sim.shared_records import SimCommons
+from tests.sim.shared_records import SimSharedRecords
 from tests.sim.watch import Watch
-from tests.sim.workload import Submitted, Workload
+from tests.sim.workload import SubmittedTask, Workload
 
 SLOTS = 32
 SIZES = (5, 5, 5, 5, 6, 7)
-BUNDLES = 9
+BUNDLE_SEED_DIGIT = 9
 """Worlds whose seed ends with this digit have many bundles."""
 OWNERSHIP = structs.replace(OwnershipConfig.local(), region_takeover=10.0)
-MESSAGES = 500
-"""A second and node at most, in the mean; about 60 are usual. More: nodes excite each other."""
+MAX_MESSAGE_RATE = 500
+"""Mean messages per second and node. About 60 are usual; many more mean a feedback loop between nodes."""
 
 
 @dataclass
@@ -56,7 +56,7 @@ class World:
     faults: tuple[str, ...] = faults.NAMES
     hits: Counter[str] = field(default_factory=Counter)
     slots: int = SLOTS
-    regions: tuple[str, ...] = (LOCAL,)
+    regions: tuple[str, ...] = (DEFAULT_REGION,)
     gossip: SwimConfig = field(default_factory=SwimConfig.local)
     pausing: float = 0.08
     counted: bool = True
@@ -65,14 +65,14 @@ class World:
     def __post_init__(self) -> None:
         self.rng = random.Random(self.seed)
         self.clock = Clock()
-        self.network = Network(self.clock, random.Random(self.seed + 1), faults.CALM, logged=self.logged)
-        self.network.inspect = secrecy.told
+        self.network = Network(self.clock, random.Random(self.seed + 1), faults.HEALTHY_LINK, logged=self.logged)
+        self.network.inspect = secrecy.check_message
         self.sink = ModelSink()
         self.watch = Watch(self)
         self.workload = Workload(self)
         self.gone: list[NodeId] = []
         count = self.nodes or self.rng.choice(SIZES)
-        self.network.limit = int(MESSAGES * count * (self.seconds + 300))
+        self.network.limit = int(MAX_MESSAGE_RATE * count * (self.seconds + 300))
         config = CoreConfig(
             slots=self.slots, concurrency=4, far_interval=1.0, ownership=OWNERSHIP, leases=LeaseConfig.local()
         )
@@ -86,164 +86,164 @@ class World:
         ]  # fmt: skip
         self.sessions = Sessions(self, self.seed)
         self.schedules = Schedules(self)
-        self.commons = SimCommons(self)
-        self.troubles = faults.Faults(self, self.faults)
+        self.commons = SimSharedRecords(self)
+        self.injector = faults.Faults(self, self.faults)
 
     @property
     def enabled(self) -> list[str]:
-        return self.troubles.enabled
+        return self.injector.enabled
 
     @property
-    def tasks(self) -> list[Submitted]:
+    def tasks(self) -> list[SubmittedTask]:
         return self.workload.tasks
 
     @property
     def all_slots(self) -> list[int]:
         """Of all regions."""
-        return [slot_in(region, number) for region in self.regions for number in range(self.slots)]
+        return [make_slot(region, number) for region in self.regions for number in range(self.slots)]
 
-    def holders(self, name: Name) -> int:
+    def count_copies(self, name: RecordId) -> int:
         """How many disks hold this envelope, synced."""
         return sum(name in node.disk.by_name for node in self.members)
 
     def may_pause(self, region: str) -> bool:
         """Whether enough nodes vote on leases there, and none is of a version that knows no leases."""
         voters = sum(node.config.region == region for node in self.members)
-        return voters >= PAUSE_NEEDS
+        return voters >= MIN_PAUSE_REPLICAS
 
-    def source(self, task: Submitted) -> dict[str, Any]:
-        found: dict[str, Any] = decoded(task.raw)["source"]
-        return found
+    def get_source_options(self, task: SubmittedTask) -> dict[str, Any]:
+        options: dict[str, Any] = decode_spec(task.raw)["source"]
+        return options
 
     # ---- the run
 
     def run(self) -> None:
-        with coverage.counting(self.hits) if self.counted else contextlib.nullcontext():
-            self._run()
+        with coverage.count_paths(self.hits) if self.counted else contextlib.nullcontext():
+            self._run_phases()
 
-    def _run(self) -> None:
-        self._begin()
+    def _run_phases(self) -> None:
+        self._start_nodes()
         end = self.clock.now + self.seconds
         while self.clock.now < end:
-            self._step()
+            self._run_step()
         self.heal()
         self.settle()
-        self._count()
+        self._count_fault_hits()
 
-    def _begin(self) -> None:
+    def _start_nodes(self) -> None:
         first, second = self.members[:2]
         for node in self.members:
             node.seeds = [(other.name, other.address) for other in (first, second) if other is not node]
             node.start()
         self.clock.run_for(3.0)
 
-    def _step(self) -> None:
+    def _run_step(self) -> None:
         for _ in range(self.rng.randint(0, 2)):
-            self.workload.submit()
+            self.workload.submit_tasks()
         self.workload.maybe_burst(0.005)
-        if self.seed % 10 == BUNDLES and self.rng.random() < 0.15:
+        if self.seed % 10 == BUNDLE_SEED_DIGIT and self.rng.random() < 0.15:
             self._disturb_bundles()
         if self.rng.random() < 0.1:
             self.workload.submit_again()
         if self.rng.random() < 0.3:
-            self.workload.control()
+            self.workload.send_random_command()
         self.sessions.step()
         self.schedules.step()
         self.commons.step()
         if self.rng.random() < 0.2:
-            self.troubles.strike()
+            self.injector.inject_random()
         if self.rng.random() < 0.1:
             checkers.copies_are_kept(self)
         self.clock.run_for(self.rng.uniform(0.3, 1.1))
 
     def _disturb_bundles(self) -> None:
         """A burst of small tasks. While its bundles run, users control some members, and a fault may strike."""
-        tasks = self.workload.burst()
+        tasks = self.workload.submit_burst()
         self.clock.run_for(0.1)
         for _ in range(3):
-            self.workload.control(tasks[:8])
+            self.workload.send_random_command(tasks[:8])
         if self.rng.random() < 0.5:
-            self.troubles.strike()
+            self.injector.inject_random()
 
     def heal(self) -> None:
         """End of the safety phase: everything is up, connected and calm."""
-        self.clock.run_until(max(self.clock.now, self.troubles.until) + 1.0)
-        self.troubles.end()
+        self.clock.run_until(max(self.clock.now, self.injector.until) + 1.0)
+        self.injector.end_all()
         if self.rng.random() < 0.25:
-            self._lose(self.rng.choice(self.members))
+            self._lose_node(self.rng.choice(self.members))
 
-    def _lose(self, node: SimNode) -> None:
+    def _lose_node(self, node: SimNode) -> None:
         """A node dies under load and never comes back; before that everybody catches up, as it may hold the only copy
         of something old, and who lost its file of promises votes again only when it has heard everybody."""
-        self.eventually(40.0, checkers.replicas_agree)
-        self.eventually(40.0, checkers.all_vote)
+        self.wait_until(40.0, checkers.replicas_agree)
+        self.wait_until(40.0, checkers.all_vote)
         for _ in range(4):
-            self.workload.submit(records=60)
+            self.workload.submit_tasks(records=60)
         self.clock.run_for(0.6)
-        self.workload.burst()
+        self.workload.submit_burst()
         self.clock.run_for(0.2)
         node.crash()
         self.members.remove(node)
         self.gone.append(node.name)
-        self.troubles.lost(list(node.disk.by_name))
+        self.injector.record_loss(list(node.disk.by_name))
         self.hits["lost for good"] += 1
 
     def settle(self) -> None:
         """The liveness phase: bounds on how long it takes until all is as it should be; then the end's invariants."""
         for _ in range(10):
-            self.workload.submit()
-        self.eventually(30.0, checkers.members_agree)
-        self.eventually(30.0, checkers.replicas_agree)
-        self.eventually(30.0, checkers.one_steward_each)
+            self.workload.submit_tasks()
+        self.wait_until(30.0, checkers.members_agree)
+        self.wait_until(30.0, checkers.replicas_agree)
+        self.wait_until(30.0, checkers.one_steward_each)
         self.schedules.settle()
-        self._hold_still()
+        self._check_pause_and_cancel()
         self._resume_all()
-        self.eventually(60.0, checkers.tasks_end)
+        self.wait_until(60.0, checkers.tasks_end)
         self._run_growing_again()
         self.clock.run_for(1.0)
-        self.eventually(60.0, checkers.tasks_end)
+        self.wait_until(60.0, checkers.tasks_end)
         checkers.nothing_lost(self)
         checkers.cursors_skip_nothing(self)
         checkers.specs_are_as_submitted(self)
-        self.eventually(10.0, checkers.meanings_agree)
+        self.wait_until(10.0, checkers.meanings_agree)
         checkers.deleted_stays_deleted(self)
-        self.sessions.in_order(self)
+        self.sessions.check_order(self)
         self.commons.settle()
         tenants.lists_are_apart(self)
-        secrecy.answered(self)
-        secrecy.kept(self)
-        self.eventually(30.0, checkers.queues_drain)
-        self.eventually(30.0, checkers.replicas_agree)
-        self.members[0].core.leases.forget(frozenset(self.gone))
-        self.eventually(30.0, checkers.voters_agree)
+        secrecy.check_answers(self)
+        secrecy.check_disks(self)
+        self.wait_until(30.0, checkers.queues_drain)
+        self.wait_until(30.0, checkers.replicas_agree)
+        self.members[0].core.leases.forget_nodes(frozenset(self.gone))
+        self.wait_until(30.0, checkers.voters_agree)
         checkers.log_is_the_state(self, self.rng.choice(self.members))
 
-    def _hold_still(self) -> None:
+    def _check_pause_and_cancel(self) -> None:
         """I9: what is paused or cancelled in a healthy mesh, begun or not, reaches the sink no more two seconds later,
         and what is cancelled never again, whatever is wished afterwards."""
-        tasks = [task for _ in range(3) for task in self.workload.submit(records=200)]
+        tasks = [task for _ in range(3) for task in self.workload.submit_tasks(records=200)]
         self.clock.run_for(1.5)
         tasks += self.workload.maybe_burst(0.2)[-6:]
         self.clock.run_for(0.05)
         held = []
         for task in tasks:
-            node = next((n for n in self.members if n.core.replicates(task.slot)), None)
-            if node is not None and self.workload.entry(node, task) is not None:
-                self.workload.wish(node, task, self.rng.choice(("pause", "cancel", "delete")))
+            node = next((n for n in self.members if n.core.is_holder(task.slot)), None)
+            if node is not None and self.workload.find_entry(node, task) is not None:
+                self.workload.send_command(node, task, self.rng.choice(("pause", "cancel", "delete")))
                 held.append(task)
         self.clock.run_for(2.0)
         since = self.clock.now
         self.clock.run_for(1.5)
         checkers.nothing_emitted(self, held, since)
         cancelled = [task for task in held if task.cancelled]
-        for task, node, _ in self._known():
+        for task, node, _ in self._list_known_tasks():
             if task in cancelled:
-                self.workload.wish(node, task, "resume")
+                self.workload.send_command(node, task, "resume")
         self.clock.run_for(1.0)
         checkers.nothing_emitted(self, cancelled, since)
 
-    def eventually(self, bound: float, check: Callable[["World"], None]) -> None:
-        """The check holds within so many simulated seconds; otherwise its failure is ours."""
+    def wait_until(self, bound: float, check: Callable[["World"], None]) -> None:
+        """Retry the check for `bound` simulated seconds, then raise its failure."""
         end = self.clock.now + bound
         while True:
             try:
@@ -254,38 +254,38 @@ class World:
             self.clock.run_for(1.0)
 
     def _resume_all(self) -> None:
-        for task, node, facts in self._known():
-            if facts is not None and merge.desired(facts.commands).paused:
-                self.workload.wish(node, task, "resume")
+        for task, node, facts in self._list_known_tasks():
+            if facts is not None and merge.merge_commands(facts.commands).paused:
+                self.workload.send_command(node, task, "resume")
 
     def _run_growing_again(self) -> None:
-        for task, node, _ in self._known():
-            if task.grows and not task.excused:
+        for task, node, _ in self._list_known_tasks():
+            if task.is_incremental and not task.excused:
                 self.workload.run_again(node, task)
 
-    def _known(self) -> list[tuple[Submitted, SimNode, Any]]:
-        found = []
+    def _list_known_tasks(self) -> list[tuple[SubmittedTask, SimNode, Any]]:
+        known = []
         for task in self.tasks:
-            holder = next((n for n in self.members if n.core.replicates(task.slot)), None)
-            entry: Any = self.workload.entry(holder, task) if holder is not None else None
+            holder = next((n for n in self.members if n.core.is_holder(task.slot)), None)
+            entry: Any = self.workload.find_entry(holder, task) if holder is not None else None
             if holder is not None and entry is not None:
-                found.append((task, holder, entry.tasks.get(task.index)))
-        return found
+                known.append((task, holder, entry.tasks.get(task.index)))
+        return known
 
-    def _count(self) -> None:
+    def _count_fault_hits(self) -> None:
         self.hits["commit refused by the sink"] += self.sink.refused
         self.hits["unsynced write lost"] += sum(node.disk.lost for node in self.members)
         self.hits["torn write cut off"] += sum(node.disk.torn for node in self.members)
         for kind in ("lost", "cut", "duplicated", "nobody"):
             self.hits[f"message {kind}"] += self.network.kinds[kind]
 
-    def member_of(self, name: str) -> SimNode | None:
+    def find_node(self, name: str) -> SimNode | None:
         return next((node for node in self.members if node.name == name), None)
 
     def digest(self) -> str:
         """Hash of everything that happened: the network's log and what all replicas hold at the end."""
-        digest = hashlib.blake2b(self.network.digest().encode(), digest_size=16)
+        digest = hashlib.blake2b(self.network.hash_log().encode(), digest_size=16)
         for node in self.members:
             for slot in sorted(node.core.replicator.ledgers):
-                digest.update(node.core.replicator.ledgers[slot].content_hash())
+                digest.update(node.core.replicator.ledgers[slot].hash_content())
         return digest.hexdigest()

@@ -1,4 +1,4 @@
-"""A mesh as its answers show it, for the tests of the live view."""
+"""Builds API responses for the tests of the live view."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from collect_node.schema.tasks import RecordCounts, Run, Shard, Task
 from tui.view import Snapshot
 
 
-def node(name: str, **given: Any) -> Node:
+def make_node(name: str, **overrides: Any) -> Node:
     base: dict[str, Any] = {
         "id": f"id-{name}",
         "name": name,
@@ -21,14 +21,14 @@ def node(name: str, **given: Any) -> Node:
         "boot": 1,
         "plugins": {"csv": "1"},
     }
-    return Node(**{**base, **given})
+    return Node(**{**base, **overrides})
 
 
-def cluster(**given: Any) -> Cluster:
+def make_cluster(**overrides: Any) -> Cluster:
     base: dict[str, Any] = {
         "id": "mesh",
         "node": "id-n1",
-        "nodes": [node("n2", state="dead", ready=False), node("n1")],
+        "nodes": [make_node("n2", state="dead", ready=False), make_node("n1")],
         "slots": 4096,
         "tasks": {"running": 2, "failed": 1},
         "tasks_per_s": 10.0,
@@ -36,10 +36,10 @@ def cluster(**given: Any) -> Cluster:
         "backlog": 600,
         "as_of": "2026-01-01T00:00:00Z",
     }
-    return Cluster(**{**base, **given})
+    return Cluster(**{**base, **overrides})
 
 
-def task(key: str, state: str = "running", **given: Any) -> Task:
+def make_task(key: str, state: str = "running", **overrides: Any) -> Task:
     run = Run(
         id="r1",
         state=state,
@@ -67,10 +67,10 @@ def task(key: str, state: str = "running", **given: Any) -> Task:
         "run": run,
         "as_of": "2026-01-01T00:00:00Z",
     }
-    return Task(**{**base, **given})
+    return Task(**{**base, **overrides})
 
 
-def shard(key: str, state: str = "running", **given: Any) -> Shard:
+def make_shard(key: str, state: str = "running", **overrides: Any) -> Shard:
     base: dict[str, Any] = {
         "id": key,
         "run": "r1",
@@ -84,20 +84,20 @@ def shard(key: str, state: str = "running", **given: Any) -> Shard:
         "records": RecordCounts(written=7),
         "error": None,
     }
-    return Shard(**{**base, **given})
+    return Shard(**{**base, **overrides})
 
 
-def snapshot(**given: Any) -> Snapshot:
+def make_snapshot(**overrides: Any) -> Snapshot:
     base: dict[str, Any] = {
-        "cluster": cluster(),
+        "cluster": make_cluster(),
         "tasks": (
-            task("weather"),
-            task("flights", "failed", reason="no such file"),
-            task("planes", "paused"),
+            make_task("weather"),
+            make_task("flights", "failed", reason="no such file"),
+            make_task("planes", "paused"),
         ),
         "events": ("task local-weather running",),
         "history": (0.0, 50.0, 100.0),
         "fetched": 100.0,
         "url": "http://127.0.0.1:8700",
     }
-    return Snapshot(**{**base, **given})
+    return Snapshot(**{**base, **overrides})

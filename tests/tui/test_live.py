@@ -15,50 +15,59 @@ import pytest
 from collect_node import Client
 from node.service import Service
 from node.services import SERVICES
-from tests.node.running import RunningNode, over, ready
-from tests.node.services.tenants.conftest import create
-from tui.keys import press
-from tui.pages import OF_MESH, OF_TASK
-from tui.view import Control, Looking, Page, header, members, tab, tasks, title
-from tui.watcher import Watcher
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.tenants.conftest import create_tenant
+from tui.keys import handle_key
+from tui.pages import MESH_PAGES, TASK_PAGES
+from tui.view import (
+    ControlCommand,
+    TextPage,
+    UiState,
+    build_header,
+    build_member_rows,
+    build_tab,
+    build_task_rows,
+    format_list_title,
+)
+from tui.watcher import MeshWatcher
 
 ENVIRON = {name: os.environ[name] for name in ("PATH", "XDG_STATE_HOME")} | {"COLUMNS": "150"}
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
 
-class Warner(Service):
-    def warnings(self) -> Iterable[str]:
+class WarningService(Service):
+    def list_warnings(self) -> Iterable[str]:
         return ["one copy only"]
 
 
-def warned(folder: Path) -> RunningNode:
+def start_node_with_warning(folder: Path) -> RunningNode:
     """A node that has one warning for its operator."""
-    node = RunningNode(folder, services=(*SERVICES, Warner))
-    node.run(ready(node.app))
+    node = RunningNode(folder, services=(*SERVICES, WarningService))
+    node.run(wait_until_ready(node.app))
     return node
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    with closing(warned(tmp_path_factory.mktemp("node"))) as made:
-        yield made
+    with closing(start_node_with_warning(tmp_path_factory.mktemp("node"))) as new_node:
+        yield new_node
 
 
-def once(*argv: str, cwd: Path) -> "subprocess.CompletedProcess[str]":
+def run_tui(*argv: str, cwd: Path) -> "subprocess.CompletedProcess[str]":
     environ = {**ENVIRON, "HOME": str(cwd)}
     command = [sys.executable, "-P", "-m", "tui", *argv]
     return subprocess.run(command, env=environ, cwd=cwd, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_one_frame_in_a_pipe(node: RunningNode, tmp_path: Path) -> None:
-    shown = once("--once", "--url", node.url, cwd=tmp_path)
+def test_once_prints_one_plain_frame_to_a_pipe(node: RunningNode, tmp_path: Path) -> None:
+    shown = run_tui("--once", "--url", node.url, cwd=tmp_path)
     assert (shown.returncode, shown.stderr) == (0, "")
     for part in ("1/1 nodes", "first", "backlog 0", "! one copy only", "0 s ago"):
         assert part in shown.stdout
     assert "\x1b" not in shown.stdout
 
 
-def test_the_command_becomes_the_view(node: RunningNode, tmp_path: Path) -> None:
+def test_collect_top_starts_the_live_view(node: RunningNode, tmp_path: Path) -> None:
     command = [
         sys.executable,
         "-c",
@@ -83,50 +92,50 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
     )
     environ = {**ENVIRON, "HOME": str(tmp_path)}
 
-    def shown(*flags: str) -> "subprocess.CompletedProcess[str]":
+    def run_top(*flags: str) -> "subprocess.CompletedProcess[str]":
         command = [sys.executable, "-P", "-c", "from node.cli import main; main()", "top", "--once", *flags]
         return subprocess.run(
             command, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
         )
 
-    both = shown("--also", "prod")
+    both = run_top("--also", "prod")
     assert (both.returncode, both.stderr) == (0, "")
     assert both.stdout.count("1 lab: 1/1 nodes, impaired, 1 warnings") == 2
     assert both.stdout.count("2 prod: 1/1 nodes, impaired, 1 warnings") == 2
-    every = shown("--all")
+    every = run_top("--all")
     assert every.returncode == 4, "one does not answer"
     assert every.stderr.startswith("away: no node answers")
     assert every.stdout.count("1 lab: 1/1 nodes") == every.stdout.count("2 away: no answer yet") == 2
-    assert "lab:" not in shown().stdout, "one mesh needs no name"
-    wrong = shown("--also", "nowhere")
+    assert "lab:" not in run_top().stdout, "one mesh needs no name"
+    wrong = run_top("--also", "nowhere")
     assert (wrong.returncode, "no context 'nowhere'" in wrong.stderr) == (2, True)
 
 
-def test_no_node_and_no_terminal(tmp_path: Path) -> None:
-    silent = once("--once", "--url", "http://127.0.0.1:9", cwd=tmp_path)
+def test_a_missing_node_or_terminal_is_an_error(tmp_path: Path) -> None:
+    silent = run_tui("--once", "--url", "http://127.0.0.1:9", cwd=tmp_path)
     assert silent.returncode == 4
     assert "no node answers" in silent.stderr
-    piped = once("--url", "http://127.0.0.1:9", cwd=tmp_path)
+    piped = run_tui("--url", "http://127.0.0.1:9", cwd=tmp_path)
     assert piped.returncode == 2
     assert "needs a terminal" in piped.stderr
 
 
-def seen(terminal: int, text: str) -> None:
+def wait_for_text(terminal: int, text: str) -> None:
     """Wait until `text` is on the screen."""
-    found = b""
-    while text.encode() not in found:
-        assert select.select([terminal], [], [], 30)[0], found
-        found += os.read(terminal, 1 << 16)
+    output = b""
+    while text.encode() not in output:
+        assert select.select([terminal], [], [], 30)[0], output
+        output += os.read(terminal, 1 << 16)
 
 
 def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
     terminal, screen = pty.openpty()
     command = [sys.executable, "-P", "-m", "tui", "--url", node.url]
     with subprocess.Popen(command, stdin=screen, stdout=screen, stderr=screen) as view:
-        seen(terminal, "q quit")
+        wait_for_text(terminal, "q quit")
         os.write(terminal, b"\x1b[D")  # arrow left
         os.write(terminal, b"?")
-        seen(terminal, "keys")
+        wait_for_text(terminal, "keys")
         os.write(terminal, b"xq")
         assert view.wait(30) == 0
     os.close(screen)
@@ -138,112 +147,112 @@ async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None
         for n in range(6):
             await client.submit_task({**TASK, "name": f"feed-{n}", "schedule": "0 0 1 1 *", "priority": 4 + n})
         done = (await client.submit_task({**TASK, "name": "feed-done"})).id
-        await over(client, done)
-        watcher = Watcher(client, Clock())
-        await watcher.refresh(Looking(sort="priority"), rows=1)
-        assert tasks(watcher.snapshot, Looking(sort="priority"))[0].name == "feed-5"
-        await watcher.refresh(Looking(cursor=3), rows=1)
+        await wait_for_task(client, done)
+        watcher = MeshWatcher(client, ManualClock())
+        await watcher.refresh_snapshot(UiState(sort="priority"), rows=1)
+        assert build_task_rows(watcher.snapshot, UiState(sort="priority"))[0].name == "feed-5"
+        await watcher.refresh_snapshot(UiState(cursor=3), rows=1)
         assert len(watcher.snapshot.tasks) == 4, "more arrive as the cursor moves down"
-        looking = Looking(filter="feed-d")
-        await watcher.refresh(looking, rows=1)
-        assert [row.id for row in tasks(watcher.snapshot, looking)] == [done]
-        assert title(watcher.snapshot, 1).startswith("tasks  1 of ")
+        looking = UiState(filter="feed-d")
+        await watcher.refresh_snapshot(looking, rows=1)
+        assert [row.id for row in build_task_rows(watcher.snapshot, looking)] == [done]
+        assert format_list_title(watcher.snapshot, 1).startswith("tasks  1 of ")
 
 
-class Clock:
+class ManualClock:
     now = 100.0
 
     def __call__(self) -> float:
         return self.now
 
 
-async def test_goes_on_through_another_node(tmp_path: Path) -> None:
+async def test_the_watcher_fails_over_to_another_node(tmp_path: Path) -> None:
     """The second node is known from the cluster alone; what was seen stays when both are gone."""
-    clock = Clock()
+    clock = ManualClock()
     with (
         closing(RunningNode(tmp_path, "first")) as first,
         closing(RunningNode(tmp_path, "second", join=first.token)) as second,
     ):
-        first.run(ready(first.app, second.app))
+        first.run(wait_until_ready(first.app, second.app))
         async with Client([first.url], None) as client:
-            watcher = Watcher(client, clock)
+            watcher = MeshWatcher(client, clock)
             await client.submit_task({"name": "weather", **TASK})
-            await watcher.refresh(Looking(), rows=50)
-            assert {row.name for row in members(watcher.snapshot)} == {"first", "second"}
-            assert [row.name for row in tasks(watcher.snapshot, Looking())] == ["weather"]
+            await watcher.refresh_snapshot(UiState(), rows=50)
+            assert {row.name for row in build_member_rows(watcher.snapshot)} == {"first", "second"}
+            assert [row.name for row in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
             first.close()
             clock.now = 101.0
-            await watcher.refresh(Looking(), rows=50)
+            await watcher.refresh_snapshot(UiState(), rows=50)
             assert (watcher.snapshot.url, watcher.snapshot.trouble) == (second.url, None)
-            assert header(watcher.snapshot, clock.now).age == "0 s ago"
+            assert build_header(watcher.snapshot, clock.now).age == "0 s ago"
             second.close()
             clock.now = 110.0
-            await watcher.refresh(Looking(), rows=50)
-            row = header(watcher.snapshot, clock.now)
+            await watcher.refresh_snapshot(UiState(), rows=50)
+            row = build_header(watcher.snapshot, clock.now)
             assert (row.age, row.stale) == ("9 s ago", True)
             assert "no node answers" in row.warnings[0]
-            assert [found.name for found in tasks(watcher.snapshot, Looking())] == ["weather"]
+            assert [listed.name for listed in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
 
 
-async def test_a_glance_leaves_what_is_known_of_tasks(tmp_path: Path) -> None:
-    clock = Clock()
-    with closing(warned(tmp_path)) as node:
+async def test_a_summary_refresh_keeps_the_known_tasks(tmp_path: Path) -> None:
+    clock = ManualClock()
+    with closing(start_node_with_warning(tmp_path)) as node:
         async with Client([node.url], None) as client:
-            watcher = Watcher(client, clock, "lab")
+            watcher = MeshWatcher(client, clock, "lab")
             await client.submit_task({"name": "weather", **TASK})
-            await watcher.refresh(Looking(), rows=50)
+            await watcher.refresh_snapshot(UiState(), rows=50)
             clock.now = 105.0
-            await watcher.glance()
+            await watcher.refresh_summary()
             assert watcher.snapshot.fetched == 105.0
-            assert [row.name for row in tasks(watcher.snapshot, Looking())] == ["weather"]
+            assert [row.name for row in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
             node.close()
             clock.now = 110.0
-            await watcher.glance()
-            found = tab(2, watcher.name, watcher.snapshot, clock.now, here=False)
-            assert found == ("2 lab: 1/1 nodes, impaired, 2 warnings", True, False)
+            await watcher.refresh_summary()
+            mesh_tab = build_tab(2, watcher.name, watcher.snapshot, clock.now, active=False)
+            assert mesh_tab == ("2 lab: 1/1 nodes, impaired, 2 warnings", True, False)
 
 
-async def test_drill_and_control(node: RunningNode) -> None:
+async def test_a_task_is_opened_and_controlled_from_the_view(node: RunningNode) -> None:
     async with Client([node.url], None) as client:
-        watcher = Watcher(client, Clock())
+        watcher = MeshWatcher(client, ManualClock())
         source, limits = {"plugin": "bench", "records": 1000}, {"rate": "10/s", "batch_records": 1}
         task = await client.submit_task({**TASK, "name": "slow", "source": source, "limits": limits})
-        looking = Looking(filter="slow")
-        await watcher.refresh(looking, rows=50)
-        looking, _ = press(looking, "enter", watcher.snapshot)
+        looking = UiState(filter="slow")
+        await watcher.refresh_snapshot(looking, rows=50)
+        looking, _ = handle_key(looking, "enter", watcher.snapshot)
         async with asyncio.timeout(60):
             while not any(shard.node for shard in watcher.snapshot.shards):
-                await watcher.refresh(looking, rows=50)
+                await watcher.refresh_snapshot(looking, rows=50)
         assert watcher.snapshot.task is not None
         assert watcher.snapshot.task.id == task.id
         assert [(shard.id, shard.node) for shard in watcher.snapshot.shards] == [("0", node.app.me)]
-        looking, _ = press(looking, "p", watcher.snapshot)
-        looking, wish = press(looking, "y", watcher.snapshot)
-        assert isinstance(wish, Control)
-        assert await watcher.control(wish.action, *wish.refs) == "slow: paused"
-        assert "no task 'gone'" in await watcher.control("pause", "gone")
-        assert (await watcher.control("rate=5/s", task.id, "gone")).startswith("rate=5/s: 1 of 2 tasks; gone: ")
-        await watcher.control("priority=8", task.id)
+        looking, _ = handle_key(looking, "p", watcher.snapshot)
+        looking, wish = handle_key(looking, "y", watcher.snapshot)
+        assert isinstance(wish, ControlCommand)
+        assert await watcher.control_tasks(wish.action, *wish.refs) == "slow: paused"
+        assert "no task 'gone'" in await watcher.control_tasks("pause", "gone")
+        assert (await watcher.control_tasks("rate=5/s", task.id, "gone")).startswith("rate=5/s: 1 of 2 tasks; gone: ")
+        await watcher.control_tasks("priority=8", task.id)
         changed = await client.get_task(task.id)
         assert (changed.priority, changed.spec["limits"]["rate"]) == (8, 5)
 
 
 async def test_every_page_has_its_text(node: RunningNode) -> None:
     async with Client([node.url], None) as client:
-        watcher = Watcher(client, Clock())
-        task = await over(client, (await client.submit_task({**TASK, "expect": {"records": 4711}})).id)
-        await create(client, "paged", tasks=711)
+        watcher = MeshWatcher(client, ManualClock())
+        task = await wait_for_task(client, (await client.submit_task({**TASK, "expect": {"records": 4711}})).id)
+        await create_tenant(client, "paged", tasks=711)
         await client.request("POST", "/v1/alerts", dict, body=b'{"text": "room 711"}')
-        for name in OF_TASK | OF_MESH:
-            await watcher.refresh(Looking(page=Page(name, task.id)), rows=1)
+        for name in TASK_PAGES | MESH_PAGES:
+            await watcher.refresh_snapshot(UiState(page=TextPage(name, task.id)), rows=1)
             assert {"doctor": "clocks"}.get(name, "711") in "".join(watcher.snapshot.lines), name
 
 
 async def test_a_tenant_watches_its_own_tasks(node: RunningNode) -> None:
-    async with Client([node.url]) as owner, Client([node.url], await create(owner, "watching")) as client:
+    async with Client([node.url]) as owner, Client([node.url], await create_tenant(owner, "watching")) as client:
         await owner.submit_task({**TASK, "name": "foreign"})
-        await over(client, (await client.submit_task({**TASK, "name": "own"})).id)
-        watcher = Watcher(client, Clock())
-        await watcher.refresh(Looking(), rows=50)
-        assert [row.name for row in tasks(watcher.snapshot, Looking())] == ["own"]
-        assert header(watcher.snapshot, 100).warnings == ()
+        await wait_for_task(client, (await client.submit_task({**TASK, "name": "own"})).id)
+        watcher = MeshWatcher(client, ManualClock())
+        await watcher.refresh_snapshot(UiState(), rows=50)
+        assert [row.name for row in build_task_rows(watcher.snapshot, UiState())] == ["own"]
+        assert build_header(watcher.snapshot, 100).warnings == ()

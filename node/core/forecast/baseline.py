@@ -12,30 +12,30 @@ import math
 from statistics import median
 
 from collect_node.schema.tasks import ForecastRange
-from node.core.forecast.prediction import ERRORS, band, unscaled
+from node.core.forecast.prediction import MAX_ERRORS, compute_band, from_log_scale
 
 Season = tuple[int, ...]
 """(hour, weekday), or () for a task without seasons. Each prefix is a wider season."""
 
-LEARNING = 14
+MIN_TRAINING_VALUES = 14
 """The number of values to learn from before any is judged."""
-KNOWN = 2
+MIN_SEASON_VALUES = 2
 """The number of values after which a season is known."""
-KEPT = 8
+MAX_SEASON_VALUES = 8
 """The number of values kept for each season."""
-LEVEL = 7
+LEVEL_WINDOW = 7
 """The number of recent values that determine the level."""
-NEW_LEVEL = 5
-DEVIATIONS = 3.0
-USUAL = 0.8
+LEVEL_SHIFT_STREAK = 5
+MAX_DEVIATIONS = 3.0
+ERROR_QUANTILE = 0.8
 """An unusual error is clearly larger than this share of the earlier errors. Some sources deliver in bursts."""
 
 
 class Baseline:
-    """An unusual value differs from the expected value by more than `least`, and by more than a `share` of it."""
+    """An unusual value differs from the expected value by more than `min_delta`, and by more than `min_ratio` of it."""
 
-    def __init__(self, *, least: float, share: float) -> None:
-        self._least, self._share = least, share
+    def __init__(self, *, min_delta: float, min_ratio: float) -> None:
+        self._min_delta, self._min_ratio = min_delta, min_ratio
         self._seasons: dict[Season, list[float]] = {}
         self._shift = 0.0
         self._levels: list[float] = []
@@ -47,67 +47,69 @@ class Baseline:
 
     @property
     def learning(self) -> bool:
-        return len(self._errors) + 1 < LEARNING
+        return len(self._errors) + 1 < MIN_TRAINING_VALUES
 
-    def predict(self, season: Season) -> ForecastRange | None:
-        return band(self._median(season) + self._level(), self._errors) if self._seasons else None
+    def predict_band(self, season: Season) -> ForecastRange | None:
+        return (
+            compute_band(self._compute_median(season) + self._compute_level(), self._errors) if self._seasons else None
+        )
 
-    def remember(self, season: Season, value: float) -> None:
+    def record_value(self, season: Season, value: float) -> None:
         """Record a value without judging it."""
         scaled = math.log1p(value) - self._shift
         for length in range(len(season) + 1):
             values = self._seasons.setdefault(season[:length], [])
             values.append(scaled)
-            del values[:-KEPT]
+            del values[:-MAX_SEASON_VALUES]
 
-    def add(self, season: Season, value: float) -> float | None:
+    def check_and_record(self, season: Season, value: float) -> float | None:
         """Record the next value. If it is unusual, returns the expected value."""
         if not self._seasons:
-            self.remember(season, value)
+            self.record_value(season, value)
             return None
-        middle = self._median(season)
-        expected = middle + self._level()
+        middle = self._compute_median(season)
+        expected = middle + self._compute_level()
         error = math.log1p(value) - expected
-        unusual = self._knows(season[:1]) and self._unusual(value, unscaled(expected), error)
+        unusual = self._is_known_season(season[:1]) and self._is_outlier(value, from_log_scale(expected), error)
         if not (unusual and self._streak):  # an incident counts once
-            self._errors = [*self._errors, error][-ERRORS:]
-        if unusual and self._knows(season):
-            self._strike(season, value, error)
+            self._errors = [*self._errors, error][-MAX_ERRORS:]
+        if unusual and self._is_known_season(season):
+            self._record_outlier(season, value, error)
         else:
             self._streak.clear()
             self._strikes.pop(season, None)
-            self._levels = [*self._levels, math.log1p(value) - middle][-LEVEL:]
-            self.remember(season, value)
-        return unscaled(expected) if unusual else None
+            self._levels = [*self._levels, math.log1p(value) - middle][-LEVEL_WINDOW:]
+            self.record_value(season, value)
+        return from_log_scale(expected) if unusual else None
 
-    def near(self, value: float, expected: float) -> bool:
-        return abs(value - expected) <= max(self._least, self._share * expected)
+    def is_near(self, value: float, expected: float) -> bool:
+        return abs(value - expected) <= max(self._min_delta, self._min_ratio * expected)
 
-    def _strike(self, season: Season, value: float, error: float) -> None:
+    def _record_outlier(self, season: Season, value: float, error: float) -> None:
         self._streak.append(error)
         self._strikes[season] = self._strikes.get(season, 0) + 1
-        if len(self._streak) == NEW_LEVEL:
+        if len(self._streak) == LEVEL_SHIFT_STREAK:
             self._shift += median(self._streak)
             self._streak.clear()
             del self._strikes[season]
-        elif self._strikes[season] >= NEW_LEVEL:  # only this season has changed
-            self._seasons[season] = [math.log1p(value) - self._shift - self._level()] * KNOWN
+        elif self._strikes[season] >= LEVEL_SHIFT_STREAK:  # only this season has changed
+            self._seasons[season] = [math.log1p(value) - self._shift - self._compute_level()] * MIN_SEASON_VALUES
             del self._strikes[season]
 
-    def _unusual(self, value: float, expected: float, error: float) -> bool:
-        if self.learning or self.near(value, expected):
+    def _is_outlier(self, value: float, expected: float, error: float) -> bool:
+        if self.learning or self.is_near(value, expected):
             return False
         sizes = sorted(map(abs, self._errors))
         deviation = 1.4826 * median(sizes)  # as the standard deviation of a normal distribution
-        return abs(error) > max(DEVIATIONS * deviation, 1.25 * sizes[int(USUAL * len(sizes))])
+        return abs(error) > max(MAX_DEVIATIONS * deviation, 1.25 * sizes[int(ERROR_QUANTILE * len(sizes))])
 
-    def _knows(self, season: Season) -> bool:
-        return len(self._seasons.get(season, ())) >= KNOWN
+    def _is_known_season(self, season: Season) -> bool:
+        return len(self._seasons.get(season, ())) >= MIN_SEASON_VALUES
 
-    def _median(self, season: Season) -> float:
-        while season and not self._knows(season):
+    def _compute_median(self, season: Season) -> float:
+        while season and not self._is_known_season(season):
             season = season[:-1]
         return median(self._seasons[season]) + self._shift
 
-    def _level(self) -> float:
-        return median(self._levels) if len(self._levels) == LEVEL else 0.0
+    def _compute_level(self) -> float:
+        return median(self._levels) if len(self._levels) == LEVEL_WINDOW else 0.0

@@ -8,69 +8,71 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Anomaly, ForecastRange
 from node.core.forecast.baseline import Baseline, Season
 from node.core.forecast.prediction import MovingAverage
-from node.core.forecast.streams import MOST_STREAMS, Schemas
-from node.spec.effective import Effective
-from node.spec.schedule import next_instant, zone
-from node.spec.units import duration_text
+from node.core.forecast.streams import MAX_STREAMS, SchemaTracker
+from node.spec.effective import EffectiveSpec
+from node.spec.schedule import find_next_instant, load_timezone
+from node.spec.units import format_duration
 from sharding.ownership import NO_TOKEN
 from state import merge
 from state.entries import RunFacts, TaskFacts
-from state.facts import RunFact, Sample, StreamProfile, Totals
-from state.summaries import is_past
+from state.facts import RunFact, RunSample, StreamProfile, Totals
+from state.summaries import is_pruned
 
-RECENT = 60
+MAX_RECENT_RUNS = 60
 """Runs that are judged when a node begins to learn, and whose anomalies are kept."""
-OLDEST = 2100
+MAX_TRAINING_RUNS = 2100
 """Runs that a node learns from: a week of runs every five minutes."""
-SAMPLES = 3
+SAMPLES_PER_HOUR = 3
 """Pruned runs that are remembered for each hour of the week. Their median tolerates one unusual run."""
-GOOD = ("succeeded", "partial")
-MISSED = "deadline missed"
+GOOD_STATES = ("succeeded", "partial")
+DEADLINE_MISSED = "deadline missed"
 
 
-class Figure(NamedTuple):
-    """A quantity measured for each run. `least`, `share`: see `Baseline`. `falls`: low values are unusual too."""
+class RunMetric(NamedTuple):
+    """A quantity measured for each run. `min_delta`, `min_ratio`: see `Baseline`. `two_sided`: drops are unusual
+    too.
+    """
 
-    text: Callable[[float], str]
-    least: float
-    share: float
-    falls: bool = False
+    formatter: Callable[[float], str]
+    min_delta: float
+    min_ratio: float
+    two_sided: bool = False
 
-    def baseline(self) -> Baseline:
-        return Baseline(least=self.least, share=self.share)
+    def create_baseline(self) -> Baseline:
+        return Baseline(min_delta=self.min_delta, min_ratio=self.min_ratio)
 
 
-FIGURES = {
-    "records": Figure("{:,.0f} records".format, 2, 0.18, falls=True),
-    "bytes": Figure("{:,.0f} bytes".format, 1024, 0.18, falls=True),
-    "duration": Figure(duration_text, 5, 0.5),
-    "errors": Figure("{:,.0f} failed attempts".format, 3, 1.0),
-    "dead_letters": Figure("{:,.0f} dead letters".format, 3, 0.5),
+RUN_METRICS = {
+    "records": RunMetric("{:,.0f} records".format, 2, 0.18, two_sided=True),
+    "bytes": RunMetric("{:,.0f} bytes".format, 1024, 0.18, two_sided=True),
+    "duration": RunMetric(format_duration, 5, 0.5),
+    "errors": RunMetric("{:,.0f} failed attempts".format, 3, 1.0),
+    "dead_letters": RunMetric("{:,.0f} dead letters".format, 3, 0.5),
 }
 
 
-def _errors(run: RunFacts) -> int:
+def _count_failed_attempts(run: RunFacts) -> int:
     return sum(shard.attempt - 1 for shard in run.ended.values())
 
 
-def samples_of(old: TaskFacts, desired: merge.Desired) -> list[Sample]:
-    """The samples to keep from these runs and summaries, oldest first."""
-    found = {one.scheduled_ms: one for summary in old.summaries for one in summary.samples}
+def select_samples(old: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
+    """Return the samples to keep from these runs and summaries, oldest first."""
+    by_time = {item.scheduled_ms: item for summary in old.summaries for item in summary.samples}
     partial = {request.run for request in desired.requests if request.kind != "run"}
     for name, run in old.runs.items():
-        if (fact := merge.run_fact(run.facts)) and fact.state in GOOD and name not in partial:
-            streams = {stream: one.records for stream, one in fact.streams.items() if len(fact.streams) > 1}
-            found[fact.scheduled_ms] = Sample(
+        if (fact := merge.pick_run_fact(run.facts)) and fact.state in GOOD_STATES and name not in partial:
+            streams = {stream: item.records for stream, item in fact.streams.items() if len(fact.streams) > 1}
+            by_time[fact.scheduled_ms] = RunSample(
                 fact.generation, fact.scheduled_ms, fact.started_ms, fact.finished_ms,
-                fact.totals.read, fact.totals.bytes, fact.totals.dead, _errors(run), streams,
+                fact.totals.read, fact.totals.bytes, fact.totals.dead, _count_failed_attempts(run), streams,
             )  # fmt: skip
     hours: dict[int, list[int]] = {}
-    for ms in sorted(found):
+    for ms in sorted(by_time):
         hours.setdefault(ms // 3_600_000 % (7 * 24), []).append(ms)
-    return [found[ms] for ms in sorted(ms for same in hours.values() for ms in same[-SAMPLES:])]
+    return [by_time[ms] for ms in sorted(ms for times in hours.values() for ms in times[-SAMPLES_PER_HOUR:])]
 
 
-def _as_run(sample: Sample) -> RunFact:
+def _sample_to_run(sample: RunSample) -> RunFact:
     return RunFact(
         NO_TOKEN, "succeeded", sample.scheduled_ms, sample.started_ms, sample.finished_ms,
         generation=sample.generation, totals=Totals(read=sample.read, bytes=sample.bytes, dead=sample.dead),
@@ -78,19 +80,19 @@ def _as_run(sample: Sample) -> RunFact:
     )  # fmt: skip
 
 
-def figures_of(fact: RunFact, errors: int) -> dict[str, float]:
-    found = {
+def measure_run(fact: RunFact, errors: int) -> dict[str, float]:
+    metrics = {
         "records": fact.totals.read,
         "bytes": fact.totals.bytes,
         "duration": (fact.finished_ms - fact.started_ms) / 1000,
         "errors": errors,
         "dead_letters": fact.totals.dead,
     }
-    return {name: max(0, value) for name, value in found.items()}
+    return {name: max(0, value) for name, value in metrics.items()}
 
 
 class PastRun(NamedTuple):
-    """`normal`: (figure, stream) -> value, if the user marked the run as normal."""
+    """`normal`: (metric, stream) -> value, if the user marked the run as normal."""
 
     fact: RunFact
     anomalies: list[Anomaly]
@@ -98,121 +100,127 @@ class PastRun(NamedTuple):
 
 
 class PastRuns:
-    """`recent`: by id, oldest first. `last_good`: the last run that delivered its records. `figures`: its figures."""
+    """`recent`: by id, oldest first. `last_good`: the last run that delivered its records. `metrics`: its metrics."""
 
-    def __init__(self, effective: Effective) -> None:
+    def __init__(self, effective: EffectiveSpec) -> None:
         self.effective = effective
         self.recent: dict[str, PastRun] = {}
         self.last_good: RunFact | None = None
-        self.figures: dict[str, float] = {}
+        self.metrics: dict[str, float] = {}
         self._baselines: dict[str, Baseline] = {}
         self._streams: dict[str, Baseline] = {}
-        self._schemas = Schemas()
+        self._schemas = SchemaTracker()
         self._milliseconds = MovingAverage()
         self._seasonal = _has_seasons(effective.spec)
         self._seen: set[str] = set()
 
-    def catch_up(self, facts: TaskFacts, desired: merge.Desired) -> None:
+    def learn_new_runs(self, facts: TaskFacts, desired: merge.DesiredState) -> None:
         """Learn from the runs that have ended since the last call."""
         if self._seen == facts.runs.keys():
             return
-        if self.last_good is None and (summary := merge.fullest(facts)):
+        if self.last_good is None and (summary := merge.pick_largest_summary(facts)):
             for sample in summary.samples:
-                self._learn(_as_run(sample), sample.errors, None, judge=False)
+                self._learn_run(_sample_to_run(sample), sample.errors, None, judge=False)
         self._seen &= facts.runs.keys()
         kinds = {request.run: request.kind for request in desired.requests}
         names = sorted(facts.runs.keys() - self._seen)
-        self._seen.update(names[:-OLDEST])
-        for age, name in reversed(list(enumerate(reversed(names[-OLDEST:])))):
-            fact = merge.run_fact(facts.runs[name].facts)
-            if fact is None or fact.state not in merge.TERMINAL or is_past(facts.summaries, name):
+        self._seen.update(names[:-MAX_TRAINING_RUNS])
+        for age, name in reversed(list(enumerate(reversed(names[-MAX_TRAINING_RUNS:])))):
+            fact = merge.pick_run_fact(facts.runs[name].facts)
+            if fact is None or fact.state not in merge.TERMINAL or is_pruned(facts.summaries, name):
                 continue
             self._seen.add(name)
-            found = self._learn(fact, _errors(facts.runs[name]), kinds.get(name), judge=age < RECENT)
-            accepted = self._measured(fact) if found and name in desired.normal else ()
-            normal = {(figure, stream): value for figure, stream, _, value in accepted}
-            self.recent[name] = PastRun(fact, [] if normal else found, normal)
-            if len(self.recent) > RECENT:
+            anomalies = self._learn_run(
+                fact, _count_failed_attempts(facts.runs[name]), kinds.get(name), judge=age < MAX_RECENT_RUNS
+            )
+            accepted = self._iter_measurements(fact) if anomalies and name in desired.normal else ()
+            normal = {(metric, stream): value for metric, stream, _, value in accepted}
+            self.recent[name] = PastRun(fact, [] if normal else anomalies, normal)
+            if len(self.recent) > MAX_RECENT_RUNS:
                 del self.recent[next(iter(self.recent))]
 
-    def _learn(self, fact: RunFact, errors: int, kind: str | None, *, judge: bool) -> list[Anomaly]:
-        if fact.state not in GOOD or kind == "letters" or fact.generation != self.effective.generation:
+    def _learn_run(self, fact: RunFact, errors: int, kind: str | None, *, judge: bool) -> list[Anomaly]:
+        if fact.state not in GOOD_STATES or kind == "letters" or fact.generation != self.effective.generation:
             return []
         spec, first = self.effective.spec, self.last_good is None
-        self.last_good, self.figures = fact, figures_of(fact, errors)
-        found = list(self._schemas.changes(fact.streams)) or ([] if first else list(_new_fields(fact)))
+        self.last_good, self.metrics = fact, measure_run(fact, errors)
+        anomalies = list(self._schemas.detect_changes(fact.streams)) or (
+            [] if first else list(_report_new_fields(fact))
+        )
         # A retry does only a part of the work. The first incremental run reads all existing data.
         if kind != "retry" and not (first and spec.mode == "incremental"):
-            self._milliseconds.add(self.figures["duration"] * 1000)
-            found += self._compared(fact, judge=judge)
-        return [*_out_of_bounds(spec, fact), *(found if spec.expect.anomalies else ())]
+            self._milliseconds.add(self.metrics["duration"] * 1000)
+            anomalies += self._find_anomalies(fact, judge=judge)
+        return [*_check_expectations(spec, fact), *(anomalies if spec.expect.anomalies else ())]
 
-    def _compared(self, fact: RunFact, *, judge: bool) -> list[Anomaly]:
-        season = self._season(fact.scheduled_ms)
-        found: dict[str, list[Anomaly]] = {}
-        for name, stream, baseline, value in self._measured(fact):
-            figure = FIGURES[name]
+    def _find_anomalies(self, fact: RunFact, *, judge: bool) -> list[Anomaly]:
+        season = self._get_season(fact.scheduled_ms)
+        by_metric: dict[str, list[Anomaly]] = {}
+        for name, stream, baseline, value in self._iter_measurements(fact):
+            metric = RUN_METRICS[name]
             if not judge:
-                baseline.remember(season, value)
-            elif (usual := baseline.add(season, value)) is not None and (value > usual or figure.falls):
+                baseline.record_value(season, value)
+            elif (usual := baseline.check_and_record(season, value)) is not None and (
+                value > usual or metric.two_sided
+            ):
                 normal = (run.normal.get((name, stream)) for run in self.recent.values())
-                if any(known is not None and baseline.near(value, known) for known in normal):
+                if any(known is not None and baseline.is_near(value, known) for known in normal):
                     continue
                 cause = f"{name.replace('_', ' ')} {'above' if value > usual else 'below'} normal"
-                text = f"{figure.text(value)} instead of about {figure.text(usual)}"
-                found.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))
-        if "records" in found:
-            found.pop("bytes", None)  # it would only repeat that anomaly
-        return [anomaly for same in found.values() for anomaly in same[:10]]
+                text = f"{metric.formatter(value)} instead of about {metric.formatter(usual)}"
+                by_metric.setdefault(name, []).append(Anomaly(cause, f"{stream}: {text}" if stream else text))
+        if "records" in by_metric:
+            by_metric.pop("bytes", None)  # it would only repeat that anomaly
+        return [anomaly for anomalies in by_metric.values() for anomaly in anomalies[:10]]
 
-    def _measured(self, fact: RunFact) -> Iterator[tuple[str, str, Baseline, float]]:
-        """Yields (figure, stream, baseline, value) for the whole run, then for each stream if it has several."""
-        self._baselines = self._baselines or {name: figure.baseline() for name, figure in FIGURES.items()}
+    def _iter_measurements(self, fact: RunFact) -> Iterator[tuple[str, str, Baseline, float]]:
+        """Yield (metric, stream, baseline, value) for the whole run, then for each stream if it has several."""
+        self._baselines = self._baselines or {name: metric.create_baseline() for name, metric in RUN_METRICS.items()}
         for name, baseline in self._baselines.items():
-            yield name, "", baseline, self.figures[name]
+            yield name, "", baseline, self.metrics[name]
         for stream in fact.streams if len(fact.streams) > 1 else ():
-            if stream not in self._streams and len(self._streams) < MOST_STREAMS:
-                self._streams[stream] = FIGURES["records"].baseline()
+            if stream not in self._streams and len(self._streams) < MAX_STREAMS:
+                self._streams[stream] = RUN_METRICS["records"].create_baseline()
         for stream, baseline in self._streams.items() if fact.streams else ():
             profile = fact.streams.get(stream)
             yield "records", stream, baseline, max(0, profile.records) if profile else 0
 
-    def _season(self, ms: int) -> Season:
+    def _get_season(self, ms: int) -> Season:
         if not self._seasonal:
             return ()
-        local = dt.datetime.fromtimestamp(ms / 1000, zone(self.effective.spec.timezone))
+        local = dt.datetime.fromtimestamp(ms / 1000, load_timezone(self.effective.spec.timezone))
         return local.hour, local.weekday()
 
     @property
     def learning(self) -> bool:
         return not self._baselines or self._baselines["records"].learning
 
-    def records(self, due_ms: int) -> ForecastRange | None:
-        """How many records a run that is due at this time will read."""
-        return self._baselines["records"].predict(self._season(due_ms)) if self._baselines else None
+    def predict_records(self, due_ms: int) -> ForecastRange | None:
+        """Predict how many records a run that is due at this time will read."""
+        return self._baselines["records"].predict_band(self._get_season(due_ms)) if self._baselines else None
 
-    def seconds(self) -> ForecastRange | None:
-        """How long the next run will take."""
-        ms = self._milliseconds.predict()
+    def predict_duration(self) -> ForecastRange | None:
+        """Predict how many seconds the next run will take."""
+        ms = self._milliseconds.predict_band()
         return None if ms is None else ForecastRange(ms.low / 1000, ms.expected / 1000, ms.high / 1000)
 
 
 def _has_seasons(spec: TaskSpec) -> bool:
-    """Whether the task runs at most once a minute and at least once a week."""
+    """Check whether the task runs at most once a minute and at least once a week."""
     if spec.schedule is None:
         return False
-    first = next_instant(spec.schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
-    return dt.timedelta(minutes=1) <= next_instant(spec.schedule, "UTC", first) - first <= dt.timedelta(days=7)
+    first = find_next_instant(spec.schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
+    return dt.timedelta(minutes=1) <= find_next_instant(spec.schedule, "UTC", first) - first <= dt.timedelta(days=7)
 
 
-def _new_fields(fact: RunFact) -> Iterator[Anomaly]:
+def _report_new_fields(fact: RunFact) -> Iterator[Anomaly]:
     for stream, names in fact.totals.fields.items():
         yield Anomaly("fields changed", f"{stream or 'the source'} has new fields: {', '.join(names[:10])}")
 
 
-def _out_of_bounds(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
-    most, deadline = spec.expect.max_records, spec.expect.deadline
-    if most is not None and fact.totals.read > most:
-        yield Anomaly("too many records", f"{fact.totals.read:,} records, but expect.max_records is {most:,}")
-    if deadline is not None and (over := (fact.finished_ms - fact.scheduled_ms) / 1000 - deadline) > 0:
-        yield Anomaly(MISSED, f"ended {duration_text(over)} after its deadline")
+def _check_expectations(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
+    max_records, deadline = spec.expect.max_records, spec.expect.deadline
+    if max_records is not None and fact.totals.read > max_records:
+        yield Anomaly("too many records", f"{fact.totals.read:,} records, but expect.max_records is {max_records:,}")
+    if deadline is not None and (overrun := (fact.finished_ms - fact.scheduled_ms) / 1000 - deadline) > 0:
+        yield Anomaly(DEADLINE_MISSED, f"ended {format_duration(overrun)} after its deadline")

@@ -9,23 +9,23 @@ from statistics import quantiles
 
 from collect_node.schema.tasks import ForecastRange
 
-ERRORS = 56
+MAX_ERRORS = 56
 """Errors that are remembered. More make the band steadier, and slower to follow a change."""
-LEAST_ERRORS = 2
-WEIGHT = 0.2
+MIN_ERRORS = 2
+SMOOTHING_FACTOR = 0.2
 """Weight of the newest value in the moving average. Early values count equally, because a first run is often slow."""
 
 
-def unscaled(scaled: float) -> float:
+def from_log_scale(scaled: float) -> float:
     return max(0.0, math.expm1(min(scaled, 50.0)))
 
 
-def band(scaled: float, errors: Sequence[float]) -> ForecastRange | None:
-    """The band around a prediction that is given on the log scale. None if too few errors are known."""
-    if len(errors) < LEAST_ERRORS:
+def compute_band(scaled: float, errors: Sequence[float]) -> ForecastRange | None:
+    """Return the band around a prediction that is given on the log scale. None if too few errors are known."""
+    if len(errors) < MIN_ERRORS:
         return None
     low, *_, high = quantiles(errors, n=10)
-    return ForecastRange(*(round(unscaled(scaled + error)) for error in (min(0, low), 0, max(0, high))))
+    return ForecastRange(*(round(from_log_scale(scaled + error)) for error in (min(0, low), 0, max(0, high))))
 
 
 class MovingAverage:
@@ -38,16 +38,16 @@ class MovingAverage:
         if self._mean is None:
             self._mean = scaled
         else:
-            self._errors = [*self._errors, scaled - self._mean][-ERRORS:]
-            self._mean += max(WEIGHT, 1 / (len(self._errors) + 1)) * (scaled - self._mean)
+            self._errors = [*self._errors, scaled - self._mean][-MAX_ERRORS:]
+            self._mean += max(SMOOTHING_FACTOR, 1 / (len(self._errors) + 1)) * (scaled - self._mean)
 
-    def predict(self) -> ForecastRange | None:
-        return None if self._mean is None else band(self._mean, self._errors)
+    def predict_band(self) -> ForecastRange | None:
+        return None if self._mean is None else compute_band(self._mean, self._errors)
 
 
-def seconds_left(whole: float, *, elapsed: float, progress: float | None, by_rate: float | None) -> float:
+def estimate_remaining(duration: float, *, elapsed: float, progress: float | None, by_rate: float | None) -> float:
     """Blend the predicted duration with the run's own rate. The rate counts more as the run progresses."""
-    left = whole - elapsed
+    remaining = duration - elapsed
     if by_rate is None or not progress:
-        return max(0.0, left)
-    return by_rate if left <= 0 else (1 - progress) * left + progress * by_rate
+        return max(0.0, remaining)
+    return by_rate if remaining <= 0 else (1 - progress) * remaining + progress * by_rate

@@ -13,96 +13,102 @@ import msgspec
 from collect_node.schema.tasks import Anomaly
 from state.facts import StreamProfile
 
-SAMPLE = 20
+SAMPLE_SIZE = 20
 """Records that a shard looks at. Fields are compared once a task has read this many."""
-MOST_STREAMS = 100
-MOST_FIELDS = 200
-MOST_BYTES = 32 << 10
+MAX_STREAMS = 100
+MAX_FIELDS = 200
+MAX_PROFILE_BYTES = 32 << 10
 """Size limit for the profiles of one run. The ledger keeps them for every run."""
 
-SOMETIMES = 1
+OPTIONAL_BIT = 1
 """This bit marks a field that some records lack. The other bits are the field's types."""
-BITS = {str: 2, int: 4, float: 4, bool: 8, list: 16, dict: 32}
-WORDS = {2: "text", 4: "a number", 8: "a boolean", 16: "a list", 32: "an object"}
+TYPE_BITS = {str: 2, int: 4, float: 4, bool: 8, list: 16, dict: 32}
+TYPE_LABELS = {2: "text", 4: "a number", 8: "a boolean", 16: "a list", 32: "an object"}
 
 
-def counted(known: StreamProfile | None, records: Sequence[Any], rejected: int) -> StreamProfile:
-    """The profile of a shard's stream after one more batch."""
+def update_profile(known: StreamProfile | None, records: Sequence[Any], rejected: int) -> StreamProfile:
+    """Return the profile of a shard's stream after one more batch."""
     if known is not None:
         return StreamProfile(known.records + len(records) + rejected, known.fields)
-    sample = functools.reduce(_united, map(_fields_of, records[:SAMPLE])) if records else None
+    sample = functools.reduce(_merge_field_types, map(_infer_field_types, records[:SAMPLE_SIZE])) if records else None
     return StreamProfile(len(records) + rejected, sample)
 
 
-def _fields_of(record: Any) -> dict[str, int] | None:
+def _infer_field_types(record: Any) -> dict[str, int] | None:
     if isinstance(record, msgspec.Struct):
         record = dict(zip(record.__struct_encode_fields__, msgspec.structs.astuple(record), strict=True))
-    if not isinstance(record, dict) or len(record) > MOST_FIELDS:
+    if not isinstance(record, dict) or len(record) > MAX_FIELDS:
         return None
-    return {name: BITS.get(type(value), 0) for name, value in record.items() if is_name(name)}
+    return {name: TYPE_BITS.get(type(value), 0) for name, value in record.items() if is_valid_name(name)}
 
 
-def is_name(name: object) -> bool:
-    """Whether the name can be stored and shown."""
+def is_valid_name(name: object) -> bool:
+    """Check whether the name can be stored and shown."""
     return isinstance(name, str) and len(name) <= 100 and name.isprintable()
 
 
-def _united(one: dict[str, int] | None, other: dict[str, int] | None) -> dict[str, int] | None:
-    if one is None or other is None or len(names := one | other) > MOST_FIELDS:
+def _merge_field_types(first: dict[str, int] | None, second: dict[str, int] | None) -> dict[str, int] | None:
+    if first is None or second is None or len(names := first | second) > MAX_FIELDS:
         return None
-    return one if one == other else {name: one.get(name, SOMETIMES) | other.get(name, SOMETIMES) for name in names}
+    return (
+        first
+        if first == second
+        else {name: first.get(name, OPTIONAL_BIT) | second.get(name, OPTIONAL_BIT) for name in names}
+    )
 
 
-def added(streams: Mapping[str, StreamProfile], more: Mapping[str, StreamProfile]) -> dict[str, StreamProfile]:
-    found = dict(streams)
+def merge_profiles(streams: Mapping[str, StreamProfile], more: Mapping[str, StreamProfile]) -> dict[str, StreamProfile]:
+    merged = dict(streams)
     for name, profile in more.items():
-        if known := found.get(name):
-            found[name] = StreamProfile(known.records + profile.records, _united(known.fields, profile.fields))
-        elif len(found) < MOST_STREAMS:
-            found[name] = profile
-    return found
+        if known := merged.get(name):
+            merged[name] = StreamProfile(
+                known.records + profile.records, _merge_field_types(known.fields, profile.fields)
+            )
+        elif len(merged) < MAX_STREAMS:
+            merged[name] = profile
+    return merged
 
 
-def storable(streams: dict[str, StreamProfile], read: int) -> dict[str, StreamProfile]:
-    """The profiles to store. Empty if they miss some `read` records, as after a failed attempt or a new steward."""
+def trim_profiles(streams: dict[str, StreamProfile], read: int) -> dict[str, StreamProfile]:
+    """Return the profiles to store. Empty if they miss some `read` records, as after a retry or a new steward."""
     if sum(profile.records for profile in streams.values()) != read:
         return {}
-    if len(msgspec.msgpack.encode(streams)) <= MOST_BYTES:
+    if len(msgspec.msgpack.encode(streams)) <= MAX_PROFILE_BYTES:
         return streams
     return {name: StreamProfile(profile.records) for name, profile in streams.items()}
 
 
-class Schemas:
+class SchemaTracker:
     """The fields that earlier runs have found. Each change is reported once."""
 
     def __init__(self) -> None:
         self._known: dict[str, StreamProfile] = {}
 
-    def changes(self, streams: Mapping[str, StreamProfile]) -> Iterator[Anomaly]:
-        for stream, now in streams.items():
-            if now.fields is None:
+    def detect_changes(self, streams: Mapping[str, StreamProfile]) -> Iterator[Anomaly]:
+        for stream, current in streams.items():
+            if current.fields is None:
                 continue
             before = self._known.get(stream)
-            self._known = added(self._known, {stream: now})
+            self._known = merge_profiles(self._known, {stream: current})
             after = self._known[stream].fields if before else None
-            if before and before.fields and after and before.records >= SAMPLE:
-                news = dict(_differences(before.fields, now.fields))
-                kept = {name: bits for name, bits in after.items() if name not in news}
-                kept |= {name: bits for name, bits in now.fields.items() if name in news}
+            if before and before.fields and after and before.records >= SAMPLE_SIZE:
+                differences = dict(_diff_fields(before.fields, current.fields))
+                kept = {name: bits for name, bits in after.items() if name not in differences}
+                kept |= {name: bits for name, bits in current.fields.items() if name in differences}
                 self._known[stream] = StreamProfile(before.records, kept)
-                if news:
-                    told = ", ".join(f"{name} {what}" for name, what in list(news.items())[:10])
-                    yield Anomaly("fields changed", f"{stream}: {told}" if len(streams) > 1 else told)
+                if differences:
+                    description = ", ".join(f"{name} {change}" for name, change in list(differences.items())[:10])
+                    yield Anomaly("fields changed", f"{stream}: {description}" if len(streams) > 1 else description)
 
 
-def _differences(before: Mapping[str, int], now: Mapping[str, int]) -> Iterator[tuple[str, str]]:
-    for name, bits in {**before, **now}.items():
-        if name not in before or name not in now:
-            if not bits & SOMETIMES:
-                yield name, "is new" if name in now else "is gone"
-        elif (old := _types(before[name])) and (new := _types(bits)) and set(old).isdisjoint(new):
+def _diff_fields(before: Mapping[str, int], current: Mapping[str, int]) -> Iterator[tuple[str, str]]:
+    for name, bits in {**before, **current}.items():
+        if name not in before or name not in current:
+            if not bits & OPTIONAL_BIT:
+                yield name, "is new" if name in current else "is gone"
+        elif (old := _describe_types(before[name])) and (new := _describe_types(bits)) and set(old).isdisjoint(new):
             yield name, f"is {' or '.join(new)} instead of {' or '.join(old)}"
 
 
-def _types(bits: int) -> list[str]:
-    return [word for bit, word in WORDS.items() if bits & bit]
+def _describe_types(bits: int) -> list[str]:
+    return [word for bit, word in TYPE_LABELS.items() if bits & bit]

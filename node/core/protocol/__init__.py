@@ -1,7 +1,7 @@
 """The data that nodes exchange, and what the core asks of the runtime. No decisions are made here.
 
 - `messages`: all messages between nodes, and their encoding
-- `jobs`: `Job` and `Report`: what a steward asks of an executor, and what the executor answers
+- `jobs`: `Job` and `JobReport`: what a steward asks of an executor, and what the executor answers
 - `leases`: questions and answers about majority leases, and what a voter stores
 - `effects`: what the core asks the runtime to do
 

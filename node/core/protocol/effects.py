@@ -6,31 +6,31 @@
 import msgspec
 
 from node.core.protocol.jobs import JobKey, Jobs
-from state.replication.messages import Append, Resend, Send, SendBase, Settled
+from state.replication.messages import Append, Resend, Send, SendSnapshot, WriteSettled
 
 
-class Run(msgspec.Struct, frozen=True):
+class RunJobs(msgspec.Struct, frozen=True):
     """Give these jobs to the runner."""
 
     jobs: Jobs
 
 
-class Stop(msgspec.Struct, frozen=True):
+class StopJob(msgspec.Struct, frozen=True):
     """Stop a job. `drain`: first commit what it has written."""
 
     key: JobKey
     drain: bool
 
 
-class Rate(msgspec.Struct, frozen=True):
+class SetRate(msgspec.Struct, frozen=True):
     """Change the rate of a running job, in units per second. Only for jobs that started with a rate."""
 
     key: JobKey
     rate: float
 
 
-class Keep(msgspec.Struct, frozen=True):
-    """Write these promises of a voter to disk, after all earlier ones. Then call `kept(batch)`."""
+class SavePromises(msgspec.Struct, frozen=True):
+    """Write these promises of a voter to disk, after all earlier ones. Then call `on_promises_saved(batch)`."""
 
     batch: int
     items: list[bytes]
@@ -43,4 +43,4 @@ class Notice(msgspec.Struct, frozen=True):
     data: dict[str, object]
 
 
-Effect = Append | Send | Resend | SendBase | Run | Stop | Rate | Settled | Keep | Notice
+Effect = Append | Send | Resend | SendSnapshot | RunJobs | StopJob | SetRate | WriteSettled | SavePromises | Notice

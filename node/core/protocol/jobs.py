@@ -1,4 +1,4 @@
-"""`Job` and `Report`: what a steward asks of an executor, and what the executor answers.
+"""`Job` and `JobReport`: what a steward asks of an executor, and what the executor answers.
 
 A job is one step of a run: plan it, run one shard, or publish it. One "solo" job does everything for a source with a
 single shard. Jobs and reports are plain data, because they travel between nodes and to worker processes.
@@ -13,9 +13,9 @@ import msgspec
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.schema.access import TenantPolicy
-from state.facts import Drops, Fields, Spent, StreamProfile
+from state.facts import Drops, Fields, StageTimes, StreamProfile
 
-UNLEASED = ("try", "erase")
+UNLEASED_KINDS = ("try", "erase")
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
@@ -61,7 +61,7 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     accept_sink: bool = False
 
 
-def position_digest(position: Any) -> int:
+def hash_position(position: Any) -> int:
     """Hash a position as JSON. A run may have too many shards to send their positions with one job."""
     try:
         plain = msgspec.json.decode(msgspec.json.encode(position))
@@ -88,7 +88,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `notes`: only for a job that plans: what earlier runs have noted about the source.
     `replaced`: only for a job that plans a full run; see `CollectRequest`.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
-    and whether no shard failed. `positions`: the `position_digest` of each of the `shards`.
+    and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `past`: only for a job that plans or publishes. An older steward sends none.
     """
 
@@ -132,7 +132,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.origin or self.key.run
 
 
-class Bundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
+class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """Solo jobs of one batch that differ only in key and spec. None of them has limits or secrets.
 
     A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one.
@@ -141,39 +141,40 @@ class Bundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
     first: Job
     specs: dict[JobKey, bytes]
 
-    def job(self, key: JobKey) -> Job:
+    def build_job(self, key: JobKey) -> Job:
         return msgspec.structs.replace(self.first, key=key, spec=self.specs[key])
 
     def __iter__(self) -> Iterator[Job]:
-        return map(self.job, self.specs)
+        return map(self.build_job, self.specs)
 
 
-Jobs = list[Job] | Bundle
+Jobs = list[Job] | JobBundle
 
 
-def unusable(read: int, written: int, drops: Drops, *, least: int) -> str:
-    """Why a run must not be published; "" if it may. Either none of the source's records could be used, or the run
-    wrote fewer records than `least`.
+def explain_unusable(read: int, written: int, drops: Drops, *, min_records: int) -> str:
+    """Return why a run must not be published; "" if it may. Either none of the source's records could be used, or
+    the run wrote fewer than `min_records`.
     """
-    wrong = [(count, reason, example) for reason, (count, example, expected) in drops.items() if not expected]
-    if wrong and not read:
-        count, reason, example = max(wrong)
-        shown = f", for example {example}" if example else ""
-        return f"none of the {count:,} records could be used: {reason}{shown}; nothing was published"
-    if written < least:
+    unexpected = [(count, reason, example) for reason, (count, example, expected) in drops.items() if not expected]
+    if unexpected and not read:
+        count, reason, example = max(unexpected)
+        example_text = f", for example {example}" if example else ""
+        return f"none of the {count:,} records could be used: {reason}{example_text}; nothing was published"
+    if written < min_records:
         return (
-            f"the run has {written:,} records, but at least {least:,} are expected; what was published before stays. "
+            f"the run has {written:,} records, but at least {min_records:,} are expected; "
+            "what was published before stays. "
             f"If this is right, set expect.records = {written}"
         )
     return ""
 
 
-def missing_cursor(since: Since | None, high: Any, records: int) -> str:
-    """Why an incremental run may not be published; "" if it may.
+def explain_missing_cursor(since: Since | None, max_cursor: Any, records: int) -> str:
+    """Return why an incremental run may not be published; "" if it may.
 
     If a first run finds records but no cursor value, the next run would collect them all again.
     """
-    if since is None or not since.field or since.value is not None or high is not None or not records:
+    if since is None or not since.field or since.value is not None or max_cursor is not None or not records:
         return ""
     return (
         f"no record has a usable value in the field {since.field!r}, so the next run would collect everything again; "
@@ -181,7 +182,7 @@ def missing_cursor(since: Since | None, high: Any, records: int) -> str:
     )
 
 
-class Counts(msgspec.Struct, array_like=True):
+class JobCounts(msgspec.Struct, array_like=True):
     """Records of one shard, and bytes read from its source, since the executor opened the shard for this attempt.
 
     `fields`: the fields that no published run has found.
@@ -214,7 +215,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     digest: str = ""
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """An executor's report on a job. `state`:
 
     "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
@@ -240,7 +241,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     state: str
     token: Token
     position: Any = None
-    counts: Counts = msgspec.field(default_factory=Counts)
+    counts: JobCounts = msgspec.field(default_factory=JobCounts)
     held: int | None = None
     high: Any = None
     plans: tuple[ShardPlan, ...] = ()
@@ -255,7 +256,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     patience: float | None = None
     reached: Any = None
     notes: dict[str, Any] = {}
-    spent: Spent = ()
+    spent: StageTimes = ()
     streams: dict[str, StreamProfile] = {}
     lost_shards: tuple[str, ...] = ()
     sink_generation: int | None = None
@@ -267,7 +268,7 @@ class BundleReport(msgspec.Struct, frozen=True):
     took together. `last`: all other members are jobs of their own now, and send their own reports.
     """
 
-    bundle: Bundle
-    done: list[tuple[Counts, list[JobKey]]]
+    bundle: JobBundle
+    done: list[tuple[JobCounts, list[JobKey]]]
     seconds: float
     last: bool

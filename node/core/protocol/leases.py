@@ -1,4 +1,4 @@
-"""Majority leases on the wire and on disk: questions, answers, and what a voter stores."""
+"""Majority leases on the wire and on disk: requests, replies, and what a voter stores."""
 
 from typing import Annotated
 
@@ -8,10 +8,10 @@ LeaseToken = tuple[int, str, int]
 """`(epoch, writer, boot)`."""
 
 Weight = Annotated[float, msgspec.Meta(ge=0, le=1000)]
-Place = Annotated[str, msgspec.Meta(pattern=r"^([a-z0-9]{1,9}/)?[^/]{0,64}\Z")]
-PlainMap = list[tuple[str, Weight, Place]]
-"""The members of an electorate: (node, weight, place), sorted. A place is a zone, with `region/` before it if the
-region is not the default one.
+ZonePath = Annotated[str, msgspec.Meta(pattern=r"^([a-z0-9]{1,9}/)?[^/]{0,64}\Z")]
+ElectorateList = list[tuple[str, Weight, ZonePath]]
+"""The members of an electorate: (node, weight, zone), sorted. The zone has `region/` before it if the region
+is not the default one.
 """
 
 
@@ -28,22 +28,22 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=0):
     note: str = ""
 
 
-class Known(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class ElectorateState(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The electorates in force, oldest first. `settled`: this node has heard from all members once, and may vote.
     `forgotten`: nodes that are gone for good.
     """
 
-    maps: list[PlainMap]
+    maps: list[ElectorateList]
     settled: bool
     forgotten: list[str] = []
 
 
-Kept = Promise | Known
+VoterRecord = Promise | ElectorateState
 """What a voter stores on disk."""
 
 
-class Ask(msgspec.Struct, frozen=True, array_like=True):
-    """A question to a voter. `kind`: "take" (also renews), "release", "undo" (reverts this round's failed take) or
+class VoteRequest(msgspec.Struct, frozen=True, array_like=True):
+    """A request to a voter. `kind`: "take" (also renews), "release", "undo" (reverts this round's failed take) or
     "read". `round`: the proposer's number for the request.
     """
 
@@ -55,7 +55,7 @@ class Ask(msgspec.Struct, frozen=True, array_like=True):
     note: str = ""
 
 
-class Told(msgspec.Struct, frozen=True, array_like=True):
+class VoteReply(msgspec.Struct, frozen=True, array_like=True):
     """A voter's answer. `ok`: granted. `promised`: the largest epoch it has promised. `grant`: the token that holds
     the lease, for at most `left` seconds more. `votes` False: the node knows too little to vote.
     """
@@ -69,15 +69,15 @@ class Told(msgspec.Struct, frozen=True, array_like=True):
     votes: bool = True
 
 
-def margin(ttl: float) -> float:
-    """Seconds by which a holder stops earlier than its lease ends, and a voter waits longer."""
+def compute_margin(ttl: float) -> float:
+    """Return the seconds by which a holder stops before its lease ends, and a voter waits longer."""
     return ttl * 2 / 15
 
 
-NOBODY: LeaseToken = (0, "", 0)
-LOCKS = "lock/"
+NO_HOLDER: LeaseToken = (0, "", 0)
+LOCK_PREFIX = "lock/"
 """Prefix of the names of locks. Their number is unlimited, so voters forget unused locks after a while."""
-FLOOR = ""
+EPOCH_FLOOR_NAME = ""
 """Name of the promise that stands for all forgotten locks: a lock is granted only with a larger epoch. It is stored,
 sent and merged like any other promise.
 """

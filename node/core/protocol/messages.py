@@ -9,45 +9,45 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
-from node.core.protocol.jobs import Bundle, Counts, Job, JobKey, Report
-from node.core.protocol.leases import Ask, PlainMap, Promise, Told
-from sharding.slots import REGION
+from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey, JobReport
+from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest
+from sharding.slots import REGION_PATTERN
 from state.replication.messages import (
-    Archived,
-    BasePiece,
+    ArchivedRows,
+    CopyQuery,
+    CopyReply,
     Digest,
     Envelopes,
     Heads,
-    Held,
-    Hold,
-    Message,
+    ReplicaMessage,
     SlotDigests,
-    Stored,
+    SnapshotChunk,
+    StoredAck,
 )
 
 __all__ = [
-    "Archived",
-    "BasePiece",
+    "ArchivedRows",
+    "CopyQuery",
+    "CopyReply",
     "Digest",
     "Envelopes",
     "Heads",
-    "Held",
-    "Hold",
-    "Message",
+    "ReplicaMessage",
     "SlotDigests",
-    "Stored",
+    "SnapshotChunk",
+    "StoredAck",
 ]
 """Re-exported, so that every message can be named as `messages.Name`."""
 
 VERSION = 1
-PACKED = 2
+COMPRESSED_VERSION = 2
 """Version byte of a compressed message. Messages to other regions are compressed."""
-PACK_FROM = 512
+MIN_COMPRESS_BYTES = 512
 """Bytes. Compressing shorter messages gains nothing."""
-MAX_UNPACKED = 32 << 20
+MAX_DECOMPRESSED_BYTES = 32 << 20
 
 
-class NodeFacts(Message, frozen=True, array_like=True, tag="Facts"):
+class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
     """Any node -> any node, at first contact and on change: what this node offers, for eligibility and display.
 
     `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
@@ -65,15 +65,15 @@ class NodeFacts(Message, frozen=True, array_like=True, tag="Facts"):
     version: str
     paused: bool = False
     load: dict[str, float] = {}
-    region: Annotated[str, msgspec.Meta(pattern=REGION.pattern + "|^\\Z")] = ""
+    region: Annotated[str, msgspec.Meta(pattern=REGION_PATTERN.pattern + "|^\\Z")] = ""
     zone: str = ""
-    holds: list[Annotated[str, msgspec.Meta(pattern=REGION.pattern)]] = []
+    holds: list[Annotated[str, msgspec.Meta(pattern=REGION_PATTERN.pattern)]] = []
     bindings: dict[str, tuple[str, ...]] = {}
     collects: bool = True
     root_errors: dict[str, str] = {}
 
 
-class Lease(Message, frozen=True, array_like=True):
+class LeaseJobs(ReplicaMessage, frozen=True, array_like=True, tag="Lease"):
     """Steward -> executor: run these jobs. Answer: Reports, while they run. A job that already runs there continues
     under the new token.
     """
@@ -81,23 +81,23 @@ class Lease(Message, frozen=True, array_like=True):
     jobs: list[Job]
 
 
-class LeaseBundle(Message, frozen=True, array_like=True):
+class LeaseBundle(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> executor: the same as a Lease of all members. Answer: Succeeded, or Reports for other outcomes."""
 
-    bundle: Bundle
+    bundle: JobBundle
 
 
-class Succeeded(Message, frozen=True, array_like=True):
+class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeeded"):
     """Executor -> steward: these members of one bundle have succeeded, each with these counts. Answer: Acknowledged.
     Without an answer the executor repeats it as Reports.
     """
 
     keys: list[JobKey]
-    counts: Counts
+    counts: JobCounts
     token: tuple[int, str, int]
 
 
-class Revoke(Message, frozen=True, array_like=True):
+class RevokeJobs(ReplicaMessage, frozen=True, array_like=True, tag="Revoke"):
     """Steward -> executor: stop these jobs, if they were leased under `token` or an older one. `drain`: commit first.
     Answer: Reports.
     """
@@ -107,7 +107,7 @@ class Revoke(Message, frozen=True, array_like=True):
     drain: bool = True
 
 
-class Rates(Message, frozen=True, array_like=True):
+class Rates(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> executor: new rates for running jobs, in units per second. Sent when other shards of the task have
     ended or its limits have changed, for jobs leased under `token` or an older one. No answer.
     """
@@ -116,17 +116,17 @@ class Rates(Message, frozen=True, array_like=True):
     token: tuple[int, str, int]
 
 
-class Reports(Message, frozen=True, array_like=True):
+class Reports(ReplicaMessage, frozen=True, array_like=True):
     """Executor -> steward: progress and results of jobs. `credit`: how many (solo jobs, other jobs) the executor would
     take now.
     Answer: Acknowledged, for final reports.
     """
 
-    reports: list[Report]
+    reports: list[JobReport]
     credit: tuple[int, int]
 
 
-class Holding(Message, frozen=True, array_like=True):
+class HeldJobs(ReplicaMessage, frozen=True, array_like=True, tag="Holding"):
     """Executor -> steward, every two seconds: the jobs of this steward that still run here. If a job was leased a
     while ago and is missing, the lease was lost on the way, and the steward leases the job again.
     """
@@ -134,35 +134,35 @@ class Holding(Message, frozen=True, array_like=True):
     keys: list[JobKey]
 
 
-class Acknowledged(Message, frozen=True, array_like=True, tag="Noted"):
+class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):
     """Steward -> executor: these final reports are recorded, or no longer needed."""
 
     keys: list[JobKey]
 
 
-class Handover(Message, frozen=True, array_like=True):
+class Handover(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> preferred replica that has all the data: take over these slots."""
 
     slots: list[int]
 
 
-class LeaseAsk(Message, frozen=True, array_like=True):
+class VoteRequests(ReplicaMessage, frozen=True, array_like=True, tag="LeaseAsk"):
     """Proposer -> voter: take, release or read these leases. `version`: hash of the electorates in force at the
     proposer. Answer: LeaseTold, once the voter's promises are on disk.
     """
 
     version: bytes
-    items: list[Ask]
+    items: list[VoteRequest]
 
 
-class LeaseTold(Message, frozen=True, array_like=True):
+class VoteReplies(ReplicaMessage, frozen=True, array_like=True, tag="LeaseTold"):
     """Voter -> proposer. `maps`: the electorates in force at the voter, if they differ from the proposer's."""
 
-    items: list[Told]
-    maps: list[PlainMap] = []
+    items: list[VoteReply]
+    maps: list[ElectorateList] = []
 
 
-class LeaseMaps(Message, frozen=True, array_like=True):
+class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMaps"):
     """Any node -> any node, twice a second while an electorate changes: the electorates in force at the sender. If
     `asks` is set, the receiver answers with the same message once its own electorates are on disk. If both have the
     same newest electorate, the answer includes all that the receiver has promised.
@@ -170,13 +170,13 @@ class LeaseMaps(Message, frozen=True, array_like=True):
 
     number: int
     asks: bool
-    maps: list[PlainMap]
+    maps: list[ElectorateList]
     settled: bool
     forgotten: list[str] = []
     promises: list[Promise] = []
 
 
-class PauseAsk(Message, frozen=True, array_like=True):
+class PermitRequest(ReplicaMessage, frozen=True, array_like=True, tag="PauseAsk"):
     """Executor -> steward: how long may these jobs run? `stamp`: the executor's clock. `slots`: their slots.
     Answer: PauseTold.
     """
@@ -186,7 +186,7 @@ class PauseAsk(Message, frozen=True, array_like=True):
     jobs: list[JobKey] = []
 
 
-class PauseTold(Message, frozen=True, array_like=True):
+class PermitReply(ReplicaMessage, frozen=True, array_like=True, tag="PauseTold"):
     """Steward -> executor: slot -> seconds from `stamp`. Slots whose lease the steward does not hold are missing.
     `not_leased`: the jobs in the question that are no longer leased to this executor.
     """
@@ -196,15 +196,15 @@ class PauseTold(Message, frozen=True, array_like=True):
     not_leased: list[JobKey] = []
 
 
-class Call(Message, frozen=True, array_like=True):
-    """Any node -> any node: carry out this operation of the HTTP API. Answer: Answer."""
+class RpcRequest(ReplicaMessage, frozen=True, array_like=True, tag="Call"):
+    """Any node -> any node: carry out this operation of the HTTP API. Answer: RpcResponse."""
 
     id: int
     operation: str
     arguments: dict[str, Any]
 
 
-class Answer(Message, frozen=True, array_like=True):
+class RpcResponse(ReplicaMessage, frozen=True, array_like=True, tag="Answer"):
     """`value`: the result if `ok`, otherwise a problem."""
 
     id: int
@@ -214,39 +214,39 @@ class Answer(Message, frozen=True, array_like=True):
 
 AnyMessage = (
     Envelopes
-    | Stored
+    | StoredAck
     | Digest
     | SlotDigests
     | Heads
-    | Archived
-    | BasePiece
+    | ArchivedRows
+    | SnapshotChunk
     | NodeFacts
-    | Lease
+    | LeaseJobs
     | LeaseBundle
-    | Succeeded
-    | Revoke
+    | BundleSucceeded
+    | RevokeJobs
     | Rates
     | Reports
-    | Holding
+    | HeldJobs
     | Acknowledged
     | Handover
-    | Hold
-    | Held
-    | LeaseAsk
-    | LeaseTold
-    | LeaseMaps
-    | PauseAsk
-    | PauseTold
-    | Call
-    | Answer
+    | CopyQuery
+    | CopyReply
+    | VoteRequests
+    | VoteReplies
+    | ElectorateSync
+    | PermitRequest
+    | PermitReply
+    | RpcRequest
+    | RpcResponse
 )
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(AnyMessage)
 
 
-_parts = msgspec.msgpack.Decoder(list[msgspec.Raw])
-_name = msgspec.msgpack.Decoder(str)
+_array_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
+_tag_decoder = msgspec.msgpack.Decoder(str)
 _KINDS = frozenset(message.__struct_config__.tag for message in get_args(AnyMessage))
 
 
@@ -258,44 +258,44 @@ class UnknownKind(BadMessage):
     """A kind of message that only later versions know. The receiver skips it."""
 
 
-def encode(message: Message, *, packed: bool = False) -> bytes:
-    """`packed`: compress the message if it is long enough."""
+def encode_message(message: ReplicaMessage, *, compress: bool = False) -> bytes:
+    """Encode a message. `compress`: compress it if it is long enough."""
     body = _encoder.encode(message)
-    if packed and len(body) >= PACK_FROM:
-        return bytes((PACKED,)) + zlib.compress(body, 1)
+    if compress and len(body) >= MIN_COMPRESS_BYTES:
+        return bytes((COMPRESSED_VERSION,)) + zlib.compress(body, 1)
     return bytes((VERSION,)) + body
 
 
-def decode(data: bytes) -> Any:
-    """Raises BadMessage. Its subclass UnknownKind means that the sender runs a later version."""
-    if data and data[0] == PACKED:
-        data = bytes((VERSION,)) + _unpacked(data[1:])
+def decode_message(data: bytes) -> Any:
+    """Raise BadMessage. Its subclass UnknownKind means that the sender runs a later version."""
+    if data and data[0] == COMPRESSED_VERSION:
+        data = bytes((VERSION,)) + _decompress_body(data[1:])
     if not data or data[0] != VERSION:
         raise BadMessage(f"unknown message version {data[:1].hex() or '(none)'}; this node speaks {VERSION}")
     try:
         return _decoder.decode(memoryview(data)[1:])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        kind = _kind_of(data)
+        kind = _read_tag(data)
         if kind is not None and kind not in _KINDS:
             raise UnknownKind(f"unknown message kind {kind[:40]!r}, from a later version") from None
         raise BadMessage(str(error)) from None
 
 
-def _kind_of(data: bytes) -> str | None:
-    """The message's name; None if the bytes have none."""
+def _read_tag(data: bytes) -> str | None:
+    """Return the message's name; None if the bytes have none."""
     try:
-        parts = _parts.decode(memoryview(data)[1:])
-        return _name.decode(parts[0]) if parts else None
+        parts = _array_decoder.decode(memoryview(data)[1:])
+        return _tag_decoder.decode(parts[0]) if parts else None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 
 
-def _unpacked(data: bytes) -> bytes:
+def _decompress_body(data: bytes) -> bytes:
     inflater = zlib.decompressobj()
     try:
-        body = inflater.decompress(data, MAX_UNPACKED)
+        body = inflater.decompress(data, MAX_DECOMPRESSED_BYTES)
     except zlib.error as error:
         raise BadMessage(f"damaged compressed message: {error}") from None
     if not inflater.eof:
-        raise BadMessage(f"compressed message is incomplete, or has more than {MAX_UNPACKED} bytes")
+        raise BadMessage(f"compressed message is incomplete, or has more than {MAX_DECOMPRESSED_BYTES} bytes")
     return body

@@ -4,11 +4,11 @@ import hashlib
 from collections.abc import Iterable, Mapping
 
 from gossip.identity import NodeId
-from node.core.protocol.leases import Known, PlainMap
+from node.core.protocol.leases import ElectorateList, ElectorateState
 from sharding.placement import Candidate, Placement
-from sharding.slots import LOCAL, slot_in
+from sharding.slots import DEFAULT_REGION, make_slot
 
-MAX_MAPS = 8
+MAX_ELECTORATES = 8
 """The most electorates in force at once. While this many wait for unreachable members, a node adds no new one. If all
 members are reachable it adds one anyway, because two nodes with different newest electorates can only agree on a newer
 one.
@@ -25,21 +25,21 @@ class Electorate:
         self._placement = Placement(candidates, replicas=replicas, slots=slots)
         self.candidates = self._placement.candidates
         self.members = frozenset(candidate.id for candidate in self.candidates)
-        self.version = hashlib.blake2b(repr((self.plain(), replicas, slots)).encode(), digest_size=8).digest()
+        self.version = hashlib.blake2b(repr((self.to_list(), replicas, slots)).encode(), digest_size=8).digest()
 
-    def voters(self, slot: int) -> tuple[NodeId, ...]:
-        return self._placement.owners(slot)
+    def get_voters(self, slot: int) -> tuple[NodeId, ...]:
+        return self._placement.get_replicas(slot)
 
-    def region_has_no_voters(self, slot: int) -> bool:
-        """Whether the slot's home region has no members, so that members of all regions vote."""
-        return self._placement.region_has_no_members(slot)
+    def is_region_empty(self, slot: int) -> bool:
+        """Check whether the slot's home region has no members, so that members of all regions vote."""
+        return self._placement.is_region_empty(slot)
 
-    def all_voters(self) -> Iterable[tuple[NodeId, ...]]:
-        regions = {LOCAL, *(candidate.region for candidate in self.candidates)}
-        return (self.voters(slot_in(region, n)) for region in sorted(regions) for n in range(self._slots))
+    def iter_voter_sets(self) -> Iterable[tuple[NodeId, ...]]:
+        regions = {DEFAULT_REGION, *(candidate.region for candidate in self.candidates)}
+        return (self.get_voters(make_slot(region, n)) for region in sorted(regions) for n in range(self._slots))
 
-    def plain(self) -> PlainMap:
-        return [(str(c.id), float(c.weight), _place(c)) for c in self.candidates]
+    def to_list(self) -> ElectorateList:
+        return [(str(c.id), float(c.weight), _format_zone(c)) for c in self.candidates]
 
 
 class Electorates:
@@ -51,13 +51,13 @@ class Electorates:
         self.active: list[Electorate] = []
         self.settled = False
         self.forgotten: set[NodeId] = set()
-        self._foreign: dict[NodeId, Candidate] = {}
+        self._reported_members: dict[NodeId, Candidate] = {}
         self._acks: dict[NodeId, bool] = {}
-        self.number = 0
-        """Number of the last question to the other members. An answer counts only if its question was sent after the
+        self.query_number = 0
+        """Number of the last query to the other members. A reply counts only if its query was sent after the
         newest electorate was added.
         """
-        self._asked_from = 0
+        self._min_query_number = 0
         self._wanted: tuple[Candidate, ...] = ()
         self._wanted_since = 0.0
 
@@ -71,48 +71,52 @@ class Electorates:
         """The members of all electorates in force."""
         return frozenset(node for electorate in self.active for node in electorate.members)
 
-    def voters_in(self, region: str) -> int:
-        """How many nodes vote on a slot of the region, by the newest electorate."""
-        return len(self.active[-1].voters(slot_in(region, 0))) if self.active else 0
+    def count_voters(self, region: str) -> int:
+        """Count the nodes that vote on a slot of the region, by the newest electorate."""
+        return len(self.active[-1].get_voters(make_slot(region, 0))) if self.active else 0
 
-    def region_has_no_voters(self, slot: int) -> bool:
-        """Whether all nodes of the slot's home region are drained or forgotten, by every electorate in force."""
-        return bool(self.active) and all(electorate.region_has_no_voters(slot) for electorate in self.active)
+    def is_region_empty(self, slot: int) -> bool:
+        """Check whether all nodes of the slot's home region are drained or forgotten, by every electorate in force."""
+        return bool(self.active) and all(electorate.is_region_empty(slot) for electorate in self.active)
 
     @property
-    def open(self) -> bool:
+    def needs_confirmation(self) -> bool:
         """Whether this node still has to hear from other members."""
         return bool(self.active) and (len(self.active) > 1 or not self.settled)
 
-    def made(self, plain: PlainMap) -> Electorate:
+    def build_electorate(self, plain: ElectorateList) -> Electorate:
         return Electorate(
-            (_candidate(node, weight, place) for node, weight, place in plain),
+            (_parse_candidate(node, weight, zone) for node, weight, zone in plain),
             replicas=self._replicas,
             slots=self._slots,
         )
 
-    def load(self, known: Known) -> None:
-        self.active = [self.made(plain) for plain in known.maps]
-        self.settled = known.settled
-        self.forgotten = {NodeId(node) for node in known.forgotten}
+    def load_state(self, saved: ElectorateState) -> None:
+        self.active = [self.build_electorate(plain) for plain in saved.maps]
+        self.settled = saved.settled
+        self.forgotten = {NodeId(node) for node in saved.forgotten}
 
-    def known(self) -> Known:
-        return Known([electorate.plain() for electorate in self.active], self.settled, sorted(self.forgotten))
+    def dump_state(self) -> ElectorateState:
+        return ElectorateState(
+            [electorate.to_list() for electorate in self.active], self.settled, sorted(self.forgotten)
+        )
 
-    def found(self) -> bool:
-        """Found a new mesh: this node is the only member. False if it knows an electorate already."""
+    def bootstrap_mesh(self) -> bool:
+        """Start a new mesh with this node as the only member. False if it knows an electorate already."""
         if self.active or self.settled:
             return False
-        self.active = [self.made([(str(self.me), 1.0, "")])]
+        self.active = [self.build_electorate([(str(self.me), 1.0, "")])]
         self.settled = True
         return True
 
     # ---- a new map
 
-    def want(self, present: Mapping[NodeId, Candidate], alive: frozenset[NodeId], now: float, wait: float) -> bool:
+    def add_if_stable(
+        self, present: Mapping[NodeId, Candidate], alive: frozenset[NodeId], now: float, wait: float
+    ) -> bool:
         """Add a new electorate once the known members have been the same for `wait` seconds. Returns whether it did."""
         self.forgotten -= alive
-        candidates = {**self._foreign, **present}
+        candidates = {**self._reported_members, **present}
         if self.active:
             for candidate in self.active[-1].candidates:
                 candidates.setdefault(candidate.id, candidate)
@@ -120,40 +124,42 @@ class Electorates:
         if wanted != self._wanted:
             self._wanted, self._wanted_since = wanted, now
         same = bool(self.active) and wanted == self.active[-1].candidates
-        full = len(self.active) >= MAX_MAPS and not self.members - self.forgotten - {self.me} <= alive
+        full = len(self.active) >= MAX_ELECTORATES and not self.members - self.forgotten - {self.me} <= alive
         if same or not wanted or now < self._wanted_since + wait or full:
             return False
         self.active.append(Electorate(wanted, replicas=self._replicas, slots=self._slots))
         self._acks.clear()
-        self._asked_from = self.number + 1
+        self._min_query_number = self.query_number + 1
         return True
 
     # ---- giving up the old ones
 
-    def hear(self, maps: list[Electorate], forgotten: Iterable[NodeId]) -> None:
+    def merge_peer_view(self, electorates: list[Electorate], forgotten: Iterable[NodeId]) -> None:
         """Learn from another node which members it knows, and which nodes are forgotten."""
         self.forgotten.update(forgotten)
-        for candidate in maps[-1].candidates if maps else ():
-            self._foreign.setdefault(candidate.id, candidate)
+        for candidate in electorates[-1].candidates if electorates else ():
+            self._reported_members.setdefault(candidate.id, candidate)
 
-    def answered(self, sender: NodeId, maps: list[Electorate], number: int, *, settled: bool) -> bool:
-        """A member answers question `number` with its electorates. Returns whether its newest one is the same."""
-        same = bool(maps and self.active) and maps[-1].version == self.active[-1].version
-        if same and number >= self._asked_from:
+    def record_confirmation(self, sender: NodeId, electorates: list[Electorate], number: int, *, settled: bool) -> bool:
+        """Record a member's reply to query `number`. Returns whether its newest electorate is the same as this
+        node's.
+        """
+        same = bool(electorates and self.active) and electorates[-1].version == self.active[-1].version
+        if same and number >= self._min_query_number:
             self._acks[sender] = settled
         return same
 
-    def missing(self) -> list[NodeId]:
-        """Members that have not confirmed the newest electorate yet."""
+    def list_unconfirmed(self) -> list[NodeId]:
+        """Return the members that have not confirmed the newest electorate yet."""
         return sorted(self.members - self.forgotten - {self.me} - self._acks.keys())
 
-    def settle(self, now: float, wait: float) -> bool:
+    def try_settle(self, now: float, wait: float) -> bool:
         """Drop the old electorates if all members have confirmed the newest one. Returns whether it did.
 
         A node that has never voted also needs a member that has. If there is none, it waits until the members have
         been the same for three times `wait` seconds.
         """
-        if not self.open or self.missing():
+        if not self.needs_confirmation or self.list_unconfirmed():
             return False
         early = not self._acks or now < self._wanted_since + 3 * wait
         if not self.settled and not any(self._acks.values()) and early:
@@ -162,8 +168,8 @@ class Electorates:
         self.settled = True
         return True
 
-    def forget(self, nodes: Iterable[NodeId]) -> None:
-        """These nodes are gone for good."""
+    def forget_nodes(self, nodes: Iterable[NodeId]) -> None:
+        """Mark these nodes as permanently removed."""
         self.forgotten.update(nodes)
 
     @property
@@ -172,15 +178,17 @@ class Electorates:
         lease.
         """
         lost = self.forgotten - self._acks.keys() - {self.me}
-        affected = [voters for one in self.active if lost & one.members for voters in one.all_voters()]
+        affected = [
+            voters for electorate in self.active if lost & electorate.members for voters in electorate.iter_voter_sets()
+        ]
         return any(2 * len(lost.intersection(voters)) > len(voters) for voters in affected)
 
 
-def _place(candidate: Candidate) -> str:
-    """The zone, with `region/` before it if the region is not the default one. Zones contain no slash."""
-    return candidate.zone if candidate.region == LOCAL else f"{candidate.region}/{candidate.zone}"
+def _format_zone(candidate: Candidate) -> str:
+    """Return the zone, with `region/` before it if the region is not the default one. Zones contain no slash."""
+    return candidate.zone if candidate.region == DEFAULT_REGION else f"{candidate.region}/{candidate.zone}"
 
 
-def _candidate(node: str, weight: float, place: str) -> Candidate:
-    region, slash, zone = place.partition("/")
-    return Candidate(NodeId(node), weight, zone, region) if slash else Candidate(NodeId(node), weight, place)
+def _parse_candidate(node: str, weight: float, zone_path: str) -> Candidate:
+    region, slash, zone = zone_path.partition("/")
+    return Candidate(NodeId(node), weight, zone, region) if slash else Candidate(NodeId(node), weight, zone_path)

@@ -11,18 +11,18 @@ it.
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.effects import Stop
+from node.core.protocol.effects import StopJob
 from node.core.protocol.jobs import Job, JobKey
-from sharding.ids import parse
+from sharding.ids import parse_task_id
 from state.replication.messages import Send
 
-DRIFT = 0.98
+CLOCK_DRIFT_FACTOR = 0.98
 """The part of the granted time that is used. It covers two clocks that are each off by 1 %."""
-URGENT = 0.2
-"""Seconds between two questions while a job waits to start."""
+WAITING_POLL_INTERVAL = 0.2
+"""Seconds between two requests while a job waits to start."""
 
 
-class _Held:
+class _Permit:
     __slots__ = ("job", "owner", "since", "slot", "stop", "until", "waits")
 
     def __init__(self, job: Job, owner: NodeId, slot: int, now: float) -> None:
@@ -38,67 +38,67 @@ class RunPermits:
 
     def __init__(self, ttl: float) -> None:
         self.ttl = ttl
-        self._held: dict[JobKey, _Held] = {}
-        self._next = 0.0
+        self._permits: dict[JobKey, _Permit] = {}
+        self._next_request_at = 0.0
         self.ready: list[Job] = []
         """Jobs that may start."""
 
     def add(self, job: Job, owner: NodeId, now: float) -> None:
-        """A job was leased to this node. It appears in `ready` when it may start."""
-        task = parse(job.key.task)
+        """Register a job that was leased to this node. It appears in `ready` when it may start."""
+        task = parse_task_id(job.key.task)
         if task is not None:
-            self._held[job.key] = _Held(job, owner, task.slot, now)
-            self._next = 0.0
+            self._permits[job.key] = _Permit(job, owner, task.slot, now)
+            self._next_request_at = 0.0
 
-    def owned(self, key: JobKey, owner: NodeId) -> None:
-        """Another steward has leased the job to this node."""
-        if key in self._held:
-            self._held[key].owner = owner
+    def set_owner(self, key: JobKey, owner: NodeId) -> None:
+        """Record that another steward has leased the job to this node."""
+        if key in self._permits:
+            self._permits[key].owner = owner
 
-    def waits(self, key: JobKey) -> bool:
-        held = self._held.get(key)
-        return held is not None and held.waits
+    def is_waiting(self, key: JobKey) -> bool:
+        permit = self._permits.get(key)
+        return permit is not None and permit.waits
 
     def remove(self, key: JobKey) -> None:
-        self._held.pop(key, None)
+        self._permits.pop(key, None)
 
-    def told(self, steward: NodeId, told: messages.PauseTold, now: float) -> None:
-        """The steward answers the question that this node sent at `told.stamp`."""
-        if told.stamp > now:
+    def handle_reply(self, steward: NodeId, reply: messages.PermitReply, now: float) -> None:
+        """Apply the steward's reply to the request that this node sent at `reply.stamp`."""
+        if reply.stamp > now:
             return
-        not_leased = set(told.not_leased)
-        for key, held in self._held.items():
-            seconds = told.slots.get(held.slot)
-            if seconds is None or held.owner != steward or held.since > told.stamp or key in not_leased:
+        not_leased = set(reply.not_leased)
+        for key, permit in self._permits.items():
+            seconds = reply.slots.get(permit.slot)
+            if seconds is None or permit.owner != steward or permit.since > reply.stamp or key in not_leased:
                 continue
-            held.until = max(held.until, told.stamp + min(seconds, self.ttl) * DRIFT)
-            if held.waits and held.until - now > self.ttl / 4:
-                held.waits = False
-                self.ready.append(held.job)
+            permit.until = max(permit.until, reply.stamp + min(seconds, self.ttl) * CLOCK_DRIFT_FACTOR)
+            if permit.waits and permit.until - now > self.ttl / 4:
+                permit.waits = False
+                self.ready.append(permit.job)
 
-    def tick(self, now: float) -> list[Send | Stop]:
-        if not self._held:
+    def tick(self, now: float) -> list[Send | StopJob]:
+        if not self._permits:
             return []
-        out: list[Send | Stop] = []
-        for key, held in self._held.items():
-            left = held.until - now
-            if held.waits or left > self.ttl / 5:
+        out: list[Send | StopJob] = []
+        for key, permit in self._permits.items():
+            left = permit.until - now
+            if permit.waits or left > self.ttl / 5:
                 continue
             drain = left > self.ttl / 12
-            if held.stop is None or (held.stop and not drain):
-                held.stop = drain
-                out.append(Stop(key, drain))
-        if now >= self._next:
-            out += self._questions(now)
+            if permit.stop is None or (permit.stop and not drain):
+                permit.stop = drain
+                out.append(StopJob(key, drain))
+        if now >= self._next_request_at:
+            out += self._build_requests(now)
         return out
 
-    def _questions(self, now: float) -> list[Send | Stop]:
-        waiting = any(held.waits for held in self._held.values())
-        self._next = now + (URGENT if waiting else self.ttl / 8)
+    def _build_requests(self, now: float) -> list[Send | StopJob]:
+        waiting = any(permit.waits for permit in self._permits.values())
+        self._next_request_at = now + (WAITING_POLL_INTERVAL if waiting else self.ttl / 8)
         jobs: dict[NodeId, list[JobKey]] = {}
-        for key, held in self._held.items():
-            jobs.setdefault(held.owner, []).append(key)
-        return [Send(owner, self._question(keys, now)) for owner, keys in sorted(jobs.items())]
+        for key, permit in self._permits.items():
+            jobs.setdefault(permit.owner, []).append(key)
+        return [Send(owner, self._build_request(keys, now)) for owner, keys in sorted(jobs.items())]
 
-    def _question(self, keys: list[JobKey], now: float) -> messages.PauseAsk:
-        return messages.PauseAsk(now, sorted({self._held[key].slot for key in keys}), sorted(keys))
+    def _build_request(self, keys: list[JobKey], now: float) -> messages.PermitRequest:
+        return messages.PermitRequest(now, sorted({self._permits[key].slot for key in keys}), sorted(keys))

@@ -48,7 +48,7 @@ Leases
 - A lease ends with a final report, with the death of the executor, or when the executor no longer has the job.
 - Executors tell the steward which jobs they have. If a job has no lease any more, because its executor was presumed
   dead, the steward leases it there again, or stops it.
-- A steward leases small tasks as a `Bundle`. Other nodes get them only if this node cannot run them, or is busy with
+- A steward leases small tasks as a `JobBundle`. Other nodes get them only if this node cannot run them, or is busy with
   slow work: slots spread the small tasks already.
 - The data is protected by the sink's compare-and-set, not by anything that a steward believes. A wrong steward only
   costs time.

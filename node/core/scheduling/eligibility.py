@@ -9,12 +9,12 @@ from collect_node.schema.spec import PlacementSpec
 from gossip.identity import NodeId
 from node.core.protocol.messages import NodeFacts
 
-PROGRAM = "program:"
+PROGRAM_PREFIX = "program:"
 """A node offers each program of `[exec]` like a plugin of this kind."""
 _ANYWHERE = PlacementSpec()
 
 
-class Needs(msgspec.Struct, frozen=True, kw_only=True):
+class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
     """What a task needs from a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the node that
     accepted the task, and so has its roots.
     """
@@ -26,8 +26,10 @@ class Needs(msgspec.Struct, frozen=True, kw_only=True):
     placement: PlacementSpec | None = None
 
 
-def refusals(node: NodeId, facts: NodeFacts, needs: Needs, region: str = "", *, drained: bool = False) -> list[str]:
-    """Human-readable reasons why this node cannot run the task; empty if it can.
+def explain_ineligible(
+    node: NodeId, facts: NodeFacts, needs: TaskRequirements, region: str = "", *, drained: bool = False
+) -> list[str]:
+    """Return human-readable reasons why this node cannot run the task; empty if it can.
 
     `region`: the steward's region; the task stays there unless it names a region or nodes. `drained`: the node is
     paused because it is drained.
@@ -43,17 +45,17 @@ def refusals(node: NodeId, facts: NodeFacts, needs: Needs, region: str = "", *, 
     if needs.secrets:
         reasons += [f"has no secret {name}" for name in sorted(needs.secrets.difference(facts.secrets))]
     if needs.roots:
-        reasons += root_refusals(node, facts, needs)
+        reasons += explain_missing_roots(node, facts, needs)
     placed = needs.placement is not None and (needs.placement.region or needs.placement.nodes)
     if region and facts.region not in ("", region) and not placed:
         reasons.append(f"is in region {facts.region}; the task stays in region {region}")
     if needs.placement is not None and needs.placement != _ANYWHERE:
-        reasons += _placement_refusals(node, facts, needs.placement)
+        reasons += _explain_placement_mismatch(node, facts, needs.placement)
     return reasons
 
 
-def root_refusals(node: NodeId, facts: NodeFacts, needs: Needs) -> list[str]:
-    """Why this node cannot reach the task's folders."""
+def explain_missing_roots(node: NodeId, facts: NodeFacts, needs: TaskRequirements) -> list[str]:
+    """Return why this node cannot reach the task's folders."""
     reasons = []
     for name, wanted in sorted(needs.roots.items()):
         shared, fingerprint = facts.roots.get(name, (False, ""))
@@ -66,7 +68,7 @@ def root_refusals(node: NodeId, facts: NodeFacts, needs: Needs) -> list[str]:
     return reasons
 
 
-def _placement_refusals(node: NodeId, facts: NodeFacts, placement: PlacementSpec) -> list[str]:
+def _explain_placement_mismatch(node: NodeId, facts: NodeFacts, placement: PlacementSpec) -> list[str]:
     reasons = []
     if placement.region and facts.region != placement.region:
         reasons.append(f"is in region {facts.region}")

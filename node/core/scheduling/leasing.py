@@ -5,36 +5,36 @@ import msgspec
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import Bundle, Job, JobKey, Jobs
+from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
 from node.core.protocol.messages import NodeFacts
 from node.core.quorum.holder import SlotLeases
-from node.core.scheduling.eligibility import Needs, refusals
+from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible
 from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.past import identify_task
-from node.core.scheduling.queue import BulkGroup, Item
+from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.run import LiveRun, LiveShard
-from node.core.scheduling.run_start import job_of, prepare
+from node.core.scheduling.run_start import build_job, set_starting_point
 from node.core.scheduling.state import SchedulerState
-from node.core.scheduling.task import LiveTask, WorkKey, needs_of
-from node.core.scheduling.timing import Speeds
+from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
+from node.core.scheduling.timing import NodeSpeeds
 from node.spec import effective
-from sharding.ids import TaskId, ids_in, parse
+from sharding.ids import TaskId, format_task_ids, parse_task_id
 from sharding.ownership import Token
-from sharding.placement import choose
+from sharding.placement import choose_node
 from state.facts import FIRST_RUN
-from state.merge import Request
+from state.merge import RunRequest
 from state.replication.messages import Send
 
-BULK_AT_ONCE = 500
-BULK_SHARED = 32
+MAX_BULK_LEASE = 500
+MAX_CONTENDED_BULK_LEASE = 32
 """Tasks per lease while other tenants wait. With larger leases, the shares take longer to match the weights."""
-MIN_BUNDLE = 3
+MIN_BUNDLE_SIZE = 3
 """The smallest bundle. Fewer jobs are cheaper to lease one by one."""
-MAX_TURNS = 400
-"""Items served in one call of `pump`, to keep the call short. The next event continues."""
-MAX_UNITS = 500
-"""Jobs leased in one call of `pump`, for the same reason: about 5 ms."""
-READ_UNITS = 25
+MAX_ITEMS_PER_PASS = 400
+"""Items served in one call of `assign_jobs`, to keep the call short. The next event continues."""
+MAX_JOBS_PER_PASS = 500
+"""Jobs leased in one call of `assign_jobs`, for the same reason: about 5 ms."""
+SPEC_READ_COST = 25
 """Reading the specs of a bulk group costs as much as this many leases, even if no node can take it."""
 STARVED_AFTER = 10.0
 """Seconds after which a tenant gets one job beyond this node's credit, if other tenants hold all of it."""
@@ -47,348 +47,358 @@ class Leasing:
 
     def __init__(
         self,
-        table: SchedulerState,
+        scheduler: SchedulerState,
         executor: Executor,
         slot_leases: SlotLeases,
     ) -> None:
-        self.table = table
-        self.facts: dict[NodeId, NodeFacts] = {}
+        self.scheduler = scheduler
+        self.node_facts: dict[NodeId, NodeFacts] = {}
         self.credit: dict[NodeId, Credit] = {}
         self._executor = executor
         self._own_credit = Credit(0, 0)
-        """The credit of this node's executor. `pump` reads it before each lease."""
+        """The credit of this node's executor. `assign_jobs` reads it before each lease."""
         self._loads: dict[NodeId, float] | None = None
         self._still_parking = False
-        """The last `pump` parked items, and ran out of turns."""
+        """The last `assign_jobs` parked items, and ran out of turns."""
         self._waiting_since: dict[str, float] = {}
         """Tenant -> since when it has had work waiting without getting a lease."""
         self._slot_leases = slot_leases
-        self.pausing: set[WorkKey] = set()
+        self.quorum_tasks: set[TaskKey] = set()
         """Tasks that run only under the majority lease of their slot."""
-        self._awaiting: set[WorkKey] = set()
+        self._awaiting_catch_up: set[TaskKey] = set()
         """Tasks whose next run waits until this node knows what the run must start from."""
 
     # ---- majority leases
 
-    def to_begin(self, work: LiveTask) -> Request | None:
-        """The run that can start now, or None.
+    def find_startable_run(self, task: LiveTask) -> RunRequest | None:
+        """Return the run that can start now, or None.
 
         A run starts from the cursor or the coverage that all earlier runs have left. So this node must first have
         caught up with the other replicas. A task that pauses starts only on the side of a partition that has the
         majority.
         """
-        request = self.table.next_run(work)
-        held = request is not None and not self._knows_all(work)
-        (self._awaiting.add if held else self._awaiting.discard)(work.key)
-        return None if held else request
+        request = self.scheduler.find_next_run(task)
+        blocked = request is not None and not self._is_caught_up(task)
+        (self._awaiting_catch_up.add if blocked else self._awaiting_catch_up.discard)(task.key)
+        return None if blocked else request
 
-    def _knows_all(self, work: LiveTask) -> bool:
-        if work.pauses and not self._may_begin(work.id.slot):
+    def _is_caught_up(self, task: LiveTask) -> bool:
+        if task.needs_quorum and not self._can_start_in_slot(task.id.slot):
             return False
-        if work.effective.spec.mode == "full":
+        if task.effective.spec.mode == "full":
             return True
-        owners = self.table.ownership.placement.owners(work.id.slot)
-        others = self.table.ownership.live().intersection(owners) - {self.table.me}
-        return all(self.table.catch_up.heard(node, self.table.now) for node in others)
+        owners = self.scheduler.ownership.placement.get_replicas(task.id.slot)
+        others = self.scheduler.ownership.get_live_nodes().intersection(owners) - {self.scheduler.me}
+        return all(self.scheduler.catch_up.is_caught_up(node, self.scheduler.now) for node in others)
 
-    def keep(self) -> None:
+    def update_slot_leases(self) -> None:
         """Update which slot leases are needed: those of slots where a task that pauses runs, or is about to."""
-        tasks = self.table.tasks
-        self.pausing = {key for key in self.pausing if key in tasks and tasks[key].pauses}
-        for work in (tasks[key] for key in self.pausing):
-            if work.id.region != self.table.region and self.table.next_run(work) is not None:
-                self.table.wake(work, self.table.now)  # its home region may just have lost its last voter
-        self._awaiting &= tasks.keys()
-        for work in (tasks[key] for key in sorted(self._awaiting)):
-            if self._knows_all(work):
-                self.table.wake(work, self.table.now)
-        wanted = {key[0] for key in self._awaiting & self.pausing}
-        wanted |= {key[0] for key in self.pausing if (run := tasks[key].run) is not None and run.phase != "wait"}
-        self._slot_leases.wanted = frozenset(wanted & self.table.mine.keys())
+        tasks = self.scheduler.tasks
+        self.quorum_tasks = {key for key in self.quorum_tasks if key in tasks and tasks[key].needs_quorum}
+        for task in (tasks[key] for key in self.quorum_tasks):
+            if task.id.region != self.scheduler.region and self.scheduler.find_next_run(task) is not None:
+                self.scheduler.schedule_wakeup(
+                    task, self.scheduler.now
+                )  # its home region may just have lost its last voter
+        self._awaiting_catch_up &= tasks.keys()
+        for task in (tasks[key] for key in sorted(self._awaiting_catch_up)):
+            if self._is_caught_up(task):
+                self.scheduler.schedule_wakeup(task, self.scheduler.now)
+        wanted = {key[0] for key in self._awaiting_catch_up & self.quorum_tasks}
+        wanted |= {key[0] for key in self.quorum_tasks if (run := tasks[key].run) is not None and run.phase != "wait"}
+        self._slot_leases.wanted = frozenset(wanted & self.scheduler.owned_slots.keys())
 
-    def given_up(self, slot: int) -> None:
-        """Another node stewards the slot now."""
-        self._slot_leases.given_up(slot, self.table.now)
+    def on_slot_released(self, slot: int) -> None:
+        self._slot_leases.on_slot_released(slot, self.scheduler.now)
 
-    def not_leased_here(self, node: NodeId, keys: list[JobKey]) -> list[JobKey]:
-        """The jobs that are no longer leased to this executor, for example because it was unreachable and another has
-        them now.
+    def find_unleased_jobs(self, node: NodeId, keys: list[JobKey]) -> list[JobKey]:
+        """Return the jobs that are no longer leased to this executor, for example because it was unreachable and
+        another has them now.
         """
-        return [key for key in keys if not self._leased(node, key)]
+        return [key for key in keys if not self._is_leased_to(node, key)]
 
-    def _leased(self, node: NodeId, key: JobKey) -> bool:
-        task = parse(key.task)
-        work = self.table.tasks.get((task.slot, task.batch, task.place)) if task is not None else None
-        run = work.run if work is not None else None
+    def _is_leased_to(self, node: NodeId, key: JobKey) -> bool:
+        task_id = parse_task_id(key.task)
+        live_task = (
+            self.scheduler.tasks.get((task_id.slot, task_id.batch, task_id.group_index))
+            if task_id is not None
+            else None
+        )
+        run = live_task.run if live_task is not None else None
         if run is None or run.name != key.run:
             return False
-        wanted = run.shard_of(key)
-        return any(shard is wanted and shard.node == node for shard in run.leased())
+        wanted = run.find_shard(key)
+        return any(shard is wanted and shard.node == node for shard in run.list_leased())
 
-    def _may_begin(self, slot: int) -> bool:
-        """Whether this node holds the slot's lease, and all lost executors must have stopped their jobs by now."""
-        now = self.table.now
-        live = self.table.ownership.live()
-        return self._slot_leases.left(slot, now) > 0 and self._slot_leases.clear(slot, live, now)
+    def _can_start_in_slot(self, slot: int) -> bool:
+        """Check whether this node holds the slot's lease, and all lost executors must have stopped
+        their jobs by now.
+        """
+        now = self.scheduler.now
+        live = self.scheduler.ownership.get_live_nodes()
+        return self._slot_leases.get_time_left(slot, now) > 0 and self._slot_leases.have_grants_expired(slot, live, now)
 
     # ---- choosing
 
-    def eligible(self, needs: Needs) -> list[NodeId]:
-        live = self.table.ownership.live()
+    def list_eligible_nodes(self, needs: TaskRequirements) -> list[NodeId]:
+        live = self.scheduler.ownership.get_live_nodes()
         return [
             node
-            for node in sorted(self.facts)
-            if node in live and not refusals(node, self.facts[node], needs, self.table.region)
+            for node in sorted(self.node_facts)
+            if node in live and not explain_ineligible(node, self.node_facts[node], needs, self.scheduler.region)
         ]
 
-    def refusals(self, needs: Needs) -> dict[NodeId, list[str]]:
-        """Every known node, with the reasons why it cannot run the task; no reasons if it can."""
-        live, members = self.table.ownership.live(), self.table.ownership.members
+    def explain_nodes(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
+        """Return every known node, with the reasons why it cannot run the task; no reasons if it can."""
+        live, members = self.scheduler.ownership.get_live_nodes(), self.scheduler.ownership.members
         drained = {node for node, member in members.items() if not member.meta.weight}
         return {
             node: ([] if node in live else ["is not alive"])
-            + refusals(node, facts, needs, self.table.region, drained=node in drained)
-            for node, facts in sorted(self.facts.items())
+            + explain_ineligible(node, facts, needs, self.scheduler.region, drained=node in drained)
+            for node, facts in sorted(self.node_facts.items())
         }
 
-    def explain_no_node(self, needs: Needs) -> str | None:
+    def explain_no_node(self, needs: TaskRequirements) -> str | None:
         """Say why no node can run a task with these needs. Returns None if a node can."""
-        live, region = self.table.ownership.live(), self.table.region
-        for node, facts in self.facts.items():
-            if node in live and not refusals(node, facts, needs, region):
+        live, region = self.scheduler.ownership.get_live_nodes(), self.scheduler.region
+        for node, facts in self.node_facts.items():
+            if node in live and not explain_ineligible(node, facts, needs, region):
                 return None
         names: dict[str, list[str]] = {}
-        for node, reasons in self.refusals(needs).items():
-            names.setdefault(" and ".join(reasons), []).append(self.facts[node].name)
+        for node, reasons in self.explain_nodes(needs).items():
+            names.setdefault(" and ".join(reasons), []).append(self.node_facts[node].name)
         clauses = [
             f"node {min(nodes)}{f' (and {len(nodes) - 1} more)' if len(nodes) > 1 else ''} {reasons}"
             for reasons, nodes in sorted(names.items())
         ]
         return f"{NO_NODE}: {', and '.join(clauses)}" if clauses else None
 
-    def _credit_of(self, node: NodeId) -> Credit:
-        if node in self.facts and not self.facts[node].collects:
+    def _get_credit(self, node: NodeId) -> Credit:
+        if node in self.node_facts and not self.node_facts[node].collects:
             return Credit(0, 0)
-        return self._own_credit if node == self.table.me else self.credit.get(node, Credit(0, 0))
+        return self._own_credit if node == self.scheduler.me else self.credit.get(node, Credit(0, 0))
 
-    def _spend(self, node: NodeId, *, short: int = 0, long: int = 0) -> None:
-        if node != self.table.me:
+    def _spend_credit(self, node: NodeId, *, short: int = 0, long: int = 0) -> None:
+        if node != self.scheduler.me:
             left = self.credit.get(node, Credit(0, 0))
             self.credit[node] = Credit(max(0, left.short - short), max(0, left.long - long))
 
-    def _node_for_short(self, needs: Needs, speeds: Speeds | None = None) -> NodeId | None:
-        """This node if it can, because slots are spread evenly already. Otherwise the node with the most room."""
-        nodes = self.eligible(needs)
+    def _pick_short_job_node(self, needs: TaskRequirements, speeds: NodeSpeeds | None = None) -> NodeId | None:
+        """Pick this node if it has credit, because slots are spread evenly already. Otherwise the node with the
+        most.
+        """
+        nodes = self.list_eligible_nodes(needs)
         if speeds is not None:
-            nodes = speeds.preferred([node for node in nodes if self._credit_of(node).short > 0])
-        if self.table.me in nodes and self._credit_of(self.table.me).short > 0:
-            return self.table.me
+            nodes = speeds.pick_preferred([node for node in nodes if self._get_credit(node).short > 0])
+        if self.scheduler.me in nodes and self._get_credit(self.scheduler.me).short > 0:
+            return self.scheduler.me
         return max(
-            (n for n in nodes if self._credit_of(n).short > 0),
-            key=lambda n: self._credit_of(n).short,
+            (n for n in nodes if self._get_credit(n).short > 0),
+            key=lambda n: self._get_credit(n).short,
             default=None,
         )
 
-    def _node_for(self, work: LiveTask, shard: LiveShard) -> NodeId | None:
-        speeds = work.speeds_for(shard)
-        if work.short:
-            return self._node_for_short(work.needs, speeds)
-        nodes = [node for node in self.eligible(work.needs) if self._credit_of(node).long > 0]
+    def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
+        speeds = task.get_node_speeds(shard)
+        if task.is_short:
+            return self._pick_short_job_node(task.needs, speeds)
+        nodes = [node for node in self.list_eligible_nodes(task.needs) if self._get_credit(node).long > 0]
         if not nodes:
             return None
-        if work.run is not None and shard is work.run.step:
-            return self.table.me if self.table.me in nodes else nodes[0]
+        if task.run is not None and shard is task.run.step:
+            return self.scheduler.me if self.scheduler.me in nodes else nodes[0]
         if shard.node in nodes:
             return shard.node
         if speeds is not None:
-            nodes = speeds.preferred(nodes)
-        counted = self._shard_loads()
+            nodes = speeds.pick_preferred(nodes)
+        counted = self._count_shard_loads()
         loads = {node: counted.get(node, 0.0) for node in nodes}
-        return choose(shard.plan.affinity or f"{work.id}:{shard.key}", loads)
+        return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", loads)
 
     # ---- the pump
 
-    def pump(self) -> None:
+    def assign_jobs(self) -> None:
         """Lease what can be leased now."""
-        if self.table.rates_changed:
+        if self.scheduler.rates_changed:
             self._send_rates()
         self._loads, self._still_parking = None, False
-        given, parked = 0, self.table.backlog.parked
-        for _ in range(MAX_TURNS):
-            if not self.table.backlog.waiting:
+        assigned, parked = 0, self.scheduler.backlog.parked_count
+        for _ in range(MAX_ITEMS_PER_PASS):
+            if not self.scheduler.backlog.has_waiting:
                 return
-            self._own_credit = self._executor.credit()
-            room = [self._credit_of(node) for node in self._everyone()]
-            item = self.table.backlog.next(short=self._takes_short(room), long=any(credit.long > 0 for credit in room))
+            self._own_credit = self._executor.compute_credit()
+            node_credits = [self._get_credit(node) for node in self._list_executors()]
+            item = self.scheduler.backlog.peek_next(
+                short=self._should_lease_short(node_credits), long=any(credit.long > 0 for credit in node_credits)
+            )
             if item is None:
                 return
             unread = isinstance(item, BulkGroup) and item.needs is None
-            given += self._serve(item) or READ_UNITS * unread
-            if given >= MAX_UNITS:
+            assigned += self._assign_item(item) or SPEC_READ_COST * unread
+            if assigned >= MAX_JOBS_PER_PASS:
                 return
-        self._still_parking = self.table.backlog.parked > parked
+        self._still_parking = self.scheduler.backlog.parked_count > parked
 
-    def unpark(self) -> None:
+    def retry_parked(self) -> None:
         """Try the parked items again, once the last pass is complete. Otherwise later work never gets a turn."""
-        if not (self._still_parking and self.table.backlog.waiting):
-            self.table.backlog.unpark()
+        if not (self._still_parking and self.scheduler.backlog.has_waiting):
+            self.scheduler.backlog.unpark_all()
 
     def serve_starved(self) -> None:
         """Lease one job here to each tenant that has none here and has waited for long, even without credit.
 
         Otherwise a tenant whose jobs never end could keep all others out.
         """
-        heads, now = self.table.backlog.heads(), self.table.now
+        heads, now = self.scheduler.backlog.peek_by_tenant(), self.scheduler.now
         self._waiting_since = {tenant: self._waiting_since.get(tenant, now) for tenant in heads}
         starved = [tenant for tenant in heads if now - self._waiting_since[tenant] >= STARVED_AFTER]
-        served = self._executor.tenants() if starved and not self._executor.paused else set()
+        served = self._executor.collect_tenants() if starved and not self._executor.paused else set()
         for tenant in starved:
             if served and tenant not in served:
                 self._own_credit, self._loads = Credit(1, 1), None
-                self._serve(heads[tenant])
+                self._assign_item(heads[tenant])
 
-    def _takes_short(self, room: list[Credit]) -> bool:
-        """Whether to lease short jobs now. `room`: the credit of each node, this node first.
+    def _should_lease_short(self, node_credits: list[Credit]) -> bool:
+        """Check whether to lease short jobs now. `node_credits`: one per node, this node first.
 
         Quick jobs wait until this node has room for many. Otherwise each report would start a smaller bundle, as in the
         silly window syndrome of TCP (RFC 813).
         """
-        if self._executor.free_soon(self.table.now):
-            return room[0].short >= max(1, min(BULK_AT_ONCE, self._executor.bundled))
-        return any(credit.short > 0 for credit in room)
+        if self._executor.has_quick_bundles(self.scheduler.now):
+            return node_credits[0].short >= max(1, min(MAX_BULK_LEASE, self._executor.bundled_count))
+        return any(credit.short > 0 for credit in node_credits)
 
     def _send_rates(self) -> None:
         """Tell executors the new rates of their jobs."""
-        tasks, self.table.rates_changed = self.table.rates_changed, {}
-        for work in tasks.values():
-            for node, rates in work.changed_rates().items():
-                if work.run is not None:
-                    self.table.effects.append(Send(node, messages.Rates(rates, work.run.token)))
+        tasks, self.scheduler.rates_changed = self.scheduler.rates_changed, {}
+        for task in tasks.values():
+            for node, rates in task.update_shard_rates().items():
+                if task.run is not None:
+                    self.scheduler.effects.append(Send(node, messages.Rates(rates, task.run.token)))
 
-    def _everyone(self) -> list[NodeId]:
-        return [self.table.me, *self.credit]
+    def _list_executors(self) -> list[NodeId]:
+        return [self.scheduler.me, *self.credit]
 
-    def _shard_loads(self) -> dict[NodeId, float]:
-        """Node -> shards that it runs for this steward. Counted at most once per call of `pump`."""
+    def _count_shard_loads(self) -> dict[NodeId, float]:
+        """Count the shards that each node runs for this steward, at most once per call of `assign_jobs`."""
         if self._loads is None:
             self._loads = {}
-            for work in self.table.tasks.values():
-                if work.run is not None and not work.run.solo:
-                    for shard in work.run.leased():
+            for task in self.scheduler.tasks.values():
+                if task.run is not None and not task.run.solo:
+                    for shard in task.run.list_leased():
                         if shard.node is not None:
                             self._loads[shard.node] = self._loads.get(shard.node, 0.0) + 1
         return self._loads
 
-    def _serve(self, item: Item) -> int:
+    def _assign_item(self, item: BacklogItem) -> int:
         if isinstance(item, BulkGroup):
-            given = self._serve_bulk(item)
+            assigned = self._assign_bulk(item)
             empty = not item.pending
         else:
             assert isinstance(item, LiveTask)
-            given = self._serve_work(item)
-            empty = item.leasable(self.table.now) is None
-        if given:
-            self.table.backlog.charge(item, given)
+            assigned = self._assign_task(item)
+            empty = item.find_leasable(self.scheduler.now) is None
+        if assigned:
+            self.scheduler.backlog.charge_tenant(item, assigned)
             self._waiting_since.pop(item.tenant, None)
         if empty:
-            self.table.backlog.done(item)
-            if isinstance(item, LiveTask) and (at := item.retry_due(self.table.now)) is not None:
-                self.table.wake(item, at)
-        elif not given:
-            self.table.backlog.park(item)
-        return given
+            self.scheduler.backlog.dequeue_item(item)
+            if isinstance(item, LiveTask) and (at := item.next_retry_time(self.scheduler.now)) is not None:
+                self.scheduler.schedule_wakeup(item, at)
+        elif not assigned:
+            self.scheduler.backlog.park_item(item)
+        return assigned
 
-    def _serve_bulk(self, group: BulkGroup) -> int:
+    def _assign_bulk(self, group: BulkGroup) -> int:
         if not group.pending:
             return 0
-        ledger = self.table.replicator.ledger(group.slot)
-        entry = ledger.batches[group.batch]
-        if group.needs is None or entry.rivals:
-            spec = effective.decode_spec(ledger.spec(group.batch, group.pending[0]))
-            group.needs = needs_of(spec, entry.roots, entry.origin)
-        node = self._node_for_short(group.needs)
+        ledger = self.scheduler.replicator.ensure_ledger(group.slot)
+        task_group = ledger.batches[group.batch]
+        if group.needs is None or task_group.conflicting_submits:
+            spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
+            group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
+        node = self._pick_short_job_node(group.needs)
         if node is None:
             return 0
-        most = BULK_SHARED if self.table.backlog.contended else BULK_AT_ONCE
-        count = min(self._credit_of(node).short, most, self.table.backlog.room(group.tenant))
-        places = group.take(count, node, self.table.now)
-        self._lease(node, self._jobs_of(group, places))
-        self._spend(node, short=len(places))
-        return len(places)
+        max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
+        count = min(self._get_credit(node).short, max_jobs, self.scheduler.backlog.get_capacity(group.tenant))
+        indices = group.lease_tasks(count, node, self.scheduler.now)
+        self._send_jobs(node, self._build_bulk_jobs(group, indices))
+        self._spend_credit(node, short=len(indices))
+        return len(indices)
 
-    def _jobs_of(self, group: BulkGroup, places: list[int]) -> Jobs:
-        ledger = self.table.replicator.ledger(group.slot)
-        specs = ledger.specs_at(group.batch, places)
-        keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in ids_in(group.slot, group.batch, places)]
+    def _build_bulk_jobs(self, group: BulkGroup, indices: list[int]) -> Jobs:
+        ledger = self.scheduler.replicator.ensure_ledger(group.slot)
+        specs = ledger.get_specs(group.batch, indices)
+        keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in format_task_ids(group.slot, group.batch, indices)]
         first = Job(
             key=keys[0],
             tenant=group.tenant,
             spec=specs[0],
-            token=self.table.token(group.slot),
+            token=self.scheduler.ensure_claim(group.slot),
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
-            past=identify_task(ledger.batches[group.batch], self.table.mesh_id),
+            past=identify_task(ledger.batches[group.batch], self.scheduler.mesh_id),
         )
-        bundle = Bundle(first, dict(zip(keys, specs, strict=True)))
+        bundle = JobBundle(first, dict(zip(keys, specs, strict=True)))
         if b'"limits"' in b"".join(specs):
-            return [_with_rate(job) for job in bundle]
-        return bundle if len(keys) >= MIN_BUNDLE else list(bundle)
+            return [_apply_rate_limit(job) for job in bundle]
+        return bundle if len(keys) >= MIN_BUNDLE_SIZE else list(bundle)
 
-    def _serve_work(self, work: LiveTask) -> int:
-        run, shard = work.run, work.leasable(self.table.now)
+    def _assign_task(self, task: LiveTask) -> int:
+        run, shard = task.run, task.find_leasable(self.scheduler.now)
         if run is not None and shard is run.step and run.phase == "plan" and not run.origin:
             before = run.since, run.ranges
-            prepare(self.table, work, run)  # again: the other side of a partition may have begun it
+            set_starting_point(self.scheduler, task, run)  # again: the other side of a partition may have begun it
             run.facts_dirty |= before != (run.since, run.ranges)
-            shard = work.leasable(self.table.now)
-        if run is None or shard is None or not self._may_lease(work):
+            shard = task.find_leasable(self.scheduler.now)
+        if run is None or shard is None or not self._can_lease(task):
             return 0
-        node = self._node_for(work, shard)
+        node = self._pick_node(task, shard)
         if node is None:
             return 0
-        self._give(work, run, shard, node)
-        self._spend(node, short=int(work.short), long=int(not work.short))
+        self._lease_shard(task, run, shard, node)
+        self._spend_credit(node, short=int(task.is_short), long=int(not task.is_short))
         return 1
 
-    def _may_lease(self, work: LiveTask) -> bool:
-        """Whether a job of the task can be leased now, to any node."""
-        if work.leasable(self.table.now) is None:
+    def _can_lease(self, task: LiveTask) -> bool:
+        """Check whether a job of the task can be leased now, to any node."""
+        if task.find_leasable(self.scheduler.now) is None:
             return False
-        return not work.pauses or self._may_begin(work.id.slot)
+        return not task.needs_quorum or self._can_start_in_slot(task.id.slot)
 
-    def _give(self, work: LiveTask, run: LiveRun, shard: LiveShard, node: NodeId) -> None:
-        """Lease the job to the node."""
-        run.token = self.table.token(work.id.slot)
-        shard.state, shard.node, shard.since = "leased", node, self.table.now
-        self.table.unrecorded[work.key] = work
+    def _lease_shard(self, task: LiveTask, run: LiveRun, shard: LiveShard, node: NodeId) -> None:
+        run.token = self.scheduler.ensure_claim(task.id.slot)
+        shard.state, shard.node, shard.leased_at = "leased", node, self.scheduler.now
+        self.scheduler.unrecorded[task.key] = task
         if self._loads is not None:
             self._loads[node] = self._loads.get(node, 0.0) + 1
         run.maybe_published |= run.phase == "publish"
-        shard.rate = None if shard is run.step else work.rate_share()
-        nodes = len(self.table.ownership.live())
-        self._lease(node, [job_of(work, run, shard, nodes=nodes, mesh_id=self.table.mesh_id)])
+        shard.rate = None if shard is run.step else task.get_rate_share()
+        nodes = len(self.scheduler.ownership.get_live_nodes())
+        self._send_jobs(node, [build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)])
 
-    def _lease(self, node: NodeId, jobs: Jobs) -> None:
-        if node == self.table.me:
-            self._executor.lease(node, jobs, self.table.now)
-        elif isinstance(jobs, Bundle):
-            self.table.effects.append(Send(node, messages.LeaseBundle(jobs)))
+    def _send_jobs(self, node: NodeId, jobs: Jobs) -> None:
+        if node == self.scheduler.me:
+            self._executor.accept_jobs(node, jobs, self.scheduler.now)
+        elif isinstance(jobs, JobBundle):
+            self.scheduler.effects.append(Send(node, messages.LeaseBundle(jobs)))
         else:
-            self.table.effects.append(Send(node, messages.Lease(jobs)))
+            self.scheduler.effects.append(Send(node, messages.LeaseJobs(jobs)))
 
     # ---- taking back
 
-    def revoke(self, work: LiveTask, *, drain: bool) -> None:
+    def revoke_leases(self, task: LiveTask, *, drain: bool) -> None:
         """Take back every lease of the run. The last reports of the executors say what the sinks hold."""
-        run = work.run
+        run = task.run
         if run is None:
             return
         by_node: dict[NodeId, list[JobKey]] = {}
-        for shard in run.leased():
+        for shard in run.list_leased():
             if shard.node is not None:
-                by_node.setdefault(shard.node, []).append(run.job_key(str(work.id), shard))
+                by_node.setdefault(shard.node, []).append(run.make_job_key(str(task.id), shard))
         for node, keys in by_node.items():
-            self.table.effects.append(Send(node, messages.Revoke(keys, run.token, drain)))
+            self.scheduler.effects.append(Send(node, messages.RevokeJobs(keys, run.token, drain)))
 
     def revoke_bulk(self, group: BulkGroup, token: Token | None) -> None:
         """Take back the leases of a bulk group. The next steward cannot do it, because it did not lease the jobs."""
@@ -399,88 +409,92 @@ class Leasing:
             task = str(TaskId(group.slot, group.batch, index))
             by_node.setdefault(node, []).append(JobKey(task, FIRST_RUN, "solo", "0"))
         for node, keys in by_node.items():
-            self.table.effects.append(Send(node, messages.Revoke(keys, token, drain=True)))
+            self.scheduler.effects.append(Send(node, messages.RevokeJobs(keys, token, drain=True)))
 
-    def node_lost(self, node: NodeId) -> None:
-        """The node died, left or was restarted. Its jobs must be leased again."""
+    def on_node_lost(self, node: NodeId) -> None:
+        """Queue the jobs of a node again after it died, left or was restarted."""
         self.credit.pop(node, None)
-        self._slot_leases.lost(node, self.table.now)
-        for groups in self.table.bulk.values():
+        self._slot_leases.on_executor_lost(node, self.scheduler.now)
+        for groups in self.scheduler.bulk.values():
             for group in groups:
-                if group.give_up(node):
-                    self.table.backlog.push(group)
-        for work in self.table.tasks.values():
-            if work.run is not None:
-                self._release(work, {shard.key for shard in work.run.leased() if shard.node == node})
+                if group.requeue_node_tasks(node):
+                    self.scheduler.backlog.push(group)
+        for task in self.scheduler.tasks.values():
+            if task.run is not None:
+                self._release_shards(task, {shard.key for shard in task.run.list_leased() if shard.node == node})
 
-    def _release(self, work: LiveTask, lost: set[str]) -> None:
-        if work.run is None or not lost:
+    def _release_shards(self, task: LiveTask, lost: set[str]) -> None:
+        if task.run is None or not lost:
             return
-        for shard in work.run.leased():
+        for shard in task.run.list_leased():
             if shard.key in lost:
                 shard.release()
-                self.table.unrecorded[work.key] = work
-        if work.leasable(self.table.now) is not None:
-            self.table.backlog.push(work)
+                self.scheduler.unrecorded[task.key] = task
+        if task.find_leasable(self.scheduler.now) is not None:
+            self.scheduler.backlog.push(task)
 
-    def holding(self, node: NodeId, keys: list[JobKey]) -> None:
-        """The executor reports which of this steward's jobs it still has. Old leases that are missing were lost, so
-        their jobs are leased again.
+    def reconcile_jobs(self, node: NodeId, keys: list[JobKey]) -> None:
+        """Compare the jobs that an executor still has with this steward's leases. Old leases that are missing were
+        lost, so their jobs are leased again.
 
         It may also have jobs that are not leased to it any more, because it was unreachable for a while. Such a job
-        must stop, or be leased to it again. Otherwise it keeps running while its task is paused, takes a place, and may
+        must stop, or be leased to it again. Otherwise it keeps running while its task is paused, uses capacity, and may
         undo the work of another node.
         """
-        before = self.table.now - LOST_AFTER
-        held = set(keys)
+        before = self.scheduler.now - LOST_AFTER
+        held_keys = set(keys)
         by_batch: dict[tuple[int, str], set[int]] = {}
         for key in keys:
-            task = parse(key.task)
-            if task is not None:
-                self._reclaim(node, key, task)
-                by_batch.setdefault((task.slot, task.batch), set()).add(task.place)
-        for where, groups in self.table.bulk.items():
+            task_id = parse_task_id(key.task)
+            if task_id is not None:
+                self._reclaim_job(node, key, task_id)
+                by_batch.setdefault((task_id.slot, task_id.batch), set()).add(task_id.group_index)
+        for batch_key, groups in self.scheduler.bulk.items():
             for group in groups:
-                if group.leased and (overdue := group.overdue(node, before, by_batch.get(where, set()))):
-                    group.give_back(overdue)
-                    self.table.backlog.push(group)
-        for work in self.table.tasks.values():
-            run = work.run
+                if group.leased and (overdue := group.find_lost_leases(node, before, by_batch.get(batch_key, set()))):
+                    group.requeue_tasks(overdue)
+                    self.scheduler.backlog.push(group)
+        for live_task in self.scheduler.tasks.values():
+            run = live_task.run
             if run is not None:
                 lost = {
                     shard.key
-                    for shard in run.leased()
-                    if shard.node == node and shard.since < before and run.job_key(str(work.id), shard) not in held
+                    for shard in run.list_leased()
+                    if shard.node == node
+                    and shard.leased_at < before
+                    and run.make_job_key(str(live_task.id), shard) not in held_keys
                 }
-                self._release(work, lost)
+                self._release_shards(live_task, lost)
 
-    def _reclaim(self, node: NodeId, key: JobKey, task: TaskId) -> None:
+    def _reclaim_job(self, node: NodeId, key: JobKey, task_id: TaskId) -> None:
         """Stop the job, or lease it to the node again, if it runs there without a lease."""
-        if task.slot not in self.table.mine:
+        if task_id.slot not in self.scheduler.owned_slots:
             return
-        work = self.table.tasks.get((task.slot, task.batch, task.place))
-        if work is None:
-            if self._bulk_needs(node, task):
+        live_task = self.scheduler.tasks.get((task_id.slot, task_id.batch, task_id.group_index))
+        if live_task is None:
+            if self._is_bulk_job_needed(node, task_id):
                 return
-        elif work.run is not None and work.run.name == key.run and (shard := work.run.shard_of(key)):
+        elif live_task.run is not None and live_task.run.name == key.run and (shard := live_task.run.find_shard(key)):
             leased = shard.node == node and shard.state in ("leased", "running")
-            if leased and not work.desired.paused:
+            if leased and not live_task.desired.paused:
                 return
-            if shard.state == "pending" and shard.retry_at <= self.table.now and self._may_lease(work):
-                self._give(work, work.run, shard, node)
+            if shard.state == "pending" and shard.retry_at <= self.scheduler.now and self._can_lease(live_task):
+                self._lease_shard(live_task, live_task.run, shard, node)
                 return
-        paused = work is not None and work.desired.paused
-        self.table.effects.append(Send(node, messages.Revoke([key], self.table.token(task.slot), paused)))
+        paused = live_task is not None and live_task.desired.paused
+        self.scheduler.effects.append(
+            Send(node, messages.RevokeJobs([key], self.scheduler.ensure_claim(task_id.slot), paused))
+        )
 
-    def _bulk_needs(self, node: NodeId, task: TaskId) -> bool:
-        """Whether the node's job for a bulk task is useful: it is leased to that node, or unleased and not done."""
-        group = self.table.group_of(task.slot, task.batch, task.place)
+    def _is_bulk_job_needed(self, node: NodeId, task_id: TaskId) -> bool:
+        """Check whether the node's job for a bulk task is leased to that node, or is unleased and not done."""
+        group = self.scheduler.find_bulk_group(task_id.slot, task_id.batch, task_id.group_index)
         if group is not None:
-            return group.leased[task.place][0] == node
-        entry = self.table.replicator.ledger(task.slot).batches.get(task.batch)
-        return entry is not None and task.place not in entry.done
+            return group.leased[task_id.group_index][0] == node
+        task_group = self.scheduler.replicator.ensure_ledger(task_id.slot).batches.get(task_id.batch)
+        return task_group is not None and task_id.group_index not in task_group.done
 
 
-def _with_rate(job: Job) -> Job:
+def _apply_rate_limit(job: Job) -> Job:
     limits = effective.decode_spec(job.spec).limits
     return job if limits.rate is None else msgspec.structs.replace(job, rate=limits.rate)

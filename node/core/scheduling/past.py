@@ -8,30 +8,30 @@ from node.core.protocol.jobs import TaskPast
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.task import LiveTask
 from state import merge
-from state.entries import Batch
+from state.entries import TaskGroup
 from state.facts import FIRST_RUN
 
 
-def identify_task(entry: Batch, mesh_id: str) -> TaskPast:
+def identify_task(task_group: TaskGroup, mesh_id: str) -> TaskPast:
     """Return the past of a task that has not run yet: its identity only."""
-    request = hashlib.blake2b(f"{mesh_id}|{entry.key}".encode(), digest_size=8).hexdigest()
-    return TaskPast((entry.created_ms, *entry.also_created_ms), request)
+    request = hashlib.blake2b(f"{mesh_id}|{task_group.key}".encode(), digest_size=8).hexdigest()
+    return TaskPast((task_group.created_ms, *task_group.duplicate_created_ms), request)
 
 
-def summarize_past(work: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
+def summarize_past(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
     """Describe the runs before `run`, in its generation, by the ids under which the sinks know them."""
     own = run.origin or run.name
     published = {
         old.published: (True, True)  # run -> whether it has records, and whether it was checked
-        for summary in work.facts.summaries
+        for summary in task.facts.summaries
         for old in summary.collected
         if old.generation == run.generation
     }
-    if run.generation == 0 and work.ended_in_bulk(FIRST_RUN):
+    if run.generation == 0 and task.has_bulk_outcome(FIRST_RUN):
         published[FIRST_RUN] = (False, False)  # only full runs end in bulk, and their records are not checked
     attempted = set()
-    for name, facts in work.facts.runs.items():
-        fact = merge.run_fact(facts.facts)
+    for name, facts in task.facts.runs.items():
+        fact = merge.pick_run_fact(facts.facts)
         if fact is None or fact.generation != run.generation or fact.state not in merge.TERMINAL:
             continue
         if fact.published:
@@ -42,25 +42,25 @@ def summarize_past(work: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
     last_run = max(published, default="")
     with_records = max((name for name, (has_records, _) in published.items() if has_records), default="")
     return replace(
-        identify_task(work.entry, mesh_id),
+        identify_task(task.group, mesh_id),
         last_run=last_run,
         last_run_with_records=with_records,
         checked=not with_records or published[with_records][1],
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),
-        accept_sink=_accepts_sink(work, run),
+        accept_sink=_is_sink_accepted(task, run),
     )
 
 
-def is_refresh_pending(work: LiveTask, generation: int) -> bool:
+def is_refresh_pending(task: LiveTask, generation: int) -> bool:
     """Tell whether a full refresh began this generation, and no run has been published since.
 
     If the refresh fails, the next run starts from the beginning too, so it must also replace the records.
     """
-    asked = any(request.refreshes == generation for request in work.desired.requests)
-    return asked and not any(run.published for run in merge.collected(work.facts, generation))
+    requested = any(request.refreshes == generation for request in task.desired.requests)
+    return requested and not any(run.published for run in merge.list_carried_state(task.facts, generation))
 
 
-def _accepts_sink(work: LiveTask, run: LiveRun) -> bool:
+def _is_sink_accepted(task: LiveTask, run: LiveRun) -> bool:
     """Tell whether the user has accepted the sinks for the run, or for the run that it retries."""
-    retried = (request for request in work.desired.requests if request.run == run.request.origin)
+    retried = (request for request in task.desired.requests if request.run == run.request.origin)
     return any(request.accept_sink for request in (run.request, *retried))

@@ -1,55 +1,57 @@
 """Pauses a task that keeps hanging or crashing its worker process.
 
-An executor blames a task only if the task had the worker to itself (`Report.blamed`). The steward counts these
+An executor blames a task only if the task had the worker to itself (`JobReport.blamed`). The steward counts these
 reports, whichever node sends them. The count is part of the run's fact, so it survives a change of steward, and the
 next run inherits it from a run that has failed. A node that dies or is frozen sends no report, so it never counts.
 
 A quarantine is a pause that the steward requests, with a reason. The run stays open, and `collect resume` continues it.
 """
 
-from node.core.protocol.jobs import WORKER_DIED, Report
+from node.core.protocol.jobs import WORKER_DIED, JobReport
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from state import merge
 from state.commands import Pause, encode_command
-from state.facts import key_of
+from state.facts import make_key
 
 MAX_CRASHES = 3
 """Hangs and crashes without progress after which a task is quarantined."""
 
 
-def inherited_crashes(work: LiveTask) -> int:
-    """The count with which a new run starts."""
-    runs = work.facts.runs
-    last = merge.run_fact(runs[max(runs)].facts) if runs else None
+def get_inherited_crashes(task: LiveTask) -> int:
+    """Return the crash count with which a new run starts."""
+    runs = task.facts.runs
+    last = merge.pick_run_fact(runs[max(runs)].facts) if runs else None
     return last.crashes if last is not None and last.state == "failed" else 0
 
 
-def forgive_crashes(run: LiveRun, shard: LiveShard, report: Report) -> None:
+def reset_crashes_on_progress(run: LiveRun, shard: LiveShard, report: JobReport) -> None:
     """Reset the count if a job that has lost its worker before has now made progress."""
     advanced = report.position is not None and report.position != shard.position
     if shard.code == WORKER_DIED and (advanced or report.state in ("done", "planned")):
         run.crashes, run.facts_dirty = 0, True
 
 
-def count_crash(table: SchedulerState, work: LiveTask, run: LiveRun, shard: LiveShard) -> bool:
+def count_crash(scheduler: SchedulerState, task: LiveTask, run: LiveRun, shard: LiveShard) -> bool:
     """Count a hang or crash of this shard. Returns True if the task is quarantined for it."""
-    if work.desired.quarantine:  # the report was already on its way
+    if task.desired.quarantine:  # the report was already on its way
         return True
     run.crashes, run.facts_dirty = run.crashes + 1, True
-    if run.crashes < MAX_CRASHES or work.cancelled(run.request):
+    if run.crashes < MAX_CRASHES or task.is_cancelled(run.request):
         return False
-    run.crashes = shard.stalled = 0  # after a resume, the task gets all its attempts again
-    slot, batch, place = work.id
+    run.crashes = shard.stalled_attempts = 0  # after a resume, the task gets all its attempts again
+    slot, batch, index = task.id
     reason = f"it hung or crashed its worker {MAX_CRASHES} times without progress; last error: {shard.error}"
     pause = encode_command(
         Pause(reason),
-        revision=work.desired.revision + 1,
-        at_ms=table.wall_ms,
-        indices=[place],
+        revision=task.desired.revision + 1,
+        at_ms=scheduler.wall_ms,
+        indices=[index],
         by="quarantine",
     )
-    table.write(slot, batch, key_of("w", batch, f"quarantine-{table.serial()}", table.writer), pause)
-    table.notice(work, "paused", run=run.name, error=reason)
+    scheduler.queue_fact(
+        slot, batch, make_key("w", batch, f"quarantine-{scheduler.next_serial()}", scheduler.writer), pause
+    )
+    scheduler.emit_notice(task, "paused", run=run.name, error=reason)
     return True

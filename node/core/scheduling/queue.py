@@ -22,20 +22,20 @@ from typing import Protocol
 from pyroaring import BitMap
 
 from gossip.identity import NodeId
-from node.core.protocol.jobs import Counts
-from node.core.scheduling.eligibility import Needs
-from state.facts import Group, Outcomes
+from node.core.protocol.jobs import JobCounts
+from node.core.scheduling.eligibility import TaskRequirements
+from state.facts import OutcomeGroup, Outcomes
 
-FIRST = 10
+URGENT_LEVEL = 10
 """The level above all priorities."""
 UNLIMITED = 1 << 60
 
 
-class Item(Protocol):
-    """Work that waits to be leased. An item is queued once; pushing it again changes nothing. `short`: whether it
-    needs a node's credit for short jobs or for long ones. `first`: whether it goes before the others of its tenant,
-    even beyond the tenant's limit. `jobs`: how many of its jobs are leased now. `start_by`: the Unix time at which it
-    must start to meet its deadline; infinite without a deadline.
+class BacklogItem(Protocol):
+    """Work that waits to be leased. An item is queued once; pushing it again changes nothing. `is_short`: whether it
+    needs a node's credit for short jobs or for long ones. `is_urgent`: whether it goes before the others of its tenant,
+    even beyond the tenant's limit. `leased_count`: how many of its jobs are leased now. `start_by`: the Unix time at
+    which it must start to meet its deadline; infinite without a deadline.
     """
 
     queued: bool
@@ -45,17 +45,17 @@ class Item(Protocol):
     @property
     def priority(self) -> int: ...
     @property
-    def short(self) -> bool: ...
+    def is_short(self) -> bool: ...
     @property
-    def first(self) -> bool: ...
+    def is_urgent(self) -> bool: ...
     @property
     def start_by(self) -> float: ...
     @property
-    def jobs(self) -> int: ...
+    def leased_count(self) -> int: ...
 
 
-def _level(item: Item) -> int:
-    return FIRST if item.first else item.priority
+def _get_level(item: BacklogItem) -> int:
+    return URGENT_LEVEL if item.is_urgent else item.priority
 
 
 class _Lane:
@@ -65,18 +65,18 @@ class _Lane:
     """
 
     def __init__(self) -> None:
-        self.queues: dict[str, dict[int, deque[Item]]] = {}
+        self.queues: dict[str, dict[int, deque[BacklogItem]]] = {}
         self._clocks: dict[str, float] = {}
-        self._now = 0.0
+        self._virtual_time = 0.0
 
-    def add(self, item: Item, level: int) -> None:
+    def add(self, item: BacklogItem, level: int) -> None:
         queue = self.queues.setdefault(item.tenant, {}).setdefault(level, deque())
         if item.start_by == math.inf:
             queue.append(item)
         else:
-            insort(queue, item, key=lambda each: each.start_by)
+            insort(queue, item, key=lambda other: other.start_by)
 
-    def remove(self, item: Item, level: int) -> None:
+    def remove(self, item: BacklogItem, level: int) -> None:
         levels = self.queues[item.tenant]
         levels[level].remove(item)
         if not levels[level]:
@@ -84,24 +84,24 @@ class _Lane:
         if not levels:
             del self.queues[item.tenant]
 
-    def head(self, room: Callable[[str], int]) -> Item | None:
-        """The first item of the tenant that is furthest behind, among the tenants that may start a job."""
-        ready = [tenant for tenant, levels in self.queues.items() if FIRST in levels or room(tenant) > 0]
+    def peek_next(self, get_capacity: Callable[[str], int]) -> BacklogItem | None:
+        """Return the first item of the tenant that is furthest behind, among the tenants that may start a job."""
+        ready = [tenant for tenant, levels in self.queues.items() if URGENT_LEVEL in levels or get_capacity(tenant) > 0]
         if not ready:
             return None
-        levels = self.queues[min(ready, key=self._clock)]
+        levels = self.queues[min(ready, key=self._get_clock)]
         return levels[max(levels)][0]
 
-    def advance(self, tenant: str, by: float) -> None:
-        self._now = self._clock(tenant)
-        self._clocks[tenant] = self._now + by
+    def advance_clock(self, tenant: str, by: float) -> None:
+        self._virtual_time = self._get_clock(tenant)
+        self._clocks[tenant] = self._virtual_time + by
 
-    def _clock(self, tenant: str) -> float:
-        return max(self._now, self._clocks.get(tenant, 0.0))
+    def _get_clock(self, tenant: str) -> float:
+        return max(self._virtual_time, self._clocks.get(tenant, 0.0))
 
 
 class Backlog:
-    """Items with work that can be leased. Items that no node can take now are parked until `unpark`.
+    """Items with work that can be leased. Items that no node can take now are parked until `unpark_all`.
 
     `weights`: tenant -> its share, by default 1. `limits`: tenant -> how many of its jobs may be leased at once.
     """
@@ -110,32 +110,32 @@ class Backlog:
         self.weights: Mapping[str, float] = {}
         self.limits: Mapping[str, int] = {}
         self._lanes = _Lane(), _Lane()
-        self._parked: list[Item] = []
-        self._where: dict[int, tuple[int, bool]] = {}
+        self._parked: list[BacklogItem] = []
+        self._positions: dict[int, tuple[int, bool]] = {}
         """id of a queued item -> its level and kind when it was pushed"""
-        self._served: dict[str, set[Item]] = {}
+        self._served: dict[str, set[BacklogItem]] = {}
         """Tenant with a limit -> its items that may have leased jobs."""
 
     @property
-    def waiting(self) -> bool:
+    def has_waiting(self) -> bool:
         """Whether anything is queued and not parked."""
-        return bool(self._where)
+        return bool(self._positions)
 
     @property
-    def parked(self) -> int:
+    def parked_count(self) -> int:
         return len(self._parked)
 
-    def waits(self, tenant: str) -> bool:
-        """The same for one tenant."""
+    def is_tenant_waiting(self, tenant: str) -> bool:
+        """Check whether the tenant has items that are queued and not parked."""
         return any(tenant in lane.queues for lane in self._lanes)
 
-    def heads(self) -> dict[str, Item]:
-        """Tenant -> one of its next items, for the tenants that may start a job."""
+    def peek_by_tenant(self) -> dict[str, BacklogItem]:
+        """Return one of the next items of each tenant that may start a job."""
         return {
             tenant: levels[max(levels)][0]
             for lane in self._lanes
             for tenant, levels in lane.queues.items()
-            if self.room(tenant) > 0
+            if self.get_capacity(tenant) > 0
         }
 
     @property
@@ -143,78 +143,82 @@ class Backlog:
         """Whether short items of several tenants wait."""
         return len(self._lanes[True].queues) > 1
 
-    def limit(self, limits: Mapping[str, int], items: Iterable[Item]) -> None:
+    def set_limits(self, limits: Mapping[str, int], items: Iterable[BacklogItem]) -> None:
         """Replace the limits. `items`: all items that may have leased jobs now."""
         self.limits, self._served = limits, {tenant: set() for tenant in limits}
         for item in items if limits else ():
-            self.track(item)
+            self.track_leases(item)
 
-    def track(self, item: Item) -> None:
-        """The item may have leased jobs: count them against the limit of its tenant."""
+    def track_leases(self, item: BacklogItem) -> None:
+        """Count the item's leased jobs against the limit of its tenant."""
         if item.tenant in self._served:
             self._served[item.tenant].add(item)
 
-    def room(self, tenant: str) -> int:
-        """How many more jobs of the tenant may be leased now."""
+    def get_capacity(self, tenant: str) -> int:
+        """Return how many more jobs of the tenant may be leased now."""
         if tenant not in self.limits:
             return UNLIMITED
-        served = self._served[tenant] = {item for item in self._served[tenant] if item.jobs}
-        return self.limits[tenant] - sum(item.jobs for item in served)
+        served = self._served[tenant] = {item for item in self._served[tenant] if item.leased_count}
+        return self.limits[tenant] - sum(item.leased_count for item in served)
 
-    def push(self, item: Item) -> None:
+    def push(self, item: BacklogItem) -> None:
         if not item.queued:
             item.queued = True
-            self._lanes[item.short].add(item, _level(item))
-            self._where[id(item)] = _level(item), item.short
+            self._lanes[item.is_short].add(item, _get_level(item))
+            self._positions[id(item)] = _get_level(item), item.is_short
 
-    def next(self, *, short: bool = True, long: bool = True) -> Item | None:
-        """The item to serve next, among the kinds that may be served. It stays at the head of its queue. Items whose
-        priority or kind has changed are moved first.
+    def peek_next(self, *, short: bool = True, long: bool = True) -> BacklogItem | None:
+        """Return the item to serve next, among the kinds that may be served. It stays at the head of its queue. Items
+        whose priority or kind has changed are moved first.
         """
-        while (item := self._head(short=short, long=long)) is not None:
-            if self._where[id(item)] == (_level(item), item.short):
+        while (item := self._pick_head(short=short, long=long)) is not None:
+            if self._positions[id(item)] == (_get_level(item), item.is_short):
                 return item
-            self.done(item)
+            self.dequeue_item(item)
             self.push(item)
         return None
 
-    def _head(self, *, short: bool, long: bool) -> Item | None:
-        """A long item goes before a short one, unless its own tenant has given the short one a higher priority."""
-        large = self._lanes[False].head(self.room) if long else None
-        small = self._lanes[True].head(self.room) if short else None
-        if large is None or small is None:
-            return small if large is None else large
-        return small if small.tenant == large.tenant and small.priority > large.priority else large
+    def _pick_head(self, *, short: bool, long: bool) -> BacklogItem | None:
+        """Prefer a long item to a short one, unless its own tenant has given the short one a higher priority."""
+        long_item = self._lanes[False].peek_next(self.get_capacity) if long else None
+        short_item = self._lanes[True].peek_next(self.get_capacity) if short else None
+        if long_item is None or short_item is None:
+            return short_item if long_item is None else long_item
+        return (
+            short_item
+            if short_item.tenant == long_item.tenant and short_item.priority > long_item.priority
+            else long_item
+        )
 
-    def remove(self, item: Item) -> None:
+    def remove(self, item: BacklogItem) -> None:
         """Remove the item, wherever it waits. Push it again to queue it by its current priority."""
-        if id(item) in self._where:
-            self._take(item)
+        if id(item) in self._positions:
+            self._remove_from_lane(item)
         elif item.queued:
             self._parked.remove(item)
         item.queued = False
 
-    def charge(self, item: Item, units: int) -> None:
-        """The item was given this many jobs: advance its tenant's clock."""
+    def charge_tenant(self, item: BacklogItem, units: int) -> None:
+        """Advance the tenant's clock by the number of jobs that the item was given."""
         tenant = item.tenant
-        self._lanes[self._where[id(item)][1]].advance(tenant, units / self.weights.get(tenant, 1.0))
-        self.track(item)
+        self._lanes[self._positions[id(item)][1]].advance_clock(tenant, units / self.weights.get(tenant, 1.0))
+        self.track_leases(item)
 
-    def done(self, item: Item) -> None:
+    def dequeue_item(self, item: BacklogItem) -> None:
         """Remove the item from the head of its queue: it has no more work to lease now."""
-        self._take(item)
+        self._remove_from_lane(item)
         item.queued = False
 
-    def park(self, item: Item) -> None:
-        """Move the item from the head of its queue aside until `unpark`: no node can take it now."""
-        self._take(item)
+    def park_item(self, item: BacklogItem) -> None:
+        """Move the item from the head of its queue aside until `unpark_all`: no node can take it now."""
+        self._remove_from_lane(item)
         self._parked.append(item)
 
-    def _take(self, item: Item) -> None:
-        level, short = self._where.pop(id(item))
+    def _remove_from_lane(self, item: BacklogItem) -> None:
+        level, short = self._positions.pop(id(item))
         self._lanes[short].remove(item, level)
 
-    def unpark(self) -> None:
+    def unpark_all(self) -> None:
         parked, self._parked = self._parked, []
         for item in parked:
             item.queued = False
@@ -225,10 +229,12 @@ OutcomeKey = tuple[str, int, int, int, int]
 
 
 class BulkGroup:
-    """Simple tasks that are queued as one `Item`. `pending`: indices to lease. `leased`: index -> (node, since)."""
+    """Simple tasks that are queued as one `BacklogItem`. `pending`: indices to lease. `leased`: index
+    -> (node, since).
+    """
 
-    short = True
-    first = False
+    is_short = True
+    is_urgent = False
     start_by = math.inf
 
     __slots__ = ("batch", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "tenant")
@@ -237,19 +243,19 @@ class BulkGroup:
         self.slot, self.batch, self.tenant, self.priority = slot, batch, tenant, priority
         self.pending = array("I", indices)
         self.leased: dict[int, tuple[NodeId, float]] = {}
-        self.needs: Needs | None = None
+        self.needs: TaskRequirements | None = None
         """Known after the first attempt to lease."""
         self.outcomes: dict[OutcomeKey, BitMap] = {}
         self.queued = False
 
     @property
-    def jobs(self) -> int:
+    def leased_count(self) -> int:
         return len(self.leased)
 
     def __len__(self) -> int:
         return len(self.pending) + len(self.leased)
 
-    def take(self, count: int, node: NodeId, now: float) -> list[int]:
+    def lease_tasks(self, count: int, node: NodeId, now: float) -> list[int]:
         taken = self.pending[: max(0, count)].tolist()
         del self.pending[: len(taken)]
         self.leased.update(dict.fromkeys(taken, (node, now)))
@@ -257,15 +263,15 @@ class BulkGroup:
 
     def remove(self, index: int) -> NodeId | None:
         """Remove a task from the group. Returns the node to which it is leased, if any."""
-        held = self.leased.pop(index, None)
-        if held is not None:
-            return held[0]
+        lease = self.leased.pop(index, None)
+        if lease is not None:
+            return lease[0]
         if index in self.pending:
             self.pending.remove(index)
         return None
 
-    def settle(self, indices: list[int], counts: Counts) -> None:
-        """The runs of these leased tasks have succeeded, with nothing unusual to record."""
+    def mark_succeeded(self, indices: list[int], counts: JobCounts) -> None:
+        """Record that the runs of these leased tasks have succeeded, with nothing unusual to store."""
         for index in indices:
             del self.leased[index]
         key = ("succeeded", counts.read, counts.written, counts.skipped, counts.bytes)
@@ -274,37 +280,37 @@ class BulkGroup:
             bits = self.outcomes[key] = BitMap()
         bits.update(indices)
 
-    def give_up(self, node: NodeId) -> int:
-        """The node is gone: its tasks must be leased again. Returns their number."""
+    def requeue_node_tasks(self, node: NodeId) -> int:
+        """Queue the tasks of a lost node again. Returns their number."""
         lost = [index for index, (holder, _) in self.leased.items() if holder == node]
         for index in lost:
             del self.leased[index]
         self.pending[:0] = array("I", lost)
         return len(lost)
 
-    def overdue(self, node: NodeId, before: float, held: set[int]) -> list[int]:
-        """Tasks that were leased to the node before `before`, and that it does not have."""
-        return [i for i, (holder, at) in self.leased.items() if holder == node and at < before and i not in held]
+    def find_lost_leases(self, node: NodeId, before: float, reported: set[int]) -> list[int]:
+        """Return the tasks that were leased to the node before `before`, and that it does not have."""
+        return [i for i, (holder, at) in self.leased.items() if holder == node and at < before and i not in reported]
 
-    def give_back(self, indices: list[int]) -> None:
+    def requeue_tasks(self, indices: list[int]) -> None:
         for index in indices:
             if self.leased.pop(index, None) is not None:
                 self.pending.insert(0, index)
 
     def drop_done(self, done: BitMap) -> None:
-        """Another steward has recorded that these tasks are done."""
+        """Drop the tasks that another steward has recorded as done."""
         self.pending = array("I", [index for index in self.pending if index not in done])
         self.leased = {index: lease for index, lease in self.leased.items() if index not in done}
 
-    def ended(self) -> BitMap:
-        """Indices whose outcome has not been written yet."""
+    def collect_unrecorded(self) -> BitMap:
+        """Return the indices whose outcome has not been written yet."""
         return BitMap.union(BitMap(), *self.outcomes.values())
 
     def take_outcomes(self, at_ms: int) -> Outcomes | None:
         if not self.outcomes:
             return None
         groups = [
-            Group(state, bits.serialize(), read, written, skipped, size)
+            OutcomeGroup(state, bits.serialize(), read, written, skipped, size)
             for (state, read, written, skipped, size), bits in self.outcomes.items()
         ]
         self.outcomes = {}

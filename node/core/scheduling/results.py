@@ -11,26 +11,42 @@ from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.protocol import messages
-from node.core.protocol.jobs import Counts, Report
-from node.core.scheduling.dead_letters import in_facts, left, letters_from, replayed, stored, superseded
-from node.core.scheduling.executor import FINAL
-from node.core.scheduling.quarantine import count_crash, forgive_crashes
+from node.core.protocol.jobs import JobCounts, JobReport
+from node.core.scheduling.dead_letters import (
+    build_letter_facts,
+    chunk_letters,
+    find_failed_again,
+    find_superseded_ids,
+    get_stored_letters,
+    list_pending_letters,
+)
+from node.core.scheduling.executor import FINAL_REPORT_STATES
+from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.run import OPEN, LiveRun, LiveShard
-from node.core.scheduling.run_start import cursor_of
+from node.core.scheduling.run import OPEN_STATES, LiveRun, LiveShard
+from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.state import SchedulerState
-from node.core.scheduling.task import LiveTask, WorkKey
-from node.core.scheduling.timing import retry_delay
-from sharding.ids import parse, places_of
+from node.core.scheduling.task import LiveTask, TaskKey
+from node.core.scheduling.timing import compute_retry_delay
+from sharding.ids import parse_indices, parse_task_id
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
 from state.envelope import chunk_by_size
-from state.facts import LARGEST_FACT, Cleared, Finished, Letters, Plan, PlannedShard, Progress, Totals
+from state.facts import (
+    MAX_FACT_BYTES,
+    ClearedLetters,
+    FinishedShards,
+    LetterList,
+    PlannedShard,
+    RunPlan,
+    RunProgress,
+    Totals,
+)
 from state.ledger import CHUNK_BYTES
 from state.replication.messages import Send
 
-CLEARED_AT_ONCE = 10_000
+MAX_CLEARED_PER_FACT = 10_000
 """Ids in one fact: some 200 KB."""
 MAX_REPEATS = 3
 """How often a run repeats shards that a sink has lost, before it fails."""
@@ -49,22 +65,22 @@ class RunCounters:
 
     def __init__(self) -> None:
         self.runs: Counter[tuple[str, str]] = Counter()
-        self.records = {kind: Counter[str]() for kind in _numbers(Totals())}
+        self.records = {kind: Counter[str]() for kind in _count_by_outcome(Totals())}
         self.read_bytes: Counter[str] = Counter()
 
-    def tenants(self) -> set[str]:
-        """The tenants that have any count."""
+    def collect_tenants(self) -> set[str]:
+        """Return the tenants that have any count."""
         return {tenant for tenant, _ in self.runs} | self.read_bytes.keys()
 
     def add_progress(self, tenant: str, before: Totals, after: Totals) -> None:
-        """The totals of a shard have changed."""
-        counted = _numbers(before)
-        for kind, number in _numbers(after).items():
+        """Count the increase of a shard's totals."""
+        counted = _count_by_outcome(before)
+        for kind, number in _count_by_outcome(after).items():
             self.records[kind][tenant] += max(0, number - counted[kind])
         self.read_bytes[tenant] += max(0, after.bytes - before.bytes)
 
     def add_bulk(self, group: BulkGroup) -> None:
-        """The outcomes of a group are about to be written."""
+        """Count the outcomes of a bulk group before they are written."""
         for (state, read, written, skipped, size), bits in group.outcomes.items():
             runs = len(bits)
             self.runs[group.tenant, state] += runs
@@ -72,7 +88,7 @@ class RunCounters:
             self.add_progress(group.tenant, Totals(), moved)
 
 
-def _numbers(totals: Totals) -> dict[str, int]:
+def _count_by_outcome(totals: Totals) -> dict[str, int]:
     return {
         "read": totals.read,
         "written": totals.written,
@@ -82,110 +98,110 @@ def _numbers(totals: Totals) -> dict[str, int]:
     }
 
 
-class Results:
+class ResultRecorder:
     """`ended`: tasks whose run has ended. `single_reports`: reports that make a task leave its bulk group. The
     steward empties both.
     """
 
-    def __init__(self, table: SchedulerState) -> None:
-        self.table = table
+    def __init__(self, scheduler: SchedulerState) -> None:
+        self.scheduler = scheduler
         self.counters = RunCounters()
         self.ended: list[LiveTask] = []
-        self.single_reports: list[tuple[int, str, int, Report, NodeId]] = []
-        self.waiting: dict[int, list[LiveTask]] = {}
+        self.single_reports: list[tuple[int, str, int, JobReport, NodeId]] = []
+        self.awaiting_write: dict[int, list[LiveTask]] = {}
         self._planned: list[LiveTask] = []
         self._bulk_dirty: dict[tuple[int, str], float] = {}
-        self._progressed: dict[WorkKey, LiveTask] = {}
+        self._progressed: dict[TaskKey, LiveTask] = {}
         """Tasks whose progress is written with the next interval."""
         self._next_progress = 0.0
 
     # ---- reports
 
-    def report(self, sender: NodeId, report: Report) -> None:
-        """Record one report. The sender gets a confirmation of a final report in any case (`acknowledged`)."""
-        task = parse(report.key.task)
-        if task is None or task.slot not in self.table.mine:
+    def handle_report(self, sender: NodeId, report: JobReport) -> None:
+        """Record one report. The sender gets a confirmation of a final report in any case (`build_ack`)."""
+        task_id = parse_task_id(report.key.task)
+        if task_id is None or task_id.slot not in self.scheduler.owned_slots:
             return
-        work = self.table.tasks.get((task.slot, task.batch, task.place))
-        if work is None:
-            group = self.table.group_of(task.slot, task.batch, task.place)
+        live_task = self.scheduler.tasks.get((task_id.slot, task_id.batch, task_id.group_index))
+        if live_task is None:
+            group = self.scheduler.find_bulk_group(task_id.slot, task_id.batch, task_id.group_index)
             if group is not None:
-                self._bulk_report(group, task.place, report, sender)
+                self._handle_bulk_report(group, task_id.group_index, report, sender)
             return
-        run = work.run
+        run = live_task.run
         if run is None or run.name != report.key.run:
             return
-        shard = run.shard_of(report.key)
+        shard = run.find_shard(report.key)
         if shard is None or shard.state not in ("pending", "leased", "running"):
             return
         if shard.node != sender and report.state not in ("done", "planned"):
             return
         if report.state == "failed" and report.attempt < shard.attempt:
             return  # a repeated report of an attempt that is already counted
-        if report.state in ("done", "failed") and (speeds := work.speeds_for(shard)) is not None:
-            speeds.add(sender, report.seconds, report.counts.read if report.state == "done" else None)
-        self._apply(work, run, shard, report)
+        if report.state in ("done", "failed") and (speeds := live_task.get_node_speeds(shard)) is not None:
+            speeds.record_shard(sender, report.seconds, report.counts.read if report.state == "done" else None)
+        self._apply_report(live_task, run, shard, report)
 
-    def succeeded(self, sender: NodeId, success: messages.Succeeded) -> None:
-        """The same as a report for each member."""
+    def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
+        """Record a success as if each member of the bundle had sent its own report."""
         keys, counts, token = success.keys, success.counts, success.token
-        task, places = parse(keys[0].task), places_of([key.task for key in keys])
-        assert task is not None
-        groups = self.table.bulk.get((task.slot, task.batch), ())
-        others = dict(zip(places, keys, strict=True))
+        task_id, indices = parse_task_id(keys[0].task), parse_indices([key.task for key in keys])
+        assert task_id is not None
+        groups = self.scheduler.bulk.get((task_id.slot, task_id.batch), ())
+        others = dict(zip(indices, keys, strict=True))
         for group in groups:
-            if leased := [place for place in others if place in group.leased]:
-                others = {place: key for place, key in others.items() if place not in group.leased}
-                self._settle(group, leased, counts)
+            if leased := [index for index in others if index in group.leased]:
+                others = {index: key for index, key in others.items() if index not in group.leased}
+                self._record_bulk_success(group, leased, counts)
         for key in others.values():
-            self.report(sender, Report(key=key, state="done", token=token, counts=counts))
+            self.handle_report(sender, JobReport(key=key, state="done", token=token, counts=counts))
 
-    def _settle(self, group: BulkGroup, indices: list[int], counts: Counts) -> None:
-        group.settle(indices, counts)
-        self._bulk_dirty.setdefault((group.slot, group.batch), self.table.now)
+    def _record_bulk_success(self, group: BulkGroup, indices: list[int], counts: JobCounts) -> None:
+        group.mark_succeeded(indices, counts)
+        self._bulk_dirty.setdefault((group.slot, group.batch), self.scheduler.now)
 
-    def _bulk_report(self, group: BulkGroup, index: int, report: Report, sender: NodeId) -> None:
+    def _handle_bulk_report(self, group: BulkGroup, index: int, report: JobReport, sender: NodeId) -> None:
         """If the task has succeeded, set a bit. For any other report the task leaves its group and becomes a live
         task, which then gets the report. Progress is such a report, because only long jobs send it.
         """
         counts = report.counts
         if report.state == "done" and not (report.letters or counts.dead or counts.drops or counts.fields):
-            self._settle(group, [index], counts)
+            self._record_bulk_success(group, [index], counts)
         else:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
 
-    def _apply(self, work: LiveTask, run: LiveRun, shard: LiveShard, report: Report) -> None:
-        self.table.unrecorded[work.key] = work
-        self._take_letters(work, run, shard, report)
+    def _apply_report(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
+        self.scheduler.unrecorded[task.key] = task
+        self._store_dead_letters(task, run, shard, report)
         run.maybe_published &= report.state not in ("failed", "stopped")
         # The first report of an attempt also has what earlier attempts have read.
         read = shard.totals.read if shard.state == "running" else None
         if run.crashes:
-            forgive_crashes(run, shard, report)
+            reset_crashes_on_progress(run, shard, report)
         match report.state:
             case "progress":
                 shard.state = "running"
-                self._take_position(work, run, shard, report)
+                self._update_progress(task, run, shard, report)
             case "planned":
-                self._planned_run(work, run, report)
+                self._store_plan(task, run, report)
             case "done":
-                self._take_position(work, run, shard, report)
-                run.streams = streams.added(run.streams, report.streams)
-                self._done(work, run, shard)
+                self._update_progress(task, run, shard, report)
+                run.streams = streams.merge_profiles(run.streams, report.streams)
+                self._handle_done(task, run, shard)
             case "failed" if report.lost_shards and shard is run.step:
-                self._repeat_lost(work, run, report)
+                self._rerun_lost_shards(task, run, report)
             case "failed":
-                self._take_position(work, run, shard, report)
-                self._failed(work, run, shard, report)
+                self._update_progress(task, run, shard, report)
+                self._handle_failure(task, run, shard, report)
             case "stopped":
-                self._take_position(work, run, shard, report)
+                self._update_progress(task, run, shard, report)
                 shard.release()
-                self.table.wake(work, self.table.now)
+                self.scheduler.schedule_wakeup(task, self.scheduler.now)
             case _:
                 pass
-        run.pace.count(0 if read is None else max(0, shard.totals.read - read), self.table.wall_ms)
+        run.throughput.add_records(0 if read is None else max(0, shard.totals.read - read), self.scheduler.wall_ms)
 
-    def _take_position(self, work: LiveTask, run: LiveRun, shard: LiveShard, report: Report) -> None:
+    def _update_progress(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         counts, base = report.counts, shard.base
         before = shard.totals
         written = base.written + counts.written if report.held is None else report.held + counts.written
@@ -196,288 +212,291 @@ class Results:
         shard.reached, shard.spent = report.reached, report.spent
         skipped, dead = base.skipped + counts.skipped, base.dead + counts.dead
         read = max(base.read + counts.read, written + skipped + dead)
-        drops = model.joined(base.drops, counts.drops)
-        fields = model.united(before.fields, run.fresh(counts.fields))
+        drops = model.merge_drops(base.drops, counts.drops)
+        fields = model.merge_fields(before.fields, run.record_new_fields(counts.fields))
         shard.totals = Totals(read, written, skipped, dead, base.bytes + counts.bytes, drops, fields)
-        shard.high = merge_reported(shard.high, report.high)
-        shard.at_ms = self.table.wall_ms
-        self.counters.add_progress(work.tenant, before, shard.totals)
+        shard.max_cursor = merge_reported(shard.max_cursor, report.high)
+        shard.at_ms = self.scheduler.wall_ms
+        self.counters.add_progress(task.tenant, before, shard.totals)
 
-    def _take_letters(self, work: LiveTask, run: LiveRun, shard: LiveShard, report: Report) -> None:
+    def _store_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         if run.request.kind == "letters":
-            self._replayed(work, run, report)
+            self._clear_replayed(task, run, report)
             return
         if report.letters:
-            found = letters_from(run.origin or run.name, report.letters, shard.attempt, self.table.wall_ms)
-            for some in in_facts(found):
-                self.table.write_for(work, "l", run.name, Letters(some), numbered=True)
-            run.with_letters += len(found)
+            letters = build_letter_facts(run.origin or run.name, report.letters, shard.attempt, self.scheduler.wall_ms)
+            for chunk in chunk_letters(letters):
+                self.scheduler.queue_run_fact(task, "l", run.name, LetterList(chunk), numbered=True)
+            run.letter_count += len(letters)
         if report.state == "done":  # its dead letters may still be on their way from another replica
-            run.with_letters = max(run.with_letters, report.counts.dead)
+            run.letter_count = max(run.letter_count, report.counts.dead)
 
-    def _replayed(self, work: LiveTask, run: LiveRun, report: Report) -> None:
+    def _clear_replayed(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         """Clear the dead letters that were replayed successfully. They leave the list when the run is published."""
-        originals = left(run.request, work.facts)
+        originals = list_pending_letters(run.request, task.facts)
         # A resumed attempt does not report the dead letters that the previous attempt set aside again.
         if report.state != "done" or report.counts.read < len(originals):
             return
-        again = replayed(run.request, report.letters)
-        cleared = [str(item["id"]) for item in originals if item["id"] not in again]
+        failed_ids = find_failed_again(run.request, report.letters)
+        cleared = [str(item["id"]) for item in originals if item["id"] not in failed_ids]
         if cleared:
-            self.table.write_for(work, "x", run.name, Cleared(cleared), numbered=True)
+            self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(cleared), numbered=True)
 
     # ---- steps of a run
 
-    def _planned_run(self, work: LiveTask, run: LiveRun, report: Report) -> None:
+    def _store_plan(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.phase != "plan":
             return
         shards = [PlannedShard(p.key, p.start, p.end, p.affinity, p.weight, p.covers) for p in report.plans]
-        plan = Plan(run.token, shards, run.step.node or "", report.notes)
-        self.table.write_plan(work, run.name, plan)
+        plan = RunPlan(run.token, shards, run.step.node or "", report.notes)
+        self.scheduler.queue_plan(task, run.name, plan)
         if report.since is not None:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True
         run.phase = "wait"
         run.step.state = "succeeded"
-        self._planned.append(work)
+        self._planned.append(task)
 
-    def flush_plans(self, write_ids: dict[int, int]) -> None:
-        """The new plans were just written. Their runs continue when the writes are settled."""
-        for work in self._planned:
-            write_id = write_ids.get(work.id.slot)
+    def await_plan_writes(self, write_ids: dict[int, int]) -> None:
+        """Make the runs whose plans were just written wait until those writes are settled."""
+        for task in self._planned:
+            write_id = write_ids.get(task.id.slot)
             if write_id is not None:
-                self.waiting.setdefault(write_id, []).append(work)
+                self.awaiting_write.setdefault(write_id, []).append(task)
         self._planned = []
 
-    def settled(self, write_id: int) -> list[LiveTask]:
-        """Tasks whose plan is durable now."""
-        return self.waiting.pop(write_id, [])
+    def pop_waiting_tasks(self, write_id: int) -> list[LiveTask]:
+        """Return the tasks whose plan is durable now."""
+        return self.awaiting_write.pop(write_id, [])
 
-    def await_own_plan(self, work: LiveTask, run: LiveRun, facts: RunFacts) -> None:
-        """This node gave the run away and has it back, without a restart in between. Its plan may not be on disk yet,
-        so wait for that.
+    def await_own_plan(self, task: LiveTask, run: LiveRun, facts: RunFacts) -> None:
+        """Wait until this node's own plan is on disk. It may not be yet if the node gave the run away and got it back
+        without a restart in between.
         """
-        if self.table.writer in facts.plans and run.phase == "shards" and self.table.replicator.unsettled:
+        if (
+            self.scheduler.writer in facts.plans
+            and run.phase == "shards"
+            and self.scheduler.replicator.has_pending_writes
+        ):
             run.phase = "wait"
-            barrier = self.table.replicator.write(work.id.slot, (), self.table.now)
-            self.waiting[barrier] = [work]
+            barrier = self.scheduler.replicator.write(task.id.slot, (), self.scheduler.now)
+            self.awaiting_write[barrier] = [task]
 
-    def wait_on(self, write_id: int) -> None:
-        """The disk was too slow for the write. Wait for an empty write instead, which is durable only after all
-        earlier writes.
+    def wait_for_barrier(self, write_id: int) -> None:
+        """After a write timed out, wait for an empty write instead, which is durable only after all earlier writes.
 
         Without that, a plan could be leased and then lost in a crash. A new plan would have other shards, and records
         that the old shards have committed would be collected twice.
         """
-        tasks = self.settled(write_id)
+        tasks = self.pop_waiting_tasks(write_id)
         if tasks:
-            barrier = self.table.replicator.write(tasks[0].id.slot, (), self.table.now)
-            self.waiting[barrier] = tasks
+            barrier = self.scheduler.replicator.write(tasks[0].id.slot, (), self.scheduler.now)
+            self.awaiting_write[barrier] = tasks
 
-    def _done(self, work: LiveTask, run: LiveRun, shard: LiveShard) -> None:
+    def _handle_done(self, task: LiveTask, run: LiveRun, shard: LiveShard) -> None:
         shard.state, shard.error, shard.code = "succeeded", "", ""
         if shard is run.step:
             run.published = True
-            if run.failed():
-                self.finish(work, run, "failed", error=_failure(run))
+            if run.list_failed():
+                self.finish_run(task, run, "failed", error=_describe_failure(run))
             else:
-                self.finish(work, run, _good_end(work, run))
+                self.finish_run(task, run, _pick_success_state(task, run))
             return
-        run.unrecorded_ends.append(shard.ended(run.token, self.table.wall_ms))
+        run.unrecorded_ends.append(shard.to_ended(run.token, self.scheduler.wall_ms))
         if run.solo:
             run.published = True
-            self.finish(work, run, _good_end(work, run))
+            self.finish_run(task, run, _pick_success_state(task, run))
         else:
-            self._next_step(work, run)
+            self._advance_run(task, run)
 
-    def _repeat_lost(self, work: LiveTask, run: LiveRun, report: Report) -> None:
+    def _rerun_lost_shards(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.repeats >= MAX_REPEATS:
             error = f"a sink keeps losing the records of this run ({report.error}); repair it, then use `collect retry`"
-            self.finish(work, run, "failed", error=error)
+            self.finish_run(task, run, "failed", error=error)
             return
         run.repeat_shards(set(report.lost_shards))
-        self.table.notice(work, "retrying", shard=report.lost_shards[0], error=report.error, after=0)
-        self._next_step(work, run)
+        self.scheduler.emit_notice(task, "retrying", shard=report.lost_shards[0], error=report.error, after=0)
+        self._advance_run(task, run)
 
-    def _failed(self, work: LiveTask, run: LiveRun, shard: LiveShard, report: Report) -> None:
+    def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         shard.error, shard.code = report.error, report.code
-        shard.count_failure(self.table.now, waits=report.patience is not None)
-        retry = self.table.default_retry if work.effective.retry == Retry() else work.effective.retry
-        quarantined = report.blamed and count_crash(self.table, work, run, shard)
-        if quarantined or _goes_on(shard, report, retry, self.table.now):
-            attempt, exact = shard.waits or shard.stalled or 1, report.patience is not None
-            delay = retry_delay(retry, attempt, self.table.rng, after=report.after, exact=exact)
+        shard.count_failure(self.scheduler.now, throttled=report.patience is not None)
+        retry = self.scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
+        quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
+        if quarantined or _should_retry(shard, report, retry, self.scheduler.now):
+            attempt, exact = shard.throttled_attempts or shard.stalled_attempts or 1, report.patience is not None
+            delay = compute_retry_delay(retry, attempt, self.scheduler.rng, after=report.after, exact=exact)
             shard.release()
             shard.attempt += 1
-            shard.retry_at = self.table.now + delay
+            shard.retry_at = self.scheduler.now + delay
             heapq.heappush(run.retries, shard.retry_at)
-            shard.retry_ms = self.table.wall_ms + int(delay * 1000)
-            self.table.wake(work, shard.retry_at)
-            self.table.notice(work, "retrying", shard=shard.key, error=report.error, after=round(delay, 3))
+            shard.retry_ms = self.scheduler.wall_ms + int(delay * 1000)
+            self.scheduler.schedule_wakeup(task, shard.retry_at)
+            self.scheduler.emit_notice(task, "retrying", shard=shard.key, error=report.error, after=round(delay, 3))
             return
         shard.state = "failed"
         run.error, run.sink_generation = report.error, report.sink_generation
         if shard is run.step:
-            self.finish(work, run, "failed", error=report.error)
+            self.finish_run(task, run, "failed", error=report.error)
             return
-        run.unrecorded_ends.append(shard.ended(run.token, self.table.wall_ms))
-        self._next_step(work, run)
+        run.unrecorded_ends.append(shard.to_ended(run.token, self.scheduler.wall_ms))
+        self._advance_run(task, run)
 
-    def _next_step(self, work: LiveTask, run: LiveRun) -> None:
-        """A shard has ended. Publish if the run can be published; fail it if no shard is left to run."""
-        run.advance()
-        self.table.rates_changed[work.key] = work
-        if run.phase == "shards" and not run.open:
-            self.finish(work, run, "failed", error=_failure(run))
+    def _advance_run(self, task: LiveTask, run: LiveRun) -> None:
+        """After a shard has ended, publish the run if that is possible; fail it if no shard is left to run."""
+        run.advance_phase()
+        self.scheduler.rates_changed[task.key] = task
+        if run.phase == "shards" and not run.open_count:
+            self.finish_run(task, run, "failed", error=_describe_failure(run))
         else:
-            self.table.wake(work, self.table.now)
+            self.scheduler.schedule_wakeup(task, self.scheduler.now)
 
-    def end_if_over(self, work: LiveTask) -> None:
+    def finish_if_complete(self, task: LiveTask) -> None:
         """End a run whose last steward was lost between the end of the last shard and the end of the run."""
-        run = work.run
-        if run is None or run.phase != "shards" or run.open:
+        run = task.run
+        if run is None or run.phase != "shards" or run.open_count:
             return
-        if run.failed() or (not run.solo and run.unpublishable()):
-            self.finish(work, run, "failed", error=_failure(run))
+        if run.list_failed() or (not run.solo and run.explain_unpublishable()):
+            self.finish_run(task, run, "failed", error=_describe_failure(run))
         elif run.solo:
             run.published = True
-            self.finish(work, run, _good_end(work, run))
+            self.finish_run(task, run, _pick_success_state(task, run))
 
-    def finish(self, work: LiveTask, run: LiveRun, state: str, *, error: str = "") -> None:
+    def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "") -> None:
         """End the run. If it has succeeded, the task's cursor moves now."""
         cursor = None
         good = state in ("succeeded", "partial")
         if good and run.effective.spec.incremental is not None:
-            before = cursor_of(work, run.generation)  # not `since`: no record may have the first run's value
-            cursor = advance_cursor(before, (shard.high for shard in run.shards.values()))
-        elif good and run.continues:
+            before = find_cursor(task, run.generation)  # not `since`: no record may have the first run's value
+            cursor = advance_cursor(before, (shard.max_cursor for shard in run.shards.values()))
+        elif good and run.resumes_by_position:
             cursor = next((shard.position for shard in run.shards.values()), None)
-        self._record_ends(work, run)
+        self._record_ends(task, run)
         if state == "partial":
-            _count_unreported(work, run)
-        if good and run.replaces:
-            old = superseded(work.facts, run.name, run.origin or run.name)
-            for start in range(0, len(old), CLEARED_AT_ONCE):
-                ids = old[start : start + CLEARED_AT_ONCE]
-                self.table.write_for(work, "x", run.name, Cleared(ids), numbered=True)
-        fact = run.fact(state, finished_ms=self.table.wall_ms, cursor=cursor, error=error)
-        self.table.write_for(work, "r", run.name, fact)
-        work.run = None
-        work.end(run.name)
-        self.counters.runs[work.tenant, state] += 1
-        self.ended.append(work)
-        self.table.notice(work, state, run=run.name, error=error or None)
+            _count_unreported(task, run)
+        if good and run.replaces_output:
+            old = find_superseded_ids(task.facts, run.name, run.origin or run.name)
+            for start in range(0, len(old), MAX_CLEARED_PER_FACT):
+                ids = old[start : start + MAX_CLEARED_PER_FACT]
+                self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)
+        fact = run.to_fact(state, finished_ms=self.scheduler.wall_ms, cursor=cursor, error=error)
+        self.scheduler.queue_run_fact(task, "r", run.name, fact)
+        task.run = None
+        task.mark_run_ended(run.name)
+        self.counters.runs[task.tenant, state] += 1
+        self.ended.append(task)
+        self.scheduler.emit_notice(task, state, run=run.name, error=error or None)
 
     # ---- flushing
 
     @property
-    def due(self) -> bool:
+    def needs_flush(self) -> bool:
         """Whether `flush` may have something to write."""
-        progress = self._progressed and self.table.now >= self._next_progress
+        progress = self._progressed and self.scheduler.now >= self._next_progress
         return bool(progress or self.ended or self._planned or self._bulk_dirty)
 
     def flush(self) -> None:
         """Write the facts that are due: the ends of shards at once, bulk outcomes in groups, progress once a second."""
         if self._bulk_dirty:
             self._flush_bulk()
-        unrecorded, self.table.unrecorded = self.table.unrecorded, {}
-        for work in unrecorded.values():
-            run = work.run
+        unrecorded, self.scheduler.unrecorded = self.scheduler.unrecorded, {}
+        for task in unrecorded.values():
+            run = task.run
             if run is None:
                 continue
-            self._record_ends(work, run)
+            self._record_ends(task, run)
             if run.facts_dirty:
                 run.facts_dirty = False
-                self.table.write_for(work, "r", run.name, run.fact("running"))
+                self.scheduler.queue_run_fact(task, "r", run.name, run.to_fact("running"))
         if unrecorded and not self._progressed:
-            self._next_progress = self.table.now + PROGRESS_INTERVAL
+            self._next_progress = self.scheduler.now + PROGRESS_INTERVAL
         self._progressed |= unrecorded
-        if self.table.now >= self._next_progress:
+        if self.scheduler.now >= self._next_progress:
             progressed, self._progressed = self._progressed, {}
-            for work in progressed.values():
-                if work.run is not None:
-                    self._record_progress(work, work.run)
+            for task in progressed.values():
+                if task.run is not None:
+                    self._record_progress(task, task.run)
 
-    def _record_progress(self, work: LiveTask, run: LiveRun) -> None:
+    def _record_progress(self, task: LiveTask, run: LiveRun) -> None:
         """Record as many shards as fit into a fact, leased ones first. The sinks know the others' positions."""
-        units = [run.step] * bool(run.step.error) + run.shards.begun()
+        shards = [run.step] * bool(run.step.error) + run.shards.list_begun()
         live = (
-            (shard.key, shard.live(run.token))
-            for shard in sorted(units, key=lambda shard: (shard.state == "pending", shard.position is None))
-            if shard.state in OPEN and (shard.state != "pending" or shard.error or shard.position is not None)
+            (shard.key, shard.to_progress(run.token))
+            for shard in sorted(shards, key=lambda shard: (shard.state == "pending", shard.position is None))
+            if shard.state in OPEN_STATES and (shard.state != "pending" or shard.error or shard.position is not None)
         )
-        if some := next(chunk_by_size(live, _size, LARGEST_FACT), None):
-            self.table.write_for(work, "q", run.name, Progress(dict(some)))
+        if chunk := next(chunk_by_size(live, _measure_encoded, MAX_FACT_BYTES), None):
+            self.scheduler.queue_run_fact(task, "q", run.name, RunProgress(dict(chunk)))
 
-    def _record_ends(self, work: LiveTask, run: LiveRun) -> None:
+    def _record_ends(self, task: LiveTask, run: LiveRun) -> None:
         if run.unrecorded_ends:
-            for ends in chunk_by_size(run.unrecorded_ends, _size, CHUNK_BYTES):
-                self.table.write_for(work, "d", run.name, Finished(ends), numbered=True)
+            for ends in chunk_by_size(run.unrecorded_ends, _measure_encoded, CHUNK_BYTES):
+                self.scheduler.queue_run_fact(task, "d", run.name, FinishedShards(ends), numbered=True)
             run.unrecorded_ends = []
 
-    def hurry(self, key: WorkKey) -> bool:
-        """Whether the task has succeeded in bulk, and that is not written yet. The next `flush` then writes it."""
-        waits = any(key[2] in group.ended() for group in self.table.bulk.get(key[:2], ()))
+    def expedite_outcome(self, key: TaskKey) -> bool:
+        """Check whether the task has a bulk success that is not written yet. If so, the next `flush` writes it."""
+        waits = any(key[2] in group.collect_unrecorded() for group in self.scheduler.bulk.get(key[:2], ()))
         if waits:
             self._bulk_dirty[key[:2]] = -math.inf
         return waits
 
     def _flush_bulk(self) -> None:
         """Write the outcomes of a group when none of its tasks is leased any more, or 50 ms after the first outcome."""
-        for where, since in list(self._bulk_dirty.items()):
-            slot, batch = where
-            groups = self.table.bulk.get(where, [])
-            if any(group.leased for group in groups) and self.table.now - since < 0.05:
+        for batch_key, since in list(self._bulk_dirty.items()):
+            slot, batch = batch_key
+            groups = self.scheduler.bulk.get(batch_key, [])
+            if any(group.leased for group in groups) and self.scheduler.now - since < 0.05:
                 continue
-            del self._bulk_dirty[where]
+            del self._bulk_dirty[batch_key]
             for group in groups:
-                self.table.notice_bulk(group)
+                self.scheduler.emit_bulk_notice(group)
                 self.counters.add_bulk(group)
-                outcomes = group.take_outcomes(self.table.wall_ms)
+                outcomes = group.take_outcomes(self.scheduler.wall_ms)
                 if outcomes is not None:
-                    key = model.key_of("o", batch, self.table.writer, self.table.serial())
-                    self.table.write(slot, batch, key, outcomes)
-            left = [group for group in groups if len(group)]
-            if left:
-                self.table.bulk[where] = left
+                    key = model.make_key("o", batch, self.scheduler.writer, self.scheduler.next_serial())
+                    self.scheduler.queue_fact(slot, batch, key, outcomes)
+            remaining = [group for group in groups if len(group)]
+            if remaining:
+                self.scheduler.bulk[batch_key] = remaining
             else:
-                self.table.bulk.pop(where, None)
+                self.scheduler.bulk.pop(batch_key, None)
 
 
-def _size(value: object) -> int:
+def _measure_encoded(value: object) -> int:
     return len(msgspec.msgpack.encode(value))
 
 
-def _good_end(work: LiveTask, run: LiveRun) -> str:
-    """The state in which a run ends when its shards are done: "partial" if records were set aside. A replay is
-    partial while any dead letter of the task is left.
+def _pick_success_state(task: LiveTask, run: LiveRun) -> str:
+    """Return the state in which a run ends when its shards are done: "partial" if it has dead letters. A replay
+    is partial while any dead letter of the task is left.
     """
     replay = run.request.kind == "letters"
-    left = run.totals().dead or merge.letters_of(work.facts, run.name) if replay else run.with_letters
-    return "partial" if left else "succeeded"
+    has_letters = run.sum_totals().dead or merge.list_dead_letters(task.facts, run.name) if replay else run.letter_count
+    return "partial" if has_letters else "succeeded"
 
 
-def _count_unreported(work: LiveTask, run: LiveRun) -> None:
+def _count_unreported(task: LiveTask, run: LiveRun) -> None:
     """Count the dead letters of attempts that ended between a commit and its report."""
-    for key, count in Counter(letter.shard for letter in stored(work.facts, run.name)).items():
+    for key, count in Counter(letter.shard for letter in get_stored_letters(task.facts, run.name)).items():
         if (shard := run.shards.get(key)) and (missing := count - shard.totals.dead) > 0:
-            run.shards.add(Totals(read=missing, dead=missing))
+            run.shards.add_totals(Totals(read=missing, dead=missing))
 
 
-def _failure(run: LiveRun) -> str:
-    failed = run.failed()
+def _describe_failure(run: LiveRun) -> str:
+    failed = run.list_failed()
     if not failed:
-        return run.unpublishable()
+        return run.explain_unpublishable()
     return f"{len(failed)} of {len(run.shards)} shards failed: {failed[0].error}"
 
 
-def _goes_on(shard: LiveShard, report: Report, retry: Retry, now: float) -> bool:
-    """Whether a shard that failed gets another attempt."""
+def _should_retry(shard: LiveShard, report: JobReport, retry: Retry, now: float) -> bool:
+    """Check whether a shard that failed gets another attempt."""
     if report.patience is not None:
         return now - shard.stuck_since < report.patience
-    return report.retryable and shard.stalled < retry.attempts
+    return report.retryable and shard.stalled_attempts < retry.attempts
 
 
-def acknowledged(sender: NodeId, reports: list[Report]) -> Send | None:
-    """The message that confirms the final reports; None if there are none."""
-    keys = [report.key for report in reports if report.state in FINAL]
+def build_ack(sender: NodeId, reports: list[JobReport]) -> Send | None:
+    """Return the message that confirms the final reports; None if there are none."""
+    keys = [report.key for report in reports if report.state in FINAL_REPORT_STATES]
     return Send(sender, messages.Acknowledged(keys)) if keys else None

@@ -7,24 +7,24 @@ from typing import Any
 
 from collect_node.plugin import Since
 from gossip.identity import NodeId
-from node.core.forecast.streams import storable
-from node.core.protocol.jobs import JobKey, missing_cursor, unusable
-from node.core.scheduling.timing import Pace
-from node.spec.effective import Effective
+from node.core.forecast.streams import trim_profiles
+from node.core.protocol.jobs import JobKey, explain_missing_cursor, explain_unusable
+from node.core.scheduling.timing import ThroughputMeter
+from node.spec.effective import EffectiveSpec
 from sharding.ownership import Token
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
-from state.facts import Ended, Fields, Live, PlannedShard, Totals
-from state.merge import Request
+from state.facts import EndedShard, Fields, PlannedShard, ShardProgress, Totals
+from state.merge import RunRequest
 
-LEASED = ("leased", "running")
-OPEN = ("pending", *LEASED)
+LEASED_STATES = ("leased", "running")
+OPEN_STATES = ("pending", *LEASED_STATES)
 _BEGUN = "begun"
-_NOTHING = Totals()
-ADDING = ("append", "upsert")
+_ZERO_TOTALS = Totals()
+ADDITIVE_MODES = ("append", "upsert")
 """Modes of a sink in which even a full run keeps what earlier runs have written."""
-PATIENCE = 30.0
+CANCEL_PUBLISH_TIMEOUT = 30.0
 """Seconds for which a cancelled run tries to complete a publish that may have begun."""
 
 
@@ -33,15 +33,16 @@ class LiveShard:
 
     __slots__ = (
         "_by_state",
-        "_failed_at",
+        "_failed_position",
         "_state",
         "at_ms",
         "attempt",
         "base",
         "code",
         "error",
-        "high",
         "key",
+        "leased_at",
+        "max_cursor",
         "node",
         "plan",
         "position",
@@ -49,12 +50,11 @@ class LiveShard:
         "reached",
         "retry_at",
         "retry_ms",
-        "since",
         "spent",
-        "stalled",
+        "stalled_attempts",
         "stuck_since",
+        "throttled_attempts",
         "totals",
-        "waits",
     )  # fmt: skip
 
     def __init__(self, plan: PlannedShard, by_state: "ByState | None" = None) -> None:
@@ -66,26 +66,26 @@ class LiveShard:
         self.rate: float | None = None
         """The last rate that its executor was told."""
         self.attempt = 1
-        self.stalled = 0
+        self.stalled_attempts = 0
         """Failed attempts in a row that did not advance the position."""
-        self.waits = 0
+        self.throttled_attempts = 0
         """Attempts since the last progress that ended because the source asked to wait."""
         self.stuck_since = 0.0
-        self._failed_at: Any = None
+        self._failed_position: Any = None
         self.position: Any = None
         self.reached: Any = None
         """How far the current attempt has read, committed or not."""
-        self.base = _NOTHING
+        self.base = _ZERO_TOTALS
         """Totals of the attempts before the current lease."""
-        self.totals = _NOTHING
+        self.totals = _ZERO_TOTALS
         self.error = ""
         self.code = ""
-        self.high: Any = None
+        self.max_cursor: Any = None
         self.retry_at = 0.0
         self.retry_ms = 0
-        self.since = 0.0
+        self.leased_at = 0.0
         self.at_ms = 0
-        self.spent: model.Spent = ()
+        self.spent: model.StageTimes = ()
 
     @property
     def state(self) -> str:
@@ -97,70 +97,72 @@ class LiveShard:
             del self._by_state[self._state][self.key]
             self._by_state[state][self.key] = self
         self._state = state
-        self._begin()
+        self._mark_begun()
 
-    def _begin(self) -> None:
+    def _mark_begun(self) -> None:
         if self._by_state is not None:
             self._by_state[_BEGUN][self.key] = self
 
-    def live(self, token: Token) -> Live:
-        return Live(
+    def to_progress(self, token: Token) -> ShardProgress:
+        return ShardProgress(
             token, self.state, self.node or "", self.attempt, self.position, self.totals, self.error, self.code,
-            self.at_ms, self.retry_ms, self.high, self.spent,
+            self.at_ms, self.retry_ms, self.max_cursor, self.spent,
         )  # fmt: skip
 
-    def ended(self, token: Token, at_ms: int) -> Ended:
-        return Ended(
+    def to_ended(self, token: Token, at_ms: int) -> EndedShard:
+        return EndedShard(
             self.key, token, self.state, self.position, self.totals, self.node or "", self.attempt, self.error,
-            self.code, self.high, at_ms, self.spent,
+            self.code, self.max_cursor, at_ms, self.spent,
         )  # fmt: skip
 
-    def count_failure(self, now: float, *, waits: bool) -> None:
+    def count_failure(self, now: float, *, throttled: bool) -> None:
         """Count a failed attempt. If it has advanced the position, the count starts again, because the next one may
         get further too.
         """
-        if self.position != self._failed_at or not self.stalled + self.waits:
-            self.stalled, self.waits, self.stuck_since = 0, 0, now
-        self._failed_at = self.position
-        if waits:
-            self.waits += 1
+        if self.position != self._failed_position or not self.stalled_attempts + self.throttled_attempts:
+            self.stalled_attempts, self.throttled_attempts, self.stuck_since = 0, 0, now
+        self._failed_position = self.position
+        if throttled:
+            self.throttled_attempts += 1
         else:
-            self.stalled += 1
+            self.stalled_attempts += 1
 
     def release(self) -> None:
-        """The lease is over, but the shard is not done. It can be leased again, from its last known position."""
+        """End the lease of a shard that is not done. It can be leased again, from its last known position."""
         self.state = "pending"
         self.node = self.reached = None
-        self.base = self.totals = _committed(self.totals)
+        self.base = self.totals = _trim_to_committed(self.totals)
 
-    def resume_from(self, ended: Ended) -> None:
+    def resume_from(self, ended: EndedShard) -> None:
         """Continue where the shard of an earlier run has stopped."""
-        self.position, self.high = ended.position, ended.high
+        self.position, self.max_cursor = ended.position, ended.high
         self.base = self.totals = ended.totals
-        if ended.position is not None or ended.totals != _NOTHING:
-            self._begin()
+        if ended.position is not None or ended.totals != _ZERO_TOTALS:
+            self._mark_begun()
 
-    def restore_live(self, live: Live) -> None:
-        self._begin()
+    def restore_live(self, live: ShardProgress) -> None:
+        self._mark_begun()
         self.attempt, self.position = live.attempt, live.position
-        self.stalled = 0 if live.position is not None else live.attempt - 1
-        self._failed_at = live.position
-        self.base = self.totals = _committed(live.totals)
-        self.error, self.code, self.high, self.at_ms = live.error, live.code, live.high, live.at_ms
+        self.stalled_attempts = 0 if live.position is not None else live.attempt - 1
+        self._failed_position = live.position
+        self.base = self.totals = _trim_to_committed(live.totals)
+        self.error, self.code, self.max_cursor, self.at_ms = live.error, live.code, live.high, live.at_ms
 
-    def restore_end(self, ended: Ended) -> None:
+    def restore_end(self, ended: EndedShard) -> None:
         self.state, self.position, self.attempt = ended.state, ended.position, ended.attempt
         self.base = self.totals = ended.totals
-        self.error, self.code, self.high = ended.error, ended.code, ended.high
+        self.error, self.code, self.max_cursor = ended.error, ended.code, ended.high
         self.node = NodeId(ended.node) if ended.node else None
         self.at_ms, self.spent = ended.at_ms, ended.spent
 
 
 ByState = defaultdict[str, dict[str, LiveShard]]
-"""State -> key -> shard; shards are in the order in which they entered the state. `_BEGUN`: see `Shards.begun`."""
+"""State -> key -> shard; shards are in the order in which they entered the state. `_BEGUN`: see
+`ShardSet.list_begun`.
+"""
 
 
-class Shards(dict[str, LiveShard]):
+class ShardSet(dict[str, LiveShard]):
     """The shards of a run by key, with an index by state, because there may be a hundred thousand of them."""
 
     def __init__(self, plans: Iterable[PlannedShard] = ()) -> None:
@@ -168,49 +170,48 @@ class Shards(dict[str, LiveShard]):
         super().__init__((plan.key, LiveShard(plan, self._by_state)) for plan in plans)
         self._by_state["pending"].update(self)
         self.weight = sum(shard.plan.weight for shard in self.values())
-        self._ended, self._succeeded = _NOTHING, 0.0
+        self._ended, self._succeeded = _ZERO_TOTALS, 0.0
 
-    def begun(self) -> list[LiveShard]:
-        """The open shards on which work has begun. Those that have ended since the last call go into the sums."""
+    def list_begun(self) -> list[LiveShard]:
+        """Return the open shards on which work has begun. Those that ended since the last call go into the sums."""
         begun = self._by_state[_BEGUN]
-        for shard in [shard for shard in begun.values() if shard.state not in OPEN]:
+        for shard in [shard for shard in begun.values() if shard.state not in OPEN_STATES]:
             del begun[shard.key]
-            self._ended = self._ended.plus(shard.totals)
+            self._ended = self._ended.add(shard.totals)
             self._succeeded += shard.plan.weight * (shard.state == "succeeded")
         return list(begun.values())
 
-    def totals(self) -> Totals:
-        running = [shard.totals for shard in self.begun()]
-        return functools.reduce(Totals.plus, running, self._ended)
+    def sum_totals(self) -> Totals:
+        running = [shard.totals for shard in self.list_begun()]
+        return functools.reduce(Totals.add, running, self._ended)
 
-    def add(self, unreported: Totals) -> None:
-        self._ended = self._ended.plus(unreported)
+    def add_totals(self, unreported: Totals) -> None:
+        self._ended = self._ended.add(unreported)
 
-    def weight_done(self) -> float:
-        running = sum(weight_before(shard.plan, shard.reached or shard.position) for shard in self.begun())
+    def sum_weight_done(self) -> float:
+        running = sum(interpolate_weight(shard.plan, shard.reached or shard.position) for shard in self.list_begun())
         return self._succeeded + running
 
-    def within(self, *states: str) -> list[LiveShard]:
-        """The shards in these states."""
+    def list_in_states(self, *states: str) -> list[LiveShard]:
         return [shard for state in states for shard in self._by_state[state].values()]
 
-    def count(self, *states: str) -> int:
+    def count_in_states(self, *states: str) -> int:
         return sum(len(self._by_state[state]) for state in states)
 
-    def leasable(self, now: float) -> LiveShard | None:
-        """The first shard that waits for a node, and not for its retry."""
+    def find_leasable(self, now: float) -> LiveShard | None:
+        """Return the first shard that waits for a node, and not for its retry."""
         return next((shard for shard in self._by_state["pending"].values() if shard.retry_at <= now), None)
 
-    def states(self) -> dict[str, int]:
-        """State -> number of shards, without the states that no shard has."""
+    def count_states(self) -> dict[str, int]:
+        """Count the shards in each state, leaving out the states that no shard has."""
         return {state: len(shards) for state, shards in self._by_state.items() if shards and state != _BEGUN}
 
 
 class LiveRun:
     """A run in progress. `phase`: plan, wait (until the plan is durable), shards, publish.
 
-    `solo`: one job does everything. `least`: with fewer records the run is not published. `step`: the plan or publish
-    job, which is treated like a shard.
+    `solo`: one job does everything. `min_records`: with fewer records the run is not published. `step`: the plan or
+    publish job, which is treated like a shard.
     """
 
     __slots__ = (
@@ -219,18 +220,18 @@ class LiveRun:
         "effective",
         "error",
         "facts_dirty",
-        "found",
         "generation",
-        "known",
-        "least",
+        "known_fields",
+        "letter_count",
         "maybe_published",
+        "min_records",
         "name",
         "origin",
-        "pace",
         "phase",
         "published",
         "ranges",
         "repeats",
+        "reported_fields",
         "request",
         "retries",
         "scheduled_ms",
@@ -241,13 +242,20 @@ class LiveRun:
         "started_ms",
         "step",
         "streams",
+        "throughput",
         "token",
         "unrecorded_ends",
-        "with_letters",
     )  # fmt: skip
 
     def __init__(
-        self, request: Request, effective: Effective, token: Token, now_ms: int, *, solo: bool, least: int = 0
+        self,
+        request: RunRequest,
+        effective: EffectiveSpec,
+        token: Token,
+        now_ms: int,
+        *,
+        solo: bool,
+        min_records: int = 0,
     ) -> None:
         self.request = request
         self.name = request.run
@@ -257,22 +265,22 @@ class LiveRun:
         self.scheduled_ms = request.at_ms
         self.streams: dict[str, model.StreamProfile] = {}
         self.started_ms = now_ms
-        self.pace = Pace()
+        self.throughput = ThroughputMeter()
         self.origin = ""
-        self.solo, self.least = solo, least
+        self.solo, self.min_records = solo, min_records
         self.phase = "shards" if solo else "plan"
-        self.shards = Shards([PlannedShard("0")] if solo else ())
+        self.shards = ShardSet([PlannedShard("0")] if solo else ())
         self.step = LiveShard(PlannedShard("plan"))
         self.since: Any = None
         self.ranges: list[tuple[Any, Any]] = []
         self.error = ""
         self.crashes = 0
         """How often the task has hung or crashed a worker of its own since its last progress."""
-        self.with_letters = 0
+        self.letter_count = 0
         self.published = False
-        self.known: Fields | None = None
+        self.known_fields: Fields | None = None
         """The fields that published runs have found; None until a job needs them."""
-        self.found: Fields = {}
+        self.reported_fields: Fields = {}
         """The fields that the shards of this run have reported."""
         self.maybe_published = False
         """Whether an executor may have published the run, or may be doing so, without having reported it."""
@@ -281,43 +289,43 @@ class LiveRun:
         self.facts_dirty = True
         self.retries: list[float] = []
         """A heap of the times at which failed jobs may be leased again."""
-        self.unrecorded_ends: list[Ended] = []
+        self.unrecorded_ends: list[EndedShard] = []
         self.repeats = 0
         """How often this steward has repeated shards that a sink had lost."""
         self.sink_generation: int | None = None
 
-    def restore(self, facts: RunFacts) -> None:
+    def restore_from_facts(self, facts: RunFacts) -> None:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
-        known = merge.run_fact(facts.facts)
-        if known is not None:
-            self.started_ms, self.scheduled_ms = known.started_ms, known.scheduled_ms
-            self.origin, self.since, self.ranges = known.origin, known.since, list(known.ranges)
-            self.generation, self.crashes = known.generation, known.crashes
-        plan = merge.plan_of(facts)
+        fact = merge.pick_run_fact(facts.facts)
+        if fact is not None:
+            self.started_ms, self.scheduled_ms = fact.started_ms, fact.scheduled_ms
+            self.origin, self.since, self.ranges = fact.origin, fact.since, list(fact.ranges)
+            self.generation, self.crashes = fact.generation, fact.crashes
+        plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
             self.adopt_plan(plan.shards)
         for key, ended in facts.ended.items():
             if key in self.shards:
                 self.shards[key].restore_end(ended)
-        for key, live in merge.live_shards(facts).items():
+        for key, live in merge.merge_live_shards(facts).items():
             if key in self.shards:
                 self.shards[key].restore_live(live)
-        self.with_letters = len([i for i in facts.letters if i not in facts.cleared])
-        self.advance()
+        self.letter_count = len([i for i in facts.letters if i not in facts.cleared])
+        self.advance_phase()
         self.maybe_published = self.phase == "publish"
 
     def adopt_plan(self, shards: list[PlannedShard]) -> None:
-        self.shards = Shards(shards)
+        self.shards = ShardSet(shards)
         self.phase = "shards"
 
-    def advance(self) -> None:
+    def advance_phase(self) -> None:
         """Move on to publishing when every shard has ended. All must have succeeded. In a run over ranges, it is enough
         that all shards of one part have.
         """
-        if self.phase != "shards" or self.solo or self.open or self.unpublishable():
+        if self.phase != "shards" or self.solo or self.open_count or self.explain_unpublishable():
             return
         # The ledger still has a repeated shard as succeeded. If it has failed, its range must not count as covered.
-        if not self.failed() or (self.ranges and self.finished() and not self.repeats):
+        if not self.list_failed() or (self.ranges and self.list_publishable() and not self.repeats):
             attempt = self.step.attempt + 1 if self.repeats else 1
             self.phase = "publish"
             self.step = LiveShard(PlannedShard("publish"))
@@ -328,32 +336,32 @@ class LiveRun:
 
         The ledger keeps their ends. A steward that takes over therefore publishes, and finds the loss again.
         """
-        before, self.shards = self.shards, Shards(shard.plan for shard in self.shards.values())
+        before, self.shards = self.shards, ShardSet(shard.plan for shard in self.shards.values())
         for key, shard in self.shards.items():
             if key in lost:
                 shard.attempt = before[key].attempt + 1
                 shard.totals = Totals(fields=before[key].totals.fields)
             else:
-                shard.restore_end(before[key].ended(self.token, before[key].at_ms))
+                shard.restore_end(before[key].to_ended(self.token, before[key].at_ms))
         self.phase, self.step.state = "shards", "failed"
         self.repeats += 1
 
-    def unpublishable(self) -> str:
-        """Why the collected records may not be published; "" if they may."""
-        high = next((shard.high for shard in self.shards.values() if shard.high is not None), None)
-        totals = self.totals()
-        refused = unusable(totals.read, totals.written, totals.drops, least=self.least)
-        return refused or missing_cursor(self.lower_bound, high, totals.written)
+    def explain_unpublishable(self) -> str:
+        """Return why the collected records may not be published; "" if they may."""
+        max_cursor = next((shard.max_cursor for shard in self.shards.values() if shard.max_cursor is not None), None)
+        totals = self.sum_totals()
+        refused = explain_unusable(totals.read, totals.written, totals.drops, min_records=self.min_records)
+        return refused or explain_missing_cursor(self.lower_bound, max_cursor, totals.written)
 
     @property
-    def replaces(self) -> bool:
+    def replaces_output(self) -> bool:
         """Whether the run replaces what earlier runs have written."""
         spec = self.effective.spec
         full = spec.mode == "full" and self.request.kind != "letters"
-        return full and any(sink.get("mode") not in ADDING for sink in spec.sink)
+        return full and any(sink.get("mode") not in ADDITIVE_MODES for sink in spec.sink)
 
     @property
-    def continues(self) -> bool:
+    def resumes_by_position(self) -> bool:
         """Whether the run continues where the last one ended, without a field as a cursor."""
         return self.solo and self.effective.spec.mode == "incremental" and self.effective.spec.incremental is None
 
@@ -365,61 +373,66 @@ class LiveRun:
         return Since(field, *self.since) if self.since else None
 
     @property
-    def open(self) -> int:
+    def open_count(self) -> int:
         """How many shards have not ended."""
-        return self.shards.count(*OPEN)
+        return self.shards.count_in_states(*OPEN_STATES)
 
-    def failed(self) -> list[LiveShard]:
-        return self.shards.within("failed", "cancelled")
+    def list_failed(self) -> list[LiveShard]:
+        return self.shards.list_in_states("failed", "cancelled")
 
-    def finished(self) -> tuple[str, ...]:
-        """The shards that may be published. A part of a range is published only if all its shards succeeded; otherwise
-        the next run collects the whole part again. If a shard that covers no part has failed, nothing is published.
+    def list_publishable(self) -> tuple[str, ...]:
+        """Return the shards that may be published. A part of a range is published only if all its shards succeeded;
+        otherwise the next run collects the whole part again. If a shard that covers no part has failed, returns none.
         """
-        missing = {repr(shard.plan.covers) for shard in self.failed()}
+        missing = {repr(shard.plan.covers) for shard in self.list_failed()}
         if repr(None) in missing:
             return ()
         done = (shard for shard in self.shards.values() if shard.state == "succeeded" or self.solo)
         return tuple(sorted(shard.key for shard in done if repr(shard.plan.covers) not in missing))
 
-    def leased(self) -> list[LiveShard]:
-        return self.shards.within(*LEASED) + [self.step] * (self.step.state in LEASED)
+    def list_leased(self) -> list[LiveShard]:
+        return self.shards.list_in_states(*LEASED_STATES) + [self.step] * (self.step.state in LEASED_STATES)
 
-    def job_key(self, task: str, shard: LiveShard) -> JobKey:
+    def make_job_key(self, task: str, shard: LiveShard) -> JobKey:
         if shard is self.step:
             return JobKey(task, self.name, shard.key)
         return JobKey(task, self.name, "solo" if self.solo else "shard", shard.key)
 
-    def shard_of(self, key: JobKey) -> LiveShard | None:
+    def find_shard(self, key: JobKey) -> LiveShard | None:
         if key.kind in ("plan", "publish"):
             return self.step if self.step.key == key.kind and self.phase in (key.kind, "wait") else None
         return self.shards.get(key.shard)
 
-    def fresh(self, fields: Fields) -> Fields:
-        """The fields that no shard has reported before. Only these are stored, as thousands of shards repeat them."""
+    def record_new_fields(self, fields: Fields) -> Fields:
+        """Return the fields that no shard has reported before. Only these are stored, as thousands of shards repeat
+        them.
+        """
         new: Fields = {}
         for stream, names in fields.items():
-            known = self.found.get(stream, ())
+            known = self.reported_fields.get(stream, ())
             if more := [name for name in names if name not in known]:
                 new[stream] = more
-        self.found = model.united(self.found, new)
+        self.reported_fields = model.merge_fields(self.reported_fields, new)
         return new
 
-    def totals(self) -> Totals:
-        return self.shards.totals()
+    def sum_totals(self) -> Totals:
+        return self.shards.sum_totals()
 
-    def cancellable(self, now: float) -> bool:
-        """Whether a cancelled run can end as cancelled now.
+    def can_cancel(self, now: float) -> bool:
+        """Check whether a cancelled run can end as cancelled now.
 
         A run that may have been published cannot, because the next run would collect its records again. So the
-        steward waits for the executor's report, or has the run published again, for at most `PATIENCE` seconds.
+        steward waits for the executor's report, or has the run published again, for at most `CANCEL_PUBLISH_TIMEOUT`
+        seconds.
         """
         self.cancelled_since = now if self.cancelled_since is None else self.cancelled_since
         if self.phase != "publish":
-            return not (self.solo and self.effective.spec.incremental is not None and self.leased())
-        return not (self.leased() or (self.maybe_published and now < self.cancelled_since + PATIENCE))
+            return not (self.solo and self.effective.spec.incremental is not None and self.list_leased())
+        return not (
+            self.list_leased() or (self.maybe_published and now < self.cancelled_since + CANCEL_PUBLISH_TIMEOUT)
+        )
 
-    def fact(self, state: str, *, finished_ms: int = 0, cursor: Any = None, error: str = "") -> model.RunFact:
+    def to_fact(self, state: str, *, finished_ms: int = 0, cursor: Any = None, error: str = "") -> model.RunFact:
         return model.RunFact(
             token=self.token,
             state=state,
@@ -429,30 +442,30 @@ class LiveRun:
             origin=self.origin,
             revision=self.effective.revision,
             generation=self.generation,
-            totals=self.totals(),
+            totals=self.sum_totals(),
             error=error,
             cursor=cursor,
             ranges=self.ranges,
-            shards=self.shards.states(),
+            shards=self.shards.count_states(),
             since=self.since,
             published=self.published,
             crashes=self.crashes,
-            streams=storable(self.streams, self.totals().read) if finished_ms and self.streams else {},
+            streams=trim_profiles(self.streams, self.sum_totals().read) if finished_ms and self.streams else {},
             checked=True,
             sink_generation=self.sink_generation,
         )
 
 
-def weight_before(plan: PlannedShard, at: Any) -> float:
-    """The part of a shard's weight that lies before the position `at`; 0 if its positions are not numbers."""
+def interpolate_weight(plan: PlannedShard, position: Any) -> float:
+    """Return the part of a shard's weight that lies before `position`; 0 if its positions are not numbers."""
     start = plan.start or 0
-    if not all(isinstance(number, int | float) for number in (at, start, plan.end)) or plan.end <= start:
+    if not all(isinstance(number, int | float) for number in (position, start, plan.end)) or plan.end <= start:
         return 0.0
-    return plan.weight * float(max(0.0, min(1.0, (at - start) / (plan.end - start))))
+    return plan.weight * float(max(0.0, min(1.0, (position - start) / (plan.end - start))))
 
 
-def _committed(totals: Totals) -> Totals:
-    """The totals on which the next attempt builds. It reads again what was read after the last commit."""
+def _trim_to_committed(totals: Totals) -> Totals:
+    """Return the totals on which the next attempt builds. It reads again what was read after the last commit."""
     read = totals.written + totals.skipped + totals.dead
     return Totals(
         min(totals.read, read),

@@ -5,44 +5,44 @@ from collections.abc import Callable, Iterable
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import Report
+from node.core.protocol.jobs import JobReport
 from node.core.quorum.holder import SlotLeases
-from node.core.scheduling.dead_letters import stored
+from node.core.scheduling.dead_letters import get_stored_letters
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
-from node.core.scheduling.pruning import summary_facts, surplus
+from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.results import Results, acknowledged
-from node.core.scheduling.run import OPEN, LiveRun
-from node.core.scheduling.run_start import opened, prepare
+from node.core.scheduling.results import ResultRecorder, build_ack
+from node.core.scheduling.run import OPEN_STATES, LiveRun
+from node.core.scheduling.run_start import create_run, set_starting_point
 from node.core.scheduling.state import SchedulerState
-from node.core.scheduling.task import LiveTask, WorkKey
-from node.spec.effective import Kind, bulk_kind, effective
-from sharding.ids import TaskId, of_one_batch
+from node.core.scheduling.task import LiveTask, TaskKey
+from node.spec.effective import BulkKind, apply_changes, find_bulk_kind
+from sharding.ids import TaskId, is_single_batch
 from state import facts as model
 from state import merge
-from state.entries import Batch
+from state.entries import TaskGroup
 from state.envelope import Writer
-from state.facts import CommandFact, Part
-from state.ledger import Change
-from state.merge import Request
+from state.facts import CommandFact, SubmitPart
+from state.ledger import FactChange
+from state.merge import RunRequest
 from state.replication.messages import Send
-from state.summaries import is_past
+from state.summaries import is_pruned
 
-MAX_HANDOVER = 256
+MAX_HANDOVER_SLOTS = 256
 """Slots offered to one node at once."""
 UNPARK_INTERVAL = 0.25
 """Seconds between attempts to lease work that no node could take. Shorter: more CPU if much work waits."""
-UNPARK_EACH = 0.0001
+UNPARK_DELAY_PER_ITEM = 0.0001
 """That interval per parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
 HANDOVER_INTERVAL = 1.0
-ADOPT_AT_ONCE = 5000
+MAX_ADOPTED_PER_TICK = 5000
 """Bulk tasks of new slots that are taken up between two ticks: about 20 ms. A node that took up a million at once would
 answer nothing for seconds, and lose its slots as a result.
 """
-KEEP_DECODED = 64
+MAX_DECODED_BATCHES = 64
 """Waiting batches whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
-SINGLE = 20
+LIVE_TASK_COST = 20
 """A batch or a live task costs about as much as this many bulk tasks."""
 
 
@@ -51,24 +51,24 @@ class Steward:
 
     def __init__(
         self,
-        table: SchedulerState,
+        scheduler: SchedulerState,
         *,
         sharded: Callable[[str], bool],
         executor: Executor,
         slot_leases: SlotLeases,
     ) -> None:
-        self.table = table
-        self.leasing = Leasing(table, executor, slot_leases)
-        self.results = Results(table)
+        self.scheduler = scheduler
+        self.leasing = Leasing(scheduler, executor, slot_leases)
+        self.results = ResultRecorder(scheduler)
         self._sharded = sharded
         self._dirty_slots: set[int] = set()
-        self._fresh: set[tuple[int, str]] = set()
-        self._touched: set[WorkKey] = set()
+        self._dirty_batches: set[tuple[int, str]] = set()
+        self._dirty_tasks: set[TaskKey] = set()
         self._adopted: dict[tuple[int, str], set[int]] = {}
         """(slot, batch) -> starts of the parts whose tasks were taken up already."""
         self._unadopted: dict[int, list[str]] = {}
         """New slot -> its batches that a later tick takes up, the next one last."""
-        self._allowance = ADOPT_AT_ONCE
+        self._adopt_budget = MAX_ADOPTED_PER_TICK
         self._recheck_all = False
         self._recheck_at = 0.0
         """When the slots of the nodes that died last can be taken over."""
@@ -77,421 +77,440 @@ class Steward:
 
     # ---- what became known
 
-    def changed(self, slot: int, changes: list[Change], author: Writer) -> None:
-        """New facts of any author are in the ledger. The next `flush` deals with them."""
+    def on_facts_changed(self, slot: int, changes: list[FactChange], author: Writer) -> None:
+        """Mark the slots, batches and tasks that new facts of any author affect. The next `flush` processes them."""
         for key, fact in changes:
             kind, _, rest = key.partition("|")
             batch = rest.partition("|")[0]
-            if isinstance(fact, Part | CommandFact):
-                self.table.unsaved[slot, batch] = self.table.replicator.barrier()
-            if isinstance(fact, Part):
-                self._fresh.add((slot, batch))
-                if slot not in self.table.mine:
+            if isinstance(fact, SubmitPart | CommandFact):
+                self.scheduler.unsaved[slot, batch] = self.scheduler.replicator.add_barrier()
+            if isinstance(fact, SubmitPart):
+                self._dirty_batches.add((slot, batch))
+                if slot not in self.scheduler.owned_slots:
                     self._dirty_slots.add(slot)
             elif isinstance(fact, CommandFact):
-                self._touched.update((slot, batch, index) for index in fact.indices)
+                self._dirty_tasks.update((slot, batch, index) for index in fact.indices)
             elif (
-                author != self.table.writer or kind == "l"
+                author != self.scheduler.writer or kind == "l"
             ):  # this node also writes dead letters outside the steward, on behalf of shards
                 if kind == "e":
                     self._dirty_slots.add(slot)
                 elif kind == "o":
-                    self._fresh.add((slot, batch))
-                    self._touched.update(live for live in self.table.tasks.of_slot(slot) if live[1] == batch)
+                    self._dirty_batches.add((slot, batch))
+                    self._dirty_tasks.update(
+                        live for live in self.scheduler.tasks.list_slot_keys(slot) if live[1] == batch
+                    )
                 else:
-                    self._touched.add((slot, batch, int(rest.split("|")[1])))
+                    self._dirty_tasks.add((slot, batch, int(rest.split("|")[1])))
 
-    def appended(self, write: int) -> None:
-        """This log write is durable: start the work that waited for it."""
+    def on_appended(self, write: int) -> None:
+        """Start the work that waited for this log write to be durable."""
         saved: dict[int, set[str]] = {}
-        for slot, batch in [at for at, number in self.table.unsaved.items() if number <= write]:
-            del self.table.unsaved[slot, batch]
-            self._fresh.add((slot, batch))
+        for slot, batch in [batch_key for batch_key, number in self.scheduler.unsaved.items() if number <= write]:
+            del self.scheduler.unsaved[slot, batch]
+            self._dirty_batches.add((slot, batch))
             saved.setdefault(slot, set()).add(batch)
         for slot, batches in saved.items():
-            self._touched.update(key for key in self.table.tasks.of_slot(slot) if key[1] in batches)
+            self._dirty_tasks.update(key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] in batches)
 
-    def members(self, gone: Iterable[NodeId]) -> None:
-        """The members changed. `gone`: nodes that have died, left or been restarted."""
+    def on_members_changed(self, lost_nodes: Iterable[NodeId]) -> None:
+        """Recheck all slots. `lost_nodes`: nodes that have died, left or been restarted."""
         self._recheck_all = True
-        self._recheck_at = self.table.now + self.table.ownership.config.takeover_delay
-        for node in gone:
-            self.leasing.node_lost(node)
+        self._recheck_at = self.scheduler.now + self.scheduler.ownership.config.takeover_delay
+        for node in lost_nodes:
+            self.leasing.on_node_lost(node)
 
-    def handover(self, slots: Iterable[int]) -> None:
-        """The steward of these slots offers them to this node: claim them."""
+    def accept_handover(self, slots: Iterable[int]) -> None:
+        """Claim the slots that their steward offers to this node."""
         for slot in slots:
-            ledger = self.table.replicator.ledger(slot)
-            if slot not in self.table.mine and self.table.me in self.table.ownership.placement.owners(slot):
-                claim = ledger.claim()
-                token = (claim[0] + 1, self.table.me, self.table.boot)
-                self.table.mine[slot] = token
-                self.table.write(slot, None, model.key_of("e", self.table.writer), model.StewardClaim(token[0]))
+            ledger = self.scheduler.replicator.ensure_ledger(slot)
+            if (
+                slot not in self.scheduler.owned_slots
+                and self.scheduler.me in self.scheduler.ownership.placement.get_replicas(slot)
+            ):
+                claim = ledger.get_claim()
+                token = (claim[0] + 1, self.scheduler.me, self.scheduler.boot)
+                self.scheduler.owned_slots[slot] = token
+                self.scheduler.queue_fact(
+                    slot, None, model.make_key("e", self.scheduler.writer), model.StewardClaim(token[0])
+                )
                 self._adopt_slot(slot)
 
-    def reports(self, sender: NodeId, reports: list[Report]) -> None:
+    def handle_reports(self, sender: NodeId, reports: list[JobReport]) -> None:
         for report in reports:
-            self.results.report(sender, report)
-        answer = acknowledged(sender, reports)
-        if answer is not None:
-            self.table.effects.append(answer)
+            self.results.handle_report(sender, report)
+        ack = build_ack(sender, reports)
+        if ack is not None:
+            self.scheduler.effects.append(ack)
 
-    def succeeded(self, sender: NodeId, success: messages.Succeeded) -> None:
-        """Members of a bundle have succeeded on another node. Parked work may wait for the room that it has now."""
-        if of_one_batch([key.task for key in success.keys]):
-            self.results.succeeded(sender, success)
-            self.table.effects.append(Send(sender, messages.Acknowledged(success.keys)))
-            self._next_unpark = min(self._next_unpark, self.table.now + UNPARK_EACH * self.table.backlog.parked)
+    def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
+        """Record the successes of a bundle on another node. Parked work may wait for the capacity that it has now."""
+        if is_single_batch([key.task for key in success.keys]):
+            self.results.handle_bundle_success(sender, success)
+            self.scheduler.effects.append(Send(sender, messages.Acknowledged(success.keys)))
+            self._next_unpark = min(
+                self._next_unpark, self.scheduler.now + UNPARK_DELAY_PER_ITEM * self.scheduler.backlog.parked_count
+            )
 
-    def settled(self, write_id: int, level: int) -> None:
-        """A write is durable on `level` disks, or the disk was too slow for it (0). Continue runs whose plan is on
-        disk.
+    def on_write_settled(self, write_id: int, level: int) -> None:
+        """Continue the runs whose plan is on disk. `level`: the number of disks that hold the write; 0 if the disk
+        was too slow.
         """
         if not level:
-            self.results.wait_on(write_id)
+            self.results.wait_for_barrier(write_id)
             return
-        for work in self.results.settled(write_id):
-            run = work.run
-            if run is None or run.phase != "wait" or is_past(work.facts.summaries, run.name):
+        for task in self.results.pop_waiting_tasks(write_id):
+            run = task.run
+            if run is None or run.phase != "wait" or is_pruned(task.facts.summaries, run.name):
                 continue
-            facts = work.facts.runs.get(run.name)
-            plan = merge.plan_of(facts) if facts is not None else None
+            facts = task.facts.runs.get(run.name)
+            plan = merge.pick_plan(facts) if facts is not None else None
             assert plan is not None
             if run.shards:  # restored: this node has stewarded the run before
                 run.phase = "shards"
             else:
                 run.adopt_plan(plan.shards)
-            run.advance()
-            self._go_on(work)
+            run.advance_phase()
+            self._advance_task(task)
 
     # ---- time
 
     def tick(self) -> None:
-        table = self.table
-        self._allowance = ADOPT_AT_ONCE
-        if table.now >= self._next_unpark:
-            self._next_unpark = table.now + UNPARK_INTERVAL
-            self.leasing.keep()
-            self.leasing.unpark()
+        scheduler = self.scheduler
+        self._adopt_budget = MAX_ADOPTED_PER_TICK
+        if scheduler.now >= self._next_unpark:
+            self._next_unpark = scheduler.now + UNPARK_INTERVAL
+            self.leasing.update_slot_leases()
+            self.leasing.retry_parked()
             self.leasing.serve_starved()
-        for work in table.due():
-            self._go_on(work)
-        if 0.0 < self._recheck_at <= table.now:
+        for task in scheduler.pop_due_tasks():
+            self._advance_task(task)
+        if 0.0 < self._recheck_at <= scheduler.now:
             self._recheck_at = 0.0
             self._recheck_all = True
-        if table.now >= self._next_handover:
-            self._next_handover = table.now + HANDOVER_INTERVAL
+        if scheduler.now >= self._next_handover:
+            self._next_handover = scheduler.now + HANDOVER_INTERVAL
             self._recheck_all = True
-            table.effects += returned(table)
+            scheduler.effects += offer_to_preferred(scheduler)
 
     def flush(self) -> list[Effect]:
         """Deal with what has changed, lease what can be leased, and write what must be recorded."""
         for _ in range(3):  # facts that are written may cause more work; this ends after a few rounds
-            if not (self._has_changes or self._recheck_all or self.results.due or self.table.busy):
+            if not (self._has_changes or self._recheck_all or self.results.needs_flush or self.scheduler.busy):
                 break
             self._apply_changes()
-            self.leasing.pump()
+            self.leasing.assign_jobs()
             self.results.flush()
-            self.results.flush_plans(self.table.flush_facts())
+            self.results.await_plan_writes(self.scheduler.flush_facts())
             ended, self.results.ended = self.results.ended, []
-            for work in ended:  # the end is in the ledger now, so the next run can start from it
-                self._prune(work)
-                self._go_on(work)
+            for task in ended:  # the end is in the ledger now, so the next run can start from it
+                self._prune_runs(task)
+                self._advance_task(task)
             if not (ended or self._has_changes):
                 break
-        effects, self.table.effects = self.table.effects, []
+        effects, self.scheduler.effects = self.scheduler.effects, []
         return effects
 
     @property
     def _has_changes(self) -> bool:
-        adopts = self._unadopted and self._allowance > 0
-        return bool(adopts or self._dirty_slots or self._fresh or self._touched or self.results.single_reports)
+        adopts = self._unadopted and self._adopt_budget > 0
+        return bool(
+            adopts or self._dirty_slots or self._dirty_batches or self._dirty_tasks or self.results.single_reports
+        )
 
     def _apply_changes(self) -> None:
         if self._recheck_all:
             self._recheck_all = False
-            self._dirty_slots.update(self.table.replicator.ledgers)
+            self._dirty_slots.update(self.scheduler.replicator.ledgers)
         slots, self._dirty_slots = self._dirty_slots, set()
         for slot in sorted(slots):
-            self._recheck(slot)
+            self._recheck_slot(slot)
         self._adopt_more()
-        fresh, self._fresh = self._fresh, set()
-        for slot, batch in sorted(fresh):
-            if slot in self.table.mine:
+        dirty_batches, self._dirty_batches = self._dirty_batches, set()
+        for slot, batch in sorted(dirty_batches):
+            if slot in self.scheduler.owned_slots:
                 self._adopt_batch(slot, batch)
-        touched, self._touched = self._touched, set()
-        for key in sorted(touched):
-            if self.results.hurry(key):
-                self._touched.add(key)  # the task would run again, so wait until the ledger has its end
-            elif key[0] in self.table.mine:
-                self._refresh(key)
+        dirty_tasks, self._dirty_tasks = self._dirty_tasks, set()
+        for key in sorted(dirty_tasks):
+            if self.results.expedite_outcome(key):
+                self._dirty_tasks.add(key)  # the task would run again, so wait until the ledger has its end
+            elif key[0] in self.scheduler.owned_slots:
+                self._refresh_task(key)
         single_reports, self.results.single_reports = self.results.single_reports, []
         for slot, batch, index, report, sender in single_reports:
-            self._refresh((slot, batch, index))
-            self.results.report(sender, report)
+            self._refresh_task((slot, batch, index))
+            self.results.handle_report(sender, report)
 
     # ---- slots
 
-    def _recheck(self, slot: int) -> None:
-        ledger = self.table.replicator.ledgers.get(slot)
-        if ledger is None or not (ledger.batches or slot in self.table.mine):
+    def _recheck_slot(self, slot: int) -> None:
+        ledger = self.scheduler.replicator.ledgers.get(slot)
+        if ledger is None or not (ledger.batches or slot in self.scheduler.owned_slots):
             return
-        mine = self.table.ownership.steward(slot, ledger.claim(), self.table.now) == self.table.me
-        if mine and slot not in self.table.mine:
-            self.table.mine[slot] = None
+        is_steward = (
+            self.scheduler.ownership.find_steward(slot, ledger.get_claim(), self.scheduler.now) == self.scheduler.me
+        )
+        if is_steward and slot not in self.scheduler.owned_slots:
+            self.scheduler.owned_slots[slot] = None
             self._adopt_slot(slot)
-            taken = ledger.claim()[1] not in ("", self.table.me)
-            if taken and (slot in self._unadopted or self.table.has_work(slot)):
-                self.table.token(slot)  # at once, or the former steward gets it back on its return
-        elif slot in self.table.mine and (not mine or self.table.overtaken(slot)):
-            again = mine or self.table.ownership.outvotes(slot, ledger.claim()[1], self.table.now)
+            taken = ledger.get_claim()[1] not in ("", self.scheduler.me)
+            if taken and (slot in self._unadopted or self.scheduler.has_work(slot)):
+                self.scheduler.ensure_claim(slot)  # at once, or the former steward gets it back on its return
+        elif slot in self.scheduler.owned_slots and (not is_steward or self.scheduler.is_claim_superseded(slot)):
+            reclaim = is_steward or self.scheduler.ownership.should_reclaim(
+                slot, ledger.get_claim()[1], self.scheduler.now
+            )
             self._release_slot(slot)
-            if again:  # the node with the larger claim is gone, or was cut off: claim the slot again
-                self.table.mine[slot] = None
-                self.table.token(slot)
+            if reclaim:  # the node with the larger claim is gone, or was cut off: claim the slot again
+                self.scheduler.owned_slots[slot] = None
+                self.scheduler.ensure_claim(slot)
                 self._adopt_slot(slot)
 
     def _adopt_slot(self, slot: int) -> None:
-        self._unadopted[slot] = sorted(self.table.replicator.ledger(slot).batches, reverse=True)
+        self._unadopted[slot] = sorted(self.scheduler.replicator.ensure_ledger(slot).batches, reverse=True)
         self._adopt_more()
 
     def _adopt_more(self) -> None:
         """Take up batches of new slots, as far as the allowance of this tick goes."""
-        while self._unadopted and self._allowance > 0:
+        while self._unadopted and self._adopt_budget > 0:
             slot, names = next(iter(self._unadopted.items()))
             if not names:
                 del self._unadopted[slot]
-            elif (name := names.pop()) in (batches := self.table.replicator.ledger(slot).batches):
-                live = len(self.table.tasks)
+            elif (name := names.pop()) in (batches := self.scheduler.replicator.ensure_ledger(slot).batches):
+                live = len(self.scheduler.tasks)
                 self._adopt_batch(slot, name)
-                self._allowance -= len(batches[name].present) + SINGLE * (1 + len(self.table.tasks) - live)
+                self._adopt_budget -= len(batches[name].present) + LIVE_TASK_COST * (
+                    1 + len(self.scheduler.tasks) - live
+                )
 
     def _release_slot(self, slot: int) -> None:
-        """Another node stewards the slot now. Take the leases back and forget its tasks."""
-        for key in self.table.tasks.of_slot(slot):
-            work = self.table.tasks.pop(key)
-            self.leasing.revoke(work, drain=True)
-            work.run = None
-            self.table.backlog.remove(work)
-        for batch in self.table.replicator.ledger(slot).batches:
-            for group in self.table.bulk.pop((slot, batch), ()):
-                self.leasing.revoke_bulk(group, self.table.mine[slot])
-                self.table.backlog.remove(group)
+        """Revoke the leases of a slot and forget its tasks, because another node stewards it now."""
+        for key in self.scheduler.tasks.list_slot_keys(slot):
+            task = self.scheduler.tasks.pop(key)
+            self.leasing.revoke_leases(task, drain=True)
+            task.run = None
+            self.scheduler.backlog.remove(task)
+        for batch in self.scheduler.replicator.ensure_ledger(slot).batches:
+            for group in self.scheduler.bulk.pop((slot, batch), ()):
+                self.leasing.revoke_bulk(group, self.scheduler.owned_slots[slot])
+                self.scheduler.backlog.remove(group)
             self._adopted.pop((slot, batch), None)
         self._unadopted.pop(slot, None)
-        self.leasing.given_up(slot)
-        self.table.leave(slot)
+        self.leasing.on_slot_released(slot)
+        self.scheduler.release_slot(slot)
 
-    def forget(self, slot: int, batches: Iterable[str]) -> None:
-        """These batches have left memory, because they were archived or dropped."""
+    def forget_batches(self, slot: int, batches: Iterable[str]) -> None:
+        """Forget batches that have left memory because they were archived or dropped."""
         names = set(batches)
-        for key in [key for key in self.table.tasks.of_slot(slot) if key[1] in names]:
-            work = self.table.tasks.pop(key)
-            self.leasing.revoke(work, drain=False)
-            work.run = None
-            self.table.backlog.remove(work)
+        for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] in names]:
+            task = self.scheduler.tasks.pop(key)
+            self.leasing.revoke_leases(task, drain=False)
+            task.run = None
+            self.scheduler.backlog.remove(task)
         for name in names:
-            for group in self.table.bulk.pop((slot, name), ()):
-                self.table.backlog.remove(group)
+            for group in self.scheduler.bulk.pop((slot, name), ()):
+                self.scheduler.backlog.remove(group)
             self._adopted.pop((slot, name), None)
-            self._fresh.discard((slot, name))
-            self.table.unsaved.pop((slot, name), None)
-        self._touched = {key for key in self._touched if key[0] != slot or key[1] not in names}
+            self._dirty_batches.discard((slot, name))
+            self.scheduler.unsaved.pop((slot, name), None)
+        self._dirty_tasks = {key for key in self._dirty_tasks if key[0] != slot or key[1] not in names}
 
-    def give_away(self) -> None:
-        """This node leaves the mesh: offer all its slots to other nodes."""
-        self.table.ownership.leaving = True
-        self.table.effects += parting(self.table)
+    def hand_over_all(self) -> None:
+        """Offer all slots to other nodes, because this node leaves the mesh."""
+        self.scheduler.ownership.leaving = True
+        self.scheduler.effects += offer_all_slots(self.scheduler)
 
     # ---- tasks
 
     def _adopt_batch(self, slot: int, name: str) -> None:
         """Take up the unfinished tasks of a batch, once the batch is durable here."""
-        ledger = self.table.replicator.ledger(slot)
-        entry = ledger.batches[name]
-        for group in self.table.bulk.get((slot, name), ()):
-            group.drop_done(entry.done)  # even while another part of the batch is not durable
-        if (slot, name) in self.table.unsaved:
+        ledger = self.scheduler.replicator.ensure_ledger(slot)
+        task_group = ledger.batches[name]
+        for group in self.scheduler.bulk.get((slot, name), ()):
+            group.drop_done(task_group.done)  # even while another part of the batch is not durable
+        if (slot, name) in self.scheduler.unsaved:
             return
-        kinds: dict[Kind, list[int]] = {}
+        kinds: dict[BulkKind, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
-        for start in sorted(entry.parts):
+        for start in sorted(task_group.parts):
             if start in adopted:
                 continue
             adopted.add(start)
             self._adopt_part(slot, name, start, kinds)
-        if entry.rivals:  # another spec may count now
-            for key in [key for key in self.table.tasks.of_slot(slot) if key[1] == name]:
-                self._refresh(key)
+        if task_group.conflicting_submits:  # another spec may count now
+            for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] == name]:
+                self._refresh_task(key)
         for kind, indices in sorted(kinds.items()):
-            group = BulkGroup(slot, name, entry.tenant, kind.priority, indices)
-            self.table.bulk.setdefault((slot, name), []).append(group)
-            self.table.backlog.push(group)
-        if len(self.table.bulk) > KEEP_DECODED:
-            ledger.drop_decoded()
+            group = BulkGroup(slot, name, task_group.tenant, kind.priority, indices)
+            self.scheduler.bulk.setdefault((slot, name), []).append(group)
+            self.scheduler.backlog.push(group)
+        if len(self.scheduler.bulk) > MAX_DECODED_BATCHES:
+            ledger.clear_spec_cache()
 
-    def _adopt_part(self, slot: int, name: str, start: int, kinds: dict[Kind, list[int]]) -> None:
+    def _adopt_part(self, slot: int, name: str, start: int, kinds: dict[BulkKind, list[int]]) -> None:
         """Add the simple tasks of the part to `kinds`. The others become live tasks."""
-        ledger = self.table.replicator.ledger(slot)
-        entry, specs = ledger.batches[name], ledger.specs(name, start)
-        if not entry.tasks and not entry.done and (kind := self._kind_of(specs)):
+        ledger = self.scheduler.replicator.ensure_ledger(slot)
+        task_group, specs = ledger.batches[name], ledger.get_part_specs(name, start)
+        if not task_group.tasks and not task_group.done and (kind := self._find_bulk_kind(specs)):
             kinds.setdefault(kind, []).extend(range(start, start + len(specs)))
             return
         for index, raw in enumerate(specs, start):
-            if index in entry.done and index not in entry.tasks:
+            if index in task_group.done and index not in task_group.tasks:
                 continue
-            if index not in entry.tasks and (kind := self._kind_of([raw])):
+            if index not in task_group.tasks and (kind := self._find_bulk_kind([raw])):
                 kinds.setdefault(kind, []).append(index)
             else:
-                self._refresh((slot, name, index))
+                self._refresh_task((slot, name, index))
 
-    def _kind_of(self, specs: list[bytes]) -> Kind | None:
-        kind = bulk_kind(specs)
+    def _find_bulk_kind(self, specs: list[bytes]) -> BulkKind | None:
+        kind = find_bulk_kind(specs)
         return None if kind is None or self._sharded(kind.source) else kind
 
-    def _refresh(self, key: WorkKey) -> None:
-        """The user's requests or the facts of this task have changed: update the live task."""
+    def _refresh_task(self, key: TaskKey) -> None:
+        """Update the live task after its commands or other facts have changed."""
         slot, name, index = key
-        entry = self.table.replicator.ledger(slot).batches[name]
-        if index not in entry.present:
+        task_group = self.scheduler.replicator.ensure_ledger(slot).batches[name]
+        if index not in task_group.present:
             return
-        facts = entry.tasks.get(index)
-        wanted = merge.desired(facts.commands) if facts is not None else merge.NOTHING_DESIRED
-        work = self.table.tasks.get(key)
-        if work is None:
-            work = self._open(key, entry, wanted)
-        elif work.desired != wanted or entry.rivals:
-            before, work.desired = work.priority, wanted
-            self.table.rates_changed[key] = work
-            work.effective = effective(self.table.replicator.ledger(slot).spec(name, index), wanted)
-            if work.priority != before:
-                self.table.backlog.remove(work)
-        if work.run is not None:
-            work.run.with_letters = max(work.run.with_letters, len(stored(work.facts, work.run.name)))
-        self._go_on(work)
+        facts = task_group.tasks.get(index)
+        desired = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED
+        task = self.scheduler.tasks.get(key)
+        if task is None:
+            task = self._create_live_task(key, task_group, desired)
+        elif task.desired != desired or task_group.conflicting_submits:
+            before, task.desired = task.priority, desired
+            self.scheduler.rates_changed[key] = task
+            task.effective = apply_changes(self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index), desired)
+            if task.priority != before:
+                self.scheduler.backlog.remove(task)
+        if task.run is not None:
+            task.run.letter_count = max(task.run.letter_count, len(get_stored_letters(task.facts, task.run.name)))
+        self._advance_task(task)
 
-    def _open(self, key: WorkKey, entry: Batch, wanted: merge.Desired) -> LiveTask:
+    def _create_live_task(self, key: TaskKey, task_group: TaskGroup, desired: merge.DesiredState) -> LiveTask:
         slot, name, index = key
-        raw = self.table.replicator.ledger(slot).spec(name, index)
-        work = LiveTask(TaskId(slot, name, index), entry, effective(raw, wanted), wanted)
-        self.table.tasks[key] = work
-        for group in self.table.bulk.get((slot, name), ()):
-            since = group.leased.get(index)
-            if group.remove(index) is not None and since is not None:
-                run = self._begin(work, merge.first_request(entry))
+        raw = self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index)
+        task = LiveTask(TaskId(slot, name, index), task_group, apply_changes(raw, desired), desired)
+        self.scheduler.tasks[key] = task
+        for group in self.scheduler.bulk.get((slot, name), ()):
+            lease = group.leased.get(index)
+            if group.remove(index) is not None and lease is not None:
+                run = self._start_run(task, merge.build_first_request(task_group))
                 shard = run.shards["0"]
-                shard.state, (shard.node, shard.since) = "leased", since
-                shard.rate = effective(raw, merge.NOTHING_DESIRED).limits.rate
-                self.table.rates_changed[key] = work
-                self.table.backlog.track(work)
-        return work
+                shard.state, (shard.node, shard.leased_at) = "leased", lease
+                shard.rate = apply_changes(raw, merge.DEFAULT_DESIRED).limits.rate
+                self.scheduler.rates_changed[key] = task
+                self.scheduler.backlog.track_leases(task)
+        return task
 
-    def _go_on(self, work: LiveTask) -> None:
+    def _advance_task(self, task: LiveTask) -> None:
         """Take the task one step further: end a cancelled run, start a requested one, queue what can be leased."""
-        if work.key not in self.table.tasks:
+        if task.key not in self.scheduler.tasks:
             return
-        if work.pauses:
-            self.leasing.pausing.add(work.key)
-        run = work.run
-        if run is not None and (self._ended_elsewhere(work, run) or self._cancel(work, run)):
+        if task.needs_quorum:
+            self.leasing.quorum_tasks.add(task.key)
+        run = task.run
+        if run is not None and (self._drop_if_ended(task, run) or self._end_if_cancelled(task, run)):
             run = None
-        if work.scheduled and not work.desired.paused:
-            work.collect_due(self.table.wall_ms)
-        if (request := self.leasing.to_begin(work)) is not None:
-            self._cancel(work, self._begin(work, request))
-        self.results.end_if_over(work)
-        if work.scheduled:  # even during a run: runs that fall due are skipped or queued
-            self.table.wake(work, self.table.now + work.until_next(self.table.wall_ms))
-        if work.run is not None:
-            self._queue(work)
-        elif not work.scheduled and work.next_request() is None:
-            self.table.backlog.remove(work)
-            self.table.tasks.pop(work.key)
+        if task.scheduled and not task.desired.paused:
+            task.queue_due_runs(self.scheduler.wall_ms)
+        if (request := self.leasing.find_startable_run(task)) is not None:
+            self._end_if_cancelled(task, self._start_run(task, request))
+        self.results.finish_if_complete(task)
+        if task.scheduled:  # even during a run: runs that fall due are skipped or queued
+            self.scheduler.schedule_wakeup(task, self.scheduler.now + task.seconds_until_check(self.scheduler.wall_ms))
+        if task.run is not None:
+            self._queue_task(task)
+        elif not task.scheduled and task.find_next_request() is None:
+            self.scheduler.backlog.remove(task)
+            self.scheduler.tasks.pop(task.key)
 
-    def _queue(self, work: LiveTask) -> None:
-        if work.desired.paused:
-            self.leasing.revoke(work, drain=True)
-        elif work.leasable(self.table.now) is not None:
-            self.table.backlog.push(work)
-        if (at := work.retry_due(self.table.now)) is not None:
-            self.table.wake(work, at)
+    def _queue_task(self, task: LiveTask) -> None:
+        if task.desired.paused:
+            self.leasing.revoke_leases(task, drain=True)
+        elif task.find_leasable(self.scheduler.now) is not None:
+            self.scheduler.backlog.push(task)
+        if (at := task.next_retry_time(self.scheduler.now)) is not None:
+            self.scheduler.schedule_wakeup(task, at)
 
-    def _ended_elsewhere(self, work: LiveTask, run: LiveRun) -> bool:
-        """Whether the run has ended under another steward. If so, drop it here."""
-        if not work.finished(run.name):
+    def _drop_if_ended(self, task: LiveTask, run: LiveRun) -> bool:
+        """Drop the run if it has ended under another steward. Returns whether it has."""
+        if not task.has_run_ended(run.name):
             return False
-        self.leasing.revoke(work, drain=False)
-        work.run = None
+        self.leasing.revoke_leases(task, drain=False)
+        task.run = None
         return True
 
-    def _cancel(self, work: LiveTask, run: LiveRun) -> bool:
-        if not work.cancelled(run.request):
+    def _end_if_cancelled(self, task: LiveTask, run: LiveRun) -> bool:
+        if not task.is_cancelled(run.request):
             return False
-        over = run.cancellable(self.table.now)
+        can_end = run.can_cancel(self.scheduler.now)
         if run.phase != "publish":
-            self.leasing.revoke(work, drain=False)
-        if not over:
-            self.table.wake(work, self.table.now + 1.0)  # a message or the executor may be lost, so try again
+            self.leasing.revoke_leases(task, drain=False)
+        if not can_end:
+            self.scheduler.schedule_wakeup(
+                task, self.scheduler.now + 1.0
+            )  # a message or the executor may be lost, so try again
             return False
-        for shard in run.shards.within(*OPEN):
+        for shard in run.shards.list_in_states(*OPEN_STATES):
             shard.state = "cancelled"
-            run.unrecorded_ends.append(shard.ended(run.token, self.table.wall_ms))
-        self.results.finish(work, run, "cancelled")
+            run.unrecorded_ends.append(shard.to_ended(run.token, self.scheduler.wall_ms))
+        self.results.finish_run(task, run, "cancelled")
         return True
 
     # ---- beginning a run
 
-    def _prune(self, work: LiveTask) -> None:
+    def _prune_runs(self, task: LiveTask) -> None:
         """Prune old runs. Called after a run, because this node has then caught up with the other replicas."""
-        table = self.table
-        if len(work.facts.runs) > 1 and (names := surplus(work, table.keep_runs)):
-            table.replicator.write(work.id.slot, summary_facts(work, names, table.writer), table.now)
+        scheduler = self.scheduler
+        if len(task.facts.runs) > 1 and (names := find_surplus_runs(task, scheduler.keep_runs)):
+            scheduler.replicator.write(task.id.slot, build_summary_facts(task, names, scheduler.writer), scheduler.now)
 
-    def _begin(self, work: LiveTask, request: Request) -> LiveRun:
+    def _start_run(self, task: LiveTask, request: RunRequest) -> LiveRun:
         """Start a run, or take over a run that an earlier steward started."""
-        token = self.table.token(work.id.slot)
-        sharded = self._sharded(str(work.effective.spec.source["plugin"]))
-        run = opened(work, request, token, self.table.wall_ms, sharded=sharded)
-        work.run = run
-        self.table.unrecorded[work.key] = work
-        work.due = [ms for ms in work.due if ms != request.at_ms or request.kind != "schedule"]
-        facts = work.facts.runs.get(request.run)
+        token = self.scheduler.ensure_claim(task.id.slot)
+        sharded = self._sharded(str(task.effective.spec.source["plugin"]))
+        run = create_run(task, request, token, self.scheduler.wall_ms, sharded=sharded)
+        task.run = run
+        self.scheduler.unrecorded[task.key] = task
+        task.due_times = [ms for ms in task.due_times if ms != request.at_ms or request.kind != "schedule"]
+        facts = task.facts.runs.get(request.run)
         if facts is not None and facts.facts:
-            run.restore(facts)
+            run.restore_from_facts(facts)
         else:
-            prepare(self.table, work, run)
+            set_starting_point(self.scheduler, task, run)
         if facts is not None and not run.solo and request.kind != "letters":
-            if not facts.facts and (plan := merge.plan_of(facts)):
+            if not facts.facts and (plan := merge.pick_plan(facts)):
                 run.adopt_plan(plan.shards)
-            self.results.await_own_plan(work, run, facts)
-        self.table.notice(work, "running", run=run.name)
+            self.results.await_own_plan(task, run, facts)
+        self.scheduler.emit_notice(task, "running", run=run.name)
         return run
 
 
-def returned(table: SchedulerState) -> list[Send]:
+def offer_to_preferred(scheduler: SchedulerState) -> list[Send]:
     """Offer slots to preferred replicas that are stable and have all data of this node."""
     offered = []
-    for slot in sorted(table.mine):
-        node = table.ownership.successor(slot, table.now)
-        if node is not None and table.may_have(slot, node):
+    for slot in sorted(scheduler.owned_slots):
+        node = scheduler.ownership.find_successor(slot, scheduler.now)
+        if node is not None and scheduler.can_take_over(slot, node):
             offered.append((node, slot))
-    return _offers(offered, MAX_HANDOVER)
+    return _build_handovers(offered, MAX_HANDOVER_SLOTS)
 
 
-def parting(table: SchedulerState) -> list[Send]:
-    """This node leaves the mesh: offer each slot to its next ready replica at once."""
-    ready = table.ownership.ready
+def offer_all_slots(scheduler: SchedulerState) -> list[Send]:
+    """Offer each slot to its next ready replica at once, because this node leaves the mesh."""
+    ready = scheduler.ownership.is_ready
     offered = []
-    for slot in sorted(table.mine):
-        owners = table.ownership.placement.owners(slot)
-        node = next((node for node in owners if node != table.me and ready(node)), None)
+    for slot in sorted(scheduler.owned_slots):
+        owners = scheduler.ownership.placement.get_replicas(slot)
+        node = next((node for node in owners if node != scheduler.me and ready(node)), None)
         if node is not None:
             offered.append((node, slot))
-    return _offers(offered, len(offered))
+    return _build_handovers(offered, len(offered))
 
 
-def _offers(offered: Iterable[tuple[NodeId, int]], most: int) -> list[Send]:
+def _build_handovers(offered: Iterable[tuple[NodeId, int]], max_slots: int) -> list[Send]:
     offers: dict[NodeId, list[int]] = {}
     for node, slot in offered:
         offers.setdefault(node, []).append(slot)
-    return [Send(node, messages.Handover(slots[:most])) for node, slots in offers.items()]
+    return [Send(node, messages.Handover(slots[:max_slots])) for node, slots in offers.items()]

@@ -4,9 +4,9 @@ The shards of a task share its rate limit. A job carries its share when it is le
 ends, a new share reaches each running shard:
 
 1. `Leasing._send_rates` sends the message `Rates` to the node of the shard.
-2. There, `Executor.pace` checks the lease and returns the effect `Rate`.
-3. The driver calls `Runner.pace_job`, which passes the rate on to the worker process of the shard.
-4. `Gcra.pace` in `node.execution.plugin_context` changes the interval at which the shard may read.
+2. There, `Executor.update_rates` checks the lease and returns the effect `SetRate`.
+3. The driver calls `Runner.set_job_rate`, which passes the rate on to the worker process of the shard.
+4. `RateLimiter.set_rate` in `node.execution.plugin_context` changes the interval at which the shard may read.
 """
 
 import math
@@ -24,36 +24,36 @@ RATE_SAMPLE_MS = 1_000
 """The fewest milliseconds between two samples of that rate, and the fewest that give an average."""
 IDLE_AFTER_MS = 5_000
 """After this many milliseconds without a report, a run counts as idle. Executors report every second."""
-SLOW = 1.5
+SLOW_FACTOR = 1.5
 """A node is avoided if a record takes this many times as long there as on the fastest node."""
-WORTH_LEARNING = 1.0
+MIN_SHARD_SECONDS = 1.0
 """Seconds. If no shard of a task takes this long, another node would gain too little."""
-PROBE_EVERY, MOST_BETWEEN = 4, 40
+MIN_PROBE_GAP, MAX_PROBE_GAP = 4, 40
 """Shards between two tries of another node. A node that was five times slower waits five times as long."""
 
 
-def concurrent(limits: Limits, shards: int) -> int:
-    """How many shards of one run may be leased at once."""
+def compute_concurrency(limits: Limits, shards: int) -> int:
+    """Return how many shards of one run may be leased at once."""
     if limits.concurrency:
         return limits.concurrency
     return min(shards, MAX_CONCURRENT_LIMITED) if limits.rate else shards
 
 
-def rate_share(limits: Limits, shards: int, running: int = 0) -> float | None:
-    """The rate limit of one shard, so that all running shards together stay within the task's limit.
+def compute_rate_share(limits: Limits, shards: int, running: int = 0) -> float | None:
+    """Return the rate limit of one shard, so that all running shards together stay within the task's limit.
 
     `shards`: shards that have not ended. Their number only falls, so a share stays valid until the limits
     change.
     """
     if not limits.rate:
         return None
-    return limits.rate / max(1, running, min(concurrent(limits, shards), shards))
+    return limits.rate / max(1, running, min(compute_concurrency(limits, shards), shards))
 
 
-def retry_delay(
+def compute_retry_delay(
     retry: Retry, attempt: int, rng: random.Random, *, after: float | None = None, exact: bool = False
 ) -> float:
-    """Seconds to wait after attempt number `attempt` (1 is the first).
+    """Return the seconds to wait after attempt number `attempt` (1 is the first).
 
     `after`: the shortest wait that the source asked for. `exact`: the source is only busy, so wait no longer than
     `after`. Exponential delays are spread over their upper half, so that many shards do not retry at the same moment.
@@ -70,38 +70,38 @@ def retry_delay(
     return max(min(delay, retry.max_delay), after or 0.0)
 
 
-class Pace:
+class ThroughputMeter:
     """Counts the records that a run reads. Pauses are left out of the average."""
 
-    __slots__ = ("_at", "_marks", "_records")
+    __slots__ = ("_records", "_samples", "_updated_ms")
 
     def __init__(self) -> None:
-        self._marks: deque[tuple[int, int]] = deque()
+        self._samples: deque[tuple[int, int]] = deque()
         """When, and how many records were read until then."""
         self._records = 0
-        self._at = 0
+        self._updated_ms = 0
 
-    def count(self, records: int, now: int) -> None:
-        if now - self._at > IDLE_AFTER_MS:
-            self._marks.clear()
+    def add_records(self, records: int, now: int) -> None:
+        if now - self._updated_ms > IDLE_AFTER_MS:
+            self._samples.clear()
         self._records += records
-        self._at = now
-        if not self._marks or now - self._marks[-1][0] >= RATE_SAMPLE_MS:
-            self._marks.append((now, self._records))
-        while now - self._marks[0][0] > RATE_WINDOW_MS:
-            self._marks.popleft()
+        self._updated_ms = now
+        if not self._samples or now - self._samples[-1][0] >= RATE_SAMPLE_MS:
+            self._samples.append((now, self._records))
+        while now - self._samples[0][0] > RATE_WINDOW_MS:
+            self._samples.popleft()
 
-    def rate(self, now: int) -> float | None:
-        """Records per second. None while nothing runs, and during the first second."""
-        if not self._marks or now - self._at > IDLE_AFTER_MS:
+    def compute_rate(self, now: int) -> float | None:
+        """Return records per second. None while nothing runs, and during the first second."""
+        if not self._samples or now - self._updated_ms > IDLE_AFTER_MS:
             return None
-        since, before = self._marks[0]
-        if self._at - since < RATE_SAMPLE_MS:
+        since, before = self._samples[0]
+        if self._updated_ms - since < RATE_SAMPLE_MS:
             return None
-        return (self._records - before) * 1000 / (self._at - since)
+        return (self._records - before) * 1000 / (self._updated_ms - since)
 
 
-class Speeds:
+class NodeSpeeds:
     """Learns which nodes read the target of a task quickly. Only the steward knows this, so a new one learns again."""
 
     __slots__ = ("_costs", "_since_probe")
@@ -111,20 +111,20 @@ class Speeds:
         """Seconds per record in the last shard of each node, the oldest first."""
         self._since_probe = 0
 
-    def add(self, node: NodeId, seconds: float, records: int | None) -> None:
-        """A shard has ended. `records`: None if it has failed."""
-        if self._costs or (records is not None and seconds >= WORTH_LEARNING):
+    def record_shard(self, node: NodeId, seconds: float, records: int | None) -> None:
+        """Record the speed of a shard that has ended. `records`: None if it has failed."""
+        if self._costs or (records is not None and seconds >= MIN_SHARD_SECONDS):
             self._costs.pop(node, None)
             self._costs[node] = math.inf if records is None else max(1e-3, seconds) / max(1, records)
 
-    def preferred(self, nodes: list[NodeId]) -> list[NodeId]:
-        """The nodes for the next shard: those that were not slow, or now and then the least known node."""
+    def pick_preferred(self, nodes: list[NodeId]) -> list[NodeId]:
+        """Return the nodes for the next shard: those that were not slow, or now and then the least known node."""
         costs = {node: cost for node, cost in self._costs.items() if node in nodes}
         if (best := min(costs.values(), default=math.inf)) == math.inf:
             return [node for node in nodes if node not in costs] or list(costs)[:1]
         probed = next((node for node in nodes if node not in costs), next(iter(costs)))
         self._since_probe += 1
-        if self._since_probe >= min(MOST_BETWEEN, PROBE_EVERY * costs.get(probed, best) / best):
+        if self._since_probe >= min(MAX_PROBE_GAP, MIN_PROBE_GAP * costs.get(probed, best) / best):
             self._since_probe = 0
             return [probed]
-        return [node for node in nodes if costs.get(node, best) <= SLOW * best]
+        return [node for node in nodes if costs.get(node, best) <= SLOW_FACTOR * best]

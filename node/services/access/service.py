@@ -12,29 +12,29 @@ from node.api.context import CALLER, Caller
 from node.api.route import get, post
 from node.api.signature import Param
 from node.problems import Refused
-from node.service import Host, Service
-from node.services.access.oidc import PROVIDER, Oidc
-from node.services.access.tokens import Tokens
+from node.service import Service, ServiceHost
+from node.services.access.oidc import PROVIDER, OidcClient
+from node.services.access.tokens import TokenManager
 
-EVERY = 2.0
+USAGE_SYNC_INTERVAL = 2.0
 """Seconds between checks for token uses to report to other members."""
 
 log = get_logger(__name__)
 
 
-class Access(Service):
+class AccessService(Service):
     tag = "access"
     settings = (PROVIDER,)
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._tokens, self._oidc = Tokens(host), Oidc(host.settings, host.config.network.ca_file)
+        self._tokens, self._oidc = TokenManager(host), OidcClient(host.settings, host.config.network.ca_file)
         self.route_owners = (self._tokens,)
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(EVERY)
-            if used := self.host.access.unheard():
+            await asyncio.sleep(USAGE_SYNC_INTERVAL)
+            if used := self.host.access.list_unshared_uses():
                 try:
                     await self.host.share_records(self.host.access, *used)
                 except Refused as refused:
@@ -53,13 +53,13 @@ class Access(Service):
             redirect_uri: Where the provider sends the browser afterwards.
 
         """
-        return await self._oidc.begin(redirect_uri)
+        return await self._oidc.begin_login(redirect_uri)
 
     @post("/v1/login", name="login", open=True, status=201, problems=(404, 409, 502, 503))
     async def finish_login(self, body: LoginCode, request: web.Request) -> CreatedAccessToken:
         """Exchange the code of a sign-in for an access token."""
-        provider = self._oidc.provider()
-        name, rule = await self._oidc.finish(provider, body)
-        token = await self._tokens.create(name, rule.role, provider.expires, tenant=rule.tenant, login=True)
+        provider = self._oidc.get_provider()
+        name, rule = await self._oidc.finish_login(provider, body)
+        token = await self._tokens.create_token(name, rule.role, provider.expires, tenant=rule.tenant, login=True)
         request[CALLER] = Caller(name, rule.role, rule.tenant)  # for the audit log
         return token

@@ -14,15 +14,15 @@ from node.api.auth import OWNER
 from node.api.context import Caller, record_change
 from node.api.response import Reply
 from node.api.route import delete, get, post
-from node.core.task_view import instant
+from node.core.task_view import format_timestamp
 from node.membership.enrollment import Enrollment
-from node.problems import invalid, refuse
-from node.runtime.sharing import keep
-from node.security.access_tokens import NAME, AccessTokenRecord, new_token, verifier_of
+from node.problems import build_refusal, build_validation_error
+from node.runtime.sharing import run_enrollment
+from node.security.access_tokens import NAME_PATTERN, AccessTokenRecord, generate_token, hash_access_token
 from node.security.roster import BadRoster
-from node.service import Host
-from node.spec.model import Section
-from node.spec.problems import Problems
+from node.service import ServiceHost
+from node.spec.model import RequestBody
+from node.spec.problems import SpecProblems
 
 MAX_TOKENS_PER_TENANT = 200
 """Keeps the admin of one tenant from using up the tokens of the mesh."""
@@ -41,27 +41,27 @@ Life = Annotated[
 ]
 
 
-class AccessTokenBody(Section):
+class AccessTokenBody(RequestBody):
     """`role`: what the token allows. `expires`: its lifetime; by default it is valid until revoked.
 
     `tenant`: where the role applies; by default your own tenant, or the whole mesh if you have none.
     """
 
-    name: Annotated[str, Meta(extra_json_schema={"pattern": f"^{NAME.pattern}$"})]
+    name: Annotated[str, Meta(extra_json_schema={"pattern": f"^{NAME_PATTERN.pattern}$"})]
     role: Role
     expires: Life | None = None
     tenant: Name | None = None
 
 
-class Tokens:
+class TokenManager:
     tag = "access"
 
-    def __init__(self, host: Host) -> None:
-        self._host, self._held = host, host.access
+    def __init__(self, host: ServiceHost) -> None:
+        self._host, self._store = host, host.access
 
     def _list_records(self, tenant: str | None) -> list[AccessTokenRecord]:
         """List the records of one tenant, or all records if `tenant` is None."""
-        return [record for record in self._held.all(time.time()) if tenant in (None, record.tenant)]
+        return [record for record in self._store.list_records(time.time()) if tenant in (None, record.tenant)]
 
     @get("/v1/access-tokens", role="admin", scope="tenant")
     async def list_access_tokens(self, caller: Caller) -> list[AccessToken]:
@@ -82,62 +82,68 @@ class Tokens:
         """
         if caller.tenant is not None and len(self._list_records(caller.tenant)) >= MAX_TOKENS_PER_TENANT:
             detail = f"the tenant {caller.tenant} has {MAX_TOKENS_PER_TENANT} access tokens, revoked ones included"
-            raise refuse(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
+            raise build_refusal(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
         _check_body(body, caller.tenant)
-        token = await self.create(
+        token = await self.create_token(
             body.name, body.role, body.expires, tenant=caller.tenant or body.tenant, latest=caller.expires
         )
         record_change(request, None, {key: getattr(token, key) for key in ("id", "role", "tenant", "expires_at")})
         return Reply(token, {"Location": f"/v1/access-tokens/{token.name}"})
 
-    async def create(
+    async def create_token(
         self,
         name: str,
         role: Role,
-        life: float | None,
+        lifetime: float | None,
         *,
         tenant: str | None = None,
         login: bool = False,
         latest: int = 0,
     ) -> CreatedAccessToken:
-        """Raises Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name.
+        """Raise Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name.
 
         `login`: the name belongs to a person, who may be signed in several times.
         `latest`: the latest allowed expiry in Unix seconds, or 0 for no limit.
         """
         if tenant == "default":
             remedy = "create another with `collect tenant create NAME`"
-            raise refuse(409, "not-isolated", f"the tenant default is not isolated, so it has no tokens: {remedy}")
+            raise build_refusal(
+                409, "not-isolated", f"the tenant default is not isolated, so it has no tokens: {remedy}"
+            )
         if tenant is not None and tenant not in self._host.quotas.tenants:
-            raise refuse(404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first")
-        now, text = time.time(), new_token()
-        same = [record for record in self._held.all(now) if (record.name, record.tenant) == (name, tenant)]
-        if login and len(same) >= MAX_TOKENS_PER_PERSON:
+            raise build_refusal(
+                404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first"
+            )
+        now, text = time.time(), generate_token()
+        same_name = [
+            record for record in self._store.list_records(now) if (record.name, record.tenant) == (name, tenant)
+        ]
+        if login and len(same_name) >= MAX_TOKENS_PER_PERSON:
             detail = f"{name} has signed in {MAX_TOKENS_PER_PERSON} times in the last days"
-            raise refuse(409, "too-many-tokens", f"{detail}: ask an admin for an access token")
-        if not login and any(record.good(now) for record in same):
-            raise refuse(
+            raise build_refusal(409, "too-many-tokens", f"{detail}: ask an admin for an access token")
+        if not login and any(record.is_valid(now) for record in same_name):
+            raise build_refusal(
                 409,
                 "name-taken",
                 f"there is an access token {name!r} already: choose another name, or revoke it with "
                 f"`collect access revoke {name}`",
             )
         record = AccessTokenRecord(
-            verifier=verifier_of(text),
+            verifier=hash_access_token(text),
             name=name,
             role=f"{role}@{tenant}" if tenant else role,
             created=int(now),
-            expires=min(filter(None, (int(now + life) if life else 0, latest)), default=0),
+            expires=min(filter(None, (int(now + lifetime) if lifetime else 0, latest)), default=0),
         )
 
-        async def add(enrollment: Enrollment) -> None:
-            self._held.add(record, now)
-            await enrollment.share(self._held, record)
+        async def add_and_share(enrollment: Enrollment) -> None:
+            self._store.add(record, now)
+            await enrollment.share_records(self._store, record)
 
         try:
-            await keep(self._host.membership, add)
+            await run_enrollment(self._host.membership, add_and_share)
         except BadRoster as error:
-            raise refuse(409, "too-many-tokens", str(error)) from None
+            raise build_refusal(409, "too-many-tokens", str(error)) from None
         log.info("an access token was created", name=name, id=record.id, role=record.role)
         return CreatedAccessToken(**msgspec.structs.asdict(self._describe_token(record)), token=text)
 
@@ -151,7 +157,7 @@ class Tokens:
         matches = [
             msgspec.structs.replace(record, withdrawn=True)
             for record in self._list_records(caller.tenant)
-            if name in (record.name, record.id) and record.good(time.time())
+            if name in (record.name, record.id) and record.is_valid(time.time())
         ]
         # A tenant must not block a revocation by giving its token the name or id of another.
         revoked = (
@@ -161,31 +167,33 @@ class Tokens:
         )
         if len({record.tenant for record in revoked}) > 1:
             ids = ", ".join(f"{record.id} of {record.tenant}" for record in revoked)
-            raise refuse(409, "ambiguous", f"several tenants have a token {name!r}; give its id: {ids}")
+            raise build_refusal(409, "ambiguous", f"several tenants have a token {name!r}; give its id: {ids}")
         if not revoked:
-            raise refuse(404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them")
-        await self._host.share_records(self._held, *revoked)
+            raise build_refusal(
+                404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them"
+            )
+        await self._host.share_records(self._store, *revoked)
         log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
         return list(map(self._describe_token, revoked))
 
     def _describe_token(self, record: AccessTokenRecord) -> AccessToken:
-        used = max(record.used, self._held.uses.get(record.key, 0))
-        age: Literal["expired", "valid"] = "expired" if record.expired(time.time()) else "valid"
+        used = max(record.used, self._store.uses.get(record.key, 0))
+        age: Literal["expired", "valid"] = "expired" if record.is_expired(time.time()) else "valid"
         return AccessToken(
             id=record.id,
             name=record.name,
             role=record.plain_role,
             tenant=record.tenant,
             state="revoked" if record.withdrawn else age,
-            created_at=instant(record.created * 1000),
-            expires_at=instant(record.expires * 1000) if record.expires else None,
-            last_used_at=instant(used * 1000) if used else None,
+            created_at=format_timestamp(record.created * 1000),
+            expires_at=format_timestamp(record.expires * 1000) if record.expires else None,
+            last_used_at=format_timestamp(used * 1000) if used else None,
         )
 
 
 def _check_body(body: AccessTokenBody, own_tenant: str | None) -> None:
-    problems = Problems()
-    if not NAME.fullmatch(body.name) or body.name == OWNER.name:
+    problems = SpecProblems()
+    if not NAME_PATTERN.fullmatch(body.name) or body.name == OWNER.name:
         allowed = f"1 to 63 letters, digits or . _ @ -, but not {OWNER.name}"
         problems.add("/name", "is not a valid name for a token", value=body.name[:64], allowed=allowed)
     if body.expires is not None and not 1 <= body.expires <= MAX_LIFE:
@@ -194,4 +202,4 @@ def _check_body(body: AccessTokenBody, own_tenant: str | None) -> None:
         message = f"your token is for the tenant {own_tenant!r}"
         problems.add("/tenant", message, value=body.tenant, remedy="leave it out")
     if problems.items:
-        raise invalid(problems.items, "the access token")
+        raise build_validation_error(problems.items, "the access token")

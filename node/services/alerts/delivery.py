@@ -16,16 +16,16 @@ import msgspec
 from yarl import URL
 
 from collect_node.plugin import CollectError
-from node.execution.secrets import Secrets, scrub
-from node.services.alerts.messages import Message
+from node.execution.secrets import Secrets, mask_secrets
+from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from plugins import option_decoding
 from plugins.http.connector import open_session
-from plugins.net import NetworkRules, no_connection
+from plugins.net import NetworkRules, explain_connection_error
 
 TIMEOUT = 15.0
 """Seconds. `collect alert test` must have its answer before the client gives up."""
-PRIVATE = (
+PRIVATE_NETWORKS = (
     "10.0.0.0/8",
     "100.64.0.0/10",
     "127.0.0.0/8",
@@ -34,14 +34,14 @@ PRIVATE = (
     "::1/128",
     "fc00::/7",
 )
-APPRISE = (
+APPRISE_SCRIPT = (
     "import apprise, json, sys; url, message = json.load(sys.stdin); "
     "sys.exit(not apprise.Apprise(url).notify(**message))"
 )
 """Apprise runs in its own process because it takes 37 MB. The URL goes via stdin, where other users cannot see it."""
 
 
-class Undelivered(Exception):
+class DeliveryError(Exception):
     """The text contains no secrets. `uncertain`: the message may have arrived."""
 
     def __init__(self, reason: str, *, uncertain: bool = False) -> None:
@@ -49,58 +49,58 @@ class Undelivered(Exception):
         self.uncertain = uncertain
 
 
-class Courier:
+class AlertSender:
     def __init__(self, secrets: Secrets, rules: NetworkRules) -> None:
         self._secrets = secrets
-        self._rules = NetworkRules(**rules.arguments | {"allow": [*rules.allow, *PRIVATE]})
+        self._rules = NetworkRules(**rules.arguments | {"allow": [*rules.allow, *PRIVATE_NETWORKS]})
 
-    async def deliver(self, receiver: Receiver, message: Message) -> None:
-        """Raises Undelivered."""
+    async def deliver_message(self, receiver: Receiver, message: AlertMessage) -> None:
+        """Raise Undelivered."""
         url = password = ""
         try:
-            url, password = self._credentials(receiver)
+            url, password = self._read_credentials(receiver)
             async with asyncio.timeout(TIMEOUT):
-                await self._send(receiver, message, url=url, password=password)
+                await self._send_by_kind(receiver, message, url=url, password=password)
         except TimeoutError:
-            raise Undelivered(f"no answer within {TIMEOUT:g} s", uncertain=True) from None
+            raise DeliveryError(f"no answer within {TIMEOUT:g} s", uncertain=True) from None
         except (CollectError, aiohttp.ClientError, OSError, ValueError) as error:
-            reason = scrub(str(no_connection(receiver.kind, error)), filter(None, (url, password)))
+            reason = mask_secrets(str(explain_connection_error(receiver.kind, error)), filter(None, (url, password)))
             unsent = (CollectError, aiohttp.ClientConnectorError, ConnectionRefusedError, ValueError)
-            raise Undelivered(reason, uncertain=not isinstance(error, unsent)) from None
+            raise DeliveryError(reason, uncertain=not isinstance(error, unsent)) from None
 
-    def _credentials(self, receiver: Receiver) -> tuple[str, str]:
-        """URL and password. A secret that is bound to hosts goes to no other host."""
-        secrets = {name: self._secrets.with_hosts(name) for name in receiver.secrets}
+    def _read_credentials(self, receiver: Receiver) -> tuple[str, str]:
+        """Return the URL and the password. A secret that is bound to hosts goes to no other host."""
+        secrets = {name: self._secrets.get_with_hosts(name) for name in receiver.secrets}
         url = receiver.url if isinstance(receiver.url, str) else secrets[receiver.url["secret"]][0]
         for name, (_, allowed) in secrets.items():
             if allowed is not None and (refusal := option_decoding.check_recipients(name, allowed, [url])):
-                raise Undelivered(refusal)
+                raise DeliveryError(refusal)
         return url, secrets[receiver.password["secret"]][0] if isinstance(receiver.password, dict) else ""
 
-    async def _send(self, receiver: Receiver, message: Message, *, url: str, password: str) -> None:
+    async def _send_by_kind(self, receiver: Receiver, message: AlertMessage, *, url: str, password: str) -> None:
         if receiver.kind == "apprise":
-            await _apprise(url, message)
+            await _send_with_apprise(url, message)
             return
-        address, headers = receiver.address(url), _headers(receiver.user, password)
+        address, headers = receiver.parse_url(url), _build_headers(receiver.user, password)
         if receiver.kind == "email":
             await self._rules.check_host(address.host or "", address.port or 25)
-            await asyncio.to_thread(self._mail, receiver, message, url=address, password=password)
+            await asyncio.to_thread(self._send_email, receiver, message, url=address, password=password)
         elif receiver.kind == "alertmanager":
-            whole = address if address.path.endswith("api/v2/alerts") else address / "api/v2/alerts"
-            await self._request(whole, headers, message.alertmanager(datetime.now(UTC)))
+            endpoint = address if address.path.endswith("api/v2/alerts") else address / "api/v2/alerts"
+            await self._send_http(endpoint, headers, message.to_alertmanager(datetime.now(UTC)))
         else:
-            await self._request(address, headers, message.webhook() if receiver.kind == "webhook" else None)
+            await self._send_http(address, headers, message.to_webhook() if receiver.kind == "webhook" else None)
 
-    async def _request(self, url: URL, headers: dict[str, str], body: object) -> None:
+    async def _send_http(self, url: URL, headers: dict[str, str], body: object) -> None:
         method, data = ("GET", None) if body is None else ("POST", msgspec.json.encode(body))
         async with (
             open_session(self._rules, 1) as http,
             http.request(method, url, data=data, headers=headers, allow_redirects=False) as answer,
         ):
             if answer.status >= 300:
-                raise Undelivered(f"{url.host} answered with the status {answer.status}; check url and password")
+                raise DeliveryError(f"{url.host} answered with the status {answer.status}; check url and password")
 
-    def _mail(self, receiver: Receiver, message: Message, *, url: URL, password: str) -> None:
+    def _send_email(self, receiver: Receiver, message: AlertMessage, *, url: URL, password: str) -> None:
         """With a password, the server must offer TLS."""
         import smtplib
         from email.message import EmailMessage
@@ -125,25 +125,27 @@ class Courier:
             server.send_message(mail)
 
 
-def _headers(user: str | None, password: str) -> dict[str, str]:
-    proof = f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}" if user else f"Bearer {password}"
-    return {"Content-Type": "application/json"} | ({"Authorization": proof} if password else {})
+def _build_headers(user: str | None, password: str) -> dict[str, str]:
+    authorization = (
+        f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}" if user else f"Bearer {password}"
+    )
+    return {"Content-Type": "application/json"} | ({"Authorization": authorization} if password else {})
 
 
-async def _apprise(url: str, message: Message) -> None:
+async def _send_with_apprise(url: str, message: AlertMessage) -> None:
     if importlib.util.find_spec("apprise") is None:
-        raise Undelivered("Apprise is not installed; run `pip install 'collect-node[notify]'` on every node")
+        raise DeliveryError("Apprise is not installed; run `pip install 'collect-node[notify]'` on every node")
     kind = "success" if message.alert.state == "resolved" else "failure"
-    order = msgspec.json.encode([url, {"title": message.subject, "body": message.text, "notify_type": kind}])
-    pipe, nothing = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
+    payload = msgspec.json.encode([url, {"title": message.subject, "body": message.text, "notify_type": kind}])
+    pipe, devnull = asyncio.subprocess.PIPE, asyncio.subprocess.DEVNULL
     # -P: tasks write into the current folder, so no module may come from there.
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-P", "-c", APPRISE, stdin=pipe, stdout=nothing, stderr=nothing
+        sys.executable, "-P", "-c", APPRISE_SCRIPT, stdin=pipe, stdout=devnull, stderr=devnull
     )
     try:
-        await process.communicate(order)
+        await process.communicate(payload)
     finally:
         if process.returncode is None:
             process.kill()
     if process.returncode:
-        raise Undelivered("Apprise could not send it; `apprise -vv -b test URL` tells why")
+        raise DeliveryError("Apprise could not send it; `apprise -vv -b test URL` tells why")

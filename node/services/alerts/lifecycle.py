@@ -13,87 +13,91 @@ from msgspec.structs import asdict, replace
 
 from collect_node.schema.alerts import Alert, AlertDelivery, AlertGroup, AlertStatus
 from node.services.alerts.settings import Receiver
-from node.services.alerts.symptoms import id_of, merged
+from node.services.alerts.symptoms import derive_id, merge_groups
 
-CAUSES = 10
+MAX_CAUSES = 10
 """Maximum alerts per tenant and rule. Further causes share one alert."""
-OTHERS = "other causes"
-REFRESH = 300.0
+OTHER_CAUSES = "other causes"
+REFRESH_INTERVAL = 300.0
 """Seconds after which the examples of an alert are refreshed, and it is resent to an Alertmanager."""
-LONGEST_DELAY = 300.0
-FALL_BACK_AFTER = 3
+MAX_RETRY_DELAY = 300.0
+FAILURES_BEFORE_FALLBACK = 3
 """Failed attempts."""
 
 
-def limited(groups: Iterable[AlertGroup], known: Collection[str]) -> dict[str, AlertGroup]:
-    """Limit the groups to `CAUSES` causes per tenant and rule. Groups in `known` keep their place."""
-    places: Counter[tuple[str | None, str]] = Counter()
-    found = []
+def limit_causes(groups: Iterable[AlertGroup], known: Collection[str]) -> dict[str, AlertGroup]:
+    """Limit the groups to `MAX_CAUSES` causes per tenant and rule. Groups in `known` keep their place."""
+    cause_counts: Counter[tuple[str | None, str]] = Counter()
+    result = []
     for group in sorted(groups, key=lambda group: (group.id not in known, -group.count, group.id)):
-        places[group.tenant, group.rule] += 1
-        fits = places[group.tenant, group.rule] <= CAUSES
-        found.append(group if fits else replace(group, id=id_of(group.tenant, group.rule, OTHERS), cause=OTHERS))
-    return merged(found)
+        cause_counts[group.tenant, group.rule] += 1
+        fits = cause_counts[group.tenant, group.rule] <= MAX_CAUSES
+        result.append(
+            group if fits else replace(group, id=derive_id(group.tenant, group.rule, OTHER_CAUSES), cause=OTHER_CAUSES)
+        )
+    return merge_groups(result)
 
 
-def shrinks(alert: Alert, group: AlertGroup | None) -> bool:
-    """Whether nodes report fewer tasks than a firing alert has. A new silence counts at once."""
+def is_shrinking(alert: Alert, group: AlertGroup | None) -> bool:
+    """Check whether nodes report fewer tasks than a firing alert has. A new silence counts at once."""
     return alert.state == "firing" and (group is None or (group.count < alert.count and group.muted <= alert.muted))
 
 
-def present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
-    """The alert while its cause persists."""
+def update_present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
+    """Return the next state of an alert whose cause persists."""
     since = now if alert is None or alert.state == "resolved" else alert.since
     fires = (alert and alert.state == "firing") or (now - since).total_seconds() >= wait
     after = Alert(**asdict(group), state="firing" if fires else "pending", since=since, updated_at=now)
-    if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH:
+    if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH_INTERVAL:
         return after
     # Most examples contain a time that changes in every round. A number of dead letters must be up to date.
     examples = alert.examples if group.rule == "dead_letters" else group.examples
     return alert if replace(alert, updated_at=now, examples=examples) == after else after
 
 
-def absent(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:
-    """The alert while no node sees its cause. `settled`: the cause has been gone long enough."""
+def update_absent(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:
+    """Return the next state of an alert whose cause no node sees. `settled`: it has been gone long enough."""
     if alert.state == "pending":
         return None
-    over = settled if alert.ends_at is None else now >= alert.ends_at
-    return resolved(alert, now) if alert.state == "firing" and over else alert
+    has_ended = settled if alert.ends_at is None else now >= alert.ends_at
+    return mark_resolved(alert, now) if alert.state == "firing" and has_ended else alert
 
 
-def resolved(alert: Alert, now: datetime) -> Alert:
+def mark_resolved(alert: Alert, now: datetime) -> Alert:
     return replace(alert, state="resolved", updated_at=now, ends_at=now)
 
 
-def wants(name: str, receiver: Receiver, alert: AlertStatus) -> bool:
+def should_receive(name: str, receiver: Receiver, alert: AlertStatus) -> bool:
     if receiver.kind == "heartbeat" or receiver.tenant not in (None, alert.tenant):
         return False
     if receiver.fallback_for is not None and name not in alert.deliveries:
         first = alert.deliveries.get(receiver.fallback_for)
-        if first is None or first.failures < FALL_BACK_AFTER:
+        if first is None or first.failures < FAILURES_BEFORE_FALLBACK:
             return False
     return receiver.severity in ("warning", alert.severity)
 
 
-def due(alert: AlertStatus, last: AlertDelivery | None, *, now: datetime, interval: float, repeat: float) -> bool:
-    """Whether a receiver needs a message now. `repeat`: 0 for never."""
+def is_message_due(
+    alert: AlertStatus, last: AlertDelivery | None, *, now: datetime, interval: float, repeat: float
+) -> bool:
+    """Check whether a receiver needs a message now. `repeat`: 0 for never."""
     if alert.silenced or alert.state == "pending":
         return False
     if last is None:
         return alert.state == "firing"
     age = (now - last.at).total_seconds()
     if last.outcome == "failed":
-        return age >= min(LONGEST_DELAY, 2.0 ** min(last.failures, 10))
+        return age >= min(MAX_RETRY_DELAY, 2.0 ** min(last.failures, 10))
     if last.outcome == "sending" or last.state != alert.state:
         return True
     grown = alert.count - alert.muted > last.count and age >= interval
     return alert.state == "firing" and (grown or 0 < repeat <= age)
 
 
-def attempt(alert: Alert, last: AlertDelivery | None, now: datetime) -> AlertDelivery:
-    """The delivery that begins now."""
-    made = AlertDelivery(since=alert.since, state=alert.state, count=alert.count - alert.muted, at=now)
+def begin_delivery(alert: Alert, last: AlertDelivery | None, now: datetime) -> AlertDelivery:
+    """Build the record of a delivery that begins now."""
+    delivery = AlertDelivery(since=alert.since, state=alert.state, count=alert.count - alert.muted, at=now)
     if last is None or last.outcome == "sent":
-        return made
+        return delivery
     uncertain = last.state == alert.state and (last.uncertain or last.outcome == "sending")
-    return replace(made, failures=last.failures, uncertain=uncertain, error=last.error)
+    return replace(delivery, failures=last.failures, uncertain=uncertain, error=last.error)

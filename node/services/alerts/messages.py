@@ -5,16 +5,16 @@ from typing import Any, NamedTuple
 
 from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
-from node.core.task_view import instant
-from node.services.alerts.lifecycle import OTHERS, REFRESH
-from node.services.alerts.symptoms import id_of
+from node.core.task_view import format_timestamp
+from node.services.alerts.lifecycle import OTHER_CAUSES, REFRESH_INTERVAL
+from node.services.alerts.symptoms import derive_id
 
 NO_END = "0001-01-01T00:00:00Z"
-REPEAT = "may be a repeat"
+REPEAT_NOTE = "may be a repeat"
 
 
-def summary(alert: AlertGroup) -> str:
-    """One line, such as "17 tasks: records below normal"."""
+def summarize_alert(alert: AlertGroup) -> str:
+    """Summarize an alert in one line, such as "17 tasks: records below normal"."""
     if not alert.examples:
         return alert.cause
     first, count = alert.examples[0], alert.count - alert.muted or alert.count
@@ -22,7 +22,7 @@ def summary(alert: AlertGroup) -> str:
         return first.text.partition("; ")[0]
     noun = "tasks" if first.task else "nodes"
     who = first.name if count == 1 else f"{count:,} {noun}"
-    alike = alert.cause != OTHERS and len({example.text for example in alert.examples}) == 1
+    alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
     what = (
         first.text.partition("; ")[0]
         if alike and alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
@@ -38,15 +38,15 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
     remedy = "" if several else alert.examples[0].text.partition("; ")[2]
     return Concern(
         id=f"alert {alert.id}",
-        what=tenant + ("" if several else "task ") + summary(alert),
+        what=tenant + ("" if several else "task ") + summarize_alert(alert),
         remedy=remedy or f"see `collect alert show {alert.id}`",
-        since=instant(int(alert.since.timestamp() * 1000)),
+        since=format_timestamp(int(alert.since.timestamp() * 1000)),
         failing=alert.severity == "critical",
         tenant=alert.tenant,
     )
 
 
-class Message(NamedTuple):
+class AlertMessage(NamedTuple):
     """`page`: the address of the web page. `repeat`: the receiver may have got this message already."""
 
     alert: Alert
@@ -65,9 +65,9 @@ class Message(NamedTuple):
         since = f"Since {self.alert.since:%Y-%m-%d %H:%M:%S} UTC. Alert {self.alert.id}."
         return "\n\n".join(filter(None, (self._summary, self._examples, since, self._link)))
 
-    def webhook(self) -> dict[str, Any]:
+    def to_webhook(self) -> dict[str, Any]:
         """Alertmanager's webhook payload, version 4. The group appears as one alert, however many tasks it has."""
-        alert, one = self.alert, self._alert(NO_END)
+        alert, entry = self.alert, self._build_alert(NO_END)
         return {
             "version": "4",
             "groupKey": f'{{}}:{{id="{alert.id}"}}',
@@ -75,17 +75,17 @@ class Message(NamedTuple):
             "status": alert.state,
             "receiver": self.receiver,
             "groupLabels": {"alertname": alert.rule, "id": alert.id},
-            "commonLabels": one["labels"],
-            "commonAnnotations": one["annotations"],
+            "commonLabels": entry["labels"],
+            "commonAnnotations": entry["annotations"],
             "externalURL": self.page,
-            "alerts": [{**one, "status": alert.state, "fingerprint": id_of(self.mesh, alert.id).zfill(16)}],
+            "alerts": [{**entry, "status": alert.state, "fingerprint": derive_id(self.mesh, alert.id).zfill(16)}],
         }
 
-    def alertmanager(self, now: datetime) -> list[dict[str, Any]]:
+    def to_alertmanager(self, now: datetime) -> list[dict[str, Any]]:
         """For POST /api/v2/alerts. Alertmanager expires an alert unless it is sent again."""
-        return [self._alert(now + timedelta(seconds=4 * REFRESH))]
+        return [self._build_alert(now + timedelta(seconds=4 * REFRESH_INTERVAL))]
 
-    def _alert(self, open_end: datetime | str) -> dict[str, Any]:
+    def _build_alert(self, open_end: datetime | str) -> dict[str, Any]:
         alert = self.alert
         labels = {"alertname": alert.rule, "id": alert.id, "severity": alert.severity, "mesh": self.mesh}
         notes = {
@@ -95,7 +95,7 @@ class Message(NamedTuple):
         }
         return {
             "labels": labels | ({"tenant": alert.tenant} if alert.tenant else {}),
-            "annotations": notes | ({"repeat": REPEAT} if self.repeat else {}),
+            "annotations": notes | ({"repeat": REPEAT_NOTE} if self.repeat else {}),
             "startsAt": alert.since,
             "endsAt": alert.ends_at if alert.state == "resolved" else open_end,
             "generatorURL": self._link,
@@ -103,7 +103,7 @@ class Message(NamedTuple):
 
     @property
     def _summary(self) -> str:
-        return summary(self.alert) + (f" ({REPEAT})" if self.repeat else "")
+        return summarize_alert(self.alert) + (f" ({REPEAT_NOTE})" if self.repeat else "")
 
     @property
     def _examples(self) -> str:

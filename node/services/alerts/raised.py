@@ -4,19 +4,19 @@ from collections.abc import Iterator
 
 from collect_node.schema.alerts import AlertExample
 from node.calls import handles
-from node.clock import boottime
-from node.error_summary import common_part
+from node.clock import read_boottime
+from node.error_summary import normalize_error
 from node.execution.plugin_calls import RaiseAlert
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
-from node.service import Host
+from node.service import ServiceHost
 from node.services.alerts.settings import WAIT
-from node.services.alerts.symptoms import LONGEST, Symptom
-from sharding.ids import parse
+from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
+from sharding.ids import parse_task_id
 
-LASTS = 3600.0
+ALERT_TTL = 3600.0
 """Seconds for which an alert fires after the last call."""
-MOST = 1000
+MAX_SYMPTOMS = 1000
 """Maximum symptoms per tenant on one node. The oldest is dropped first."""
 
 
@@ -24,34 +24,39 @@ class KeepAlert(RaiseAlert, name="alert-keep"):
     """The node of a plugin -> the steward of its task: keep the alert that the plugin has raised."""
 
 
-class RaisedAlerts:
-    def __init__(self, host: Host) -> None:
+class PluginAlerts:
+    def __init__(self, host: ServiceHost) -> None:
         self._host = host
-        self._kept: dict[str, dict[tuple[str, str], tuple[float, Symptom]]] = {}
+        self._by_tenant: dict[str, dict[tuple[str, str], tuple[float, Symptom]]] = {}
         """Tenant -> (task, cause) -> when it was raised, and the symptom."""
 
     @handles
     async def _forward_alert(self, call: RaiseAlert) -> None:
         """Pass a plugin's alert to the steward, or else keep it here. A trial is not a task, so it raises no alert."""
-        if (task := parse(call.task)) is None:
+        if (task := parse_task_id(call.task)) is None:
             return
-        alert = KeepAlert(call.tenant, call.task, call.name, call.text[:LONGEST], call.critical)
-        steward = self._host.core.steward_of(task.slot) or self._host.core.me
+        alert = KeepAlert(call.tenant, call.task, call.name, call.text[:MAX_TEXT_LENGTH], call.critical)
+        steward = self._host.core.find_steward(task.slot) or self._host.core.me
         try:
-            await self._host.rpc.call(steward, alert, timeout=1.0)
+            await self._host.rpc.call_node(steward, alert, timeout=1.0)
         except (NoAnswer, Refused):
             await self._keep_alert(alert)
 
     @handles
     async def _keep_alert(self, call: KeepAlert) -> None:
-        kept, task, cause = self._kept.setdefault(call.tenant, {}), call.task, common_part(call.text)
+        entries, task, cause = self._by_tenant.setdefault(call.tenant, {}), call.task, normalize_error(call.text)
         example = AlertExample(call.name or task, call.text, task)
         symptom = Symptom(call.tenant, "plugin", cause, example, "critical" if call.critical else "warning")
-        kept.pop((task, cause), None)
-        kept[task, cause] = boottime(), symptom
-        if len(kept) > MOST:
-            del kept[next(iter(kept))]
+        entries.pop((task, cause), None)
+        entries[task, cause] = read_boottime(), symptom
+        if len(entries) > MAX_SYMPTOMS:
+            del entries[next(iter(entries))]
 
-    def symptoms(self) -> Iterator[Symptom]:
-        oldest = boottime() - LASTS - self._host.settings.get(WAIT)
-        return (symptom for kept in self._kept.values() for at, symptom in kept.values() if at > oldest)
+    def list_symptoms(self) -> Iterator[Symptom]:
+        oldest = read_boottime() - ALERT_TTL - self._host.settings.get(WAIT)
+        return (
+            symptom
+            for entries in self._by_tenant.values()
+            for raised_at, symptom in entries.values()
+            if raised_at > oldest
+        )

@@ -15,10 +15,10 @@ from collect_node.schema.alerts import (
 from node.api.context import Caller, record_change
 from node.api.request import IdempotencyKey, TenantFilter
 from node.api.route import delete, get, post
-from node.problems import refuse
-from node.services.alerts.lifecycle import resolved
+from node.problems import build_refusal
+from node.services.alerts.lifecycle import mark_resolved
 from node.services.alerts.store import Acknowledgement, AlertStore
-from node.services.alerts.symptoms import id_of
+from node.services.alerts.symptoms import derive_id
 
 MANUAL = "manual"
 MAX_PER_TENANT = 200
@@ -34,7 +34,9 @@ class AlertRoutes:
     @get("/v1/alerts", role="viewer", scope="tenant")
     async def list_alerts(self, caller: Caller, tenant: TenantFilter) -> list[AlertStatus]:
         """List the alerts, one for each cause. Firing alerts come first. A resolved alert is listed for a day."""
-        return [_redact_status(alert, caller) for alert in self._store.statuses() if tenant in (None, alert.tenant)]
+        return [
+            _redact_status(alert, caller) for alert in self._store.list_statuses() if tenant in (None, alert.tenant)
+        ]
 
     @post("/v1/alerts", role="operator", scope="tenant", status=201, problems=(409, 503))
     async def send_alert(self, body: NewAlert, caller: Caller) -> AlertStatus:
@@ -43,12 +45,12 @@ class AlertRoutes:
         If an alert with the same text is already firing, only its end and severity change.
         """
         tenant, now = caller.tenant or body.tenant, datetime.now(UTC)
-        name, alerts = id_of(tenant, MANUAL, body.text), self._store.alerts.all()
+        name, alerts = derive_id(tenant, MANUAL, body.text), self._store.alerts.get_all()
         known = alerts.get(name)
         count = sum((alert.tenant, alert.rule) == (tenant, MANUAL) for alert in alerts.values())
         if not known and count >= MAX_PER_TENANT:
             detail = f"there are {MAX_PER_TENANT} manual alerts; each is forgotten a day after it expires"
-            raise refuse(409, "too-many", detail)
+            raise build_refusal(409, "too-many", detail)
         alert = Alert(
             id=name,
             tenant=tenant,
@@ -61,7 +63,7 @@ class AlertRoutes:
             ends_at=now + timedelta(seconds=body.expires),
         )
         await self._store.alerts.put({name: alert}, longer=body.expires)
-        return _redact_status(self._store.status(alert), caller)
+        return _redact_status(self._store.build_status(alert), caller)
 
     @post("/v1/alerts/{alert}/acknowledge", role="operator", scope="tenant", problems=(404, 503))
     async def acknowledge_alert(self, alert: str, caller: Caller) -> AlertStatus:
@@ -71,7 +73,7 @@ class AlertRoutes:
         """
         current = self._find_alert(alert, caller)
         await self._store.acknowledgements.put({current.id: Acknowledgement(current.since, caller.name)})
-        return _redact_status(self._store.status(current), caller)
+        return _redact_status(self._store.build_status(current), caller)
 
     @post("/v1/alerts/{alert}/resolve", role="operator", scope="tenant", problems=(404, 409, 503))
     async def resolve_alert(self, alert: str, caller: Caller) -> AlertStatus:
@@ -79,15 +81,15 @@ class AlertRoutes:
         current = self._find_alert(alert, caller)
         if current.rule != MANUAL:
             remedy = f"`collect alert ack {current.id}` stops its repeats"
-            raise refuse(409, "not-manual", f"this alert is resolved when its cause is gone; {remedy}")
-        ended = resolved(current, datetime.now(UTC))
+            raise build_refusal(409, "not-manual", f"this alert is resolved when its cause is gone; {remedy}")
+        ended = mark_resolved(current, datetime.now(UTC))
         await self._store.alerts.put({ended.id: ended})
-        return _redact_status(self._store.status(ended), caller)
+        return _redact_status(self._store.build_status(ended), caller)
 
     @get("/v1/silences", role="viewer", scope="tenant")
     async def list_silences(self, tenant: TenantFilter) -> list[Silence]:
         """List the silences that are in force."""
-        return [silence for silence in self._store.silences_in_force() if tenant in (None, silence.tenant)]
+        return [silence for silence in self._store.list_active_silences() if tenant in (None, silence.tenant)]
 
     @post(
         "/v1/silences",
@@ -102,12 +104,12 @@ class AlertRoutes:
     ) -> Silence:
         """Hold back messages for a while. Without `alert`, `rule`, `tenant` and `tasks`, this applies to all alerts."""
         tenant = caller.tenant or body.tenant
-        if sum(silence.tenant == tenant for silence in self._store.silences.all().values()) >= MAX_PER_TENANT:
-            raise refuse(409, "too-many", f"there are {MAX_PER_TENANT} silences; wait until one expires")
-        if body.rule not in (None, *(rules := self._store.rules())):
-            raise refuse(404, "not-found", f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
+        if sum(silence.tenant == tenant for silence in self._store.silences.get_all().values()) >= MAX_PER_TENANT:
+            raise build_refusal(409, "too-many", f"there are {MAX_PER_TENANT} silences; wait until one expires")
+        if body.rule not in (None, *(rules := self._store.list_rules())):
+            raise build_refusal(404, "not-found", f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
         silence = Silence(
-            id=id_of(tenant, key),
+            id=derive_id(tenant, key),
             ends_at=datetime.now(UTC) + timedelta(seconds=body.expires),
             by=caller.name,
             alert=body.alert and self._find_alert(body.alert, caller).id,
@@ -125,7 +127,9 @@ class AlertRoutes:
         """End a silence now."""
         current = self._store.silences.get(silence)
         if current is None or caller.tenant not in (None, current.tenant):
-            raise refuse(404, "not-found", f"there is no silence {silence!r}; `collect alert silences` lists them")
+            raise build_refusal(
+                404, "not-found", f"there is no silence {silence!r}; `collect alert silences` lists them"
+            )
         ended = msgspec.structs.replace(current, ends_at=datetime.now(UTC))
         await self._store.silences.put({silence: ended})
         return ended
@@ -133,7 +137,7 @@ class AlertRoutes:
     def _find_alert(self, name: str, caller: Caller) -> Alert:
         alert = self._store.alerts.get(name)
         if alert is None or caller.tenant not in (None, alert.tenant):
-            raise refuse(404, "not-found", f"there is no alert {name!r}; `collect alert list` shows their ids")
+            raise build_refusal(404, "not-found", f"there is no alert {name!r}; `collect alert list` shows their ids")
         return alert
 
 

@@ -10,44 +10,44 @@ from structlog import get_logger
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
 from node.calls import ListLaggingTasks, find_handlers, handles
-from node.service import Host, Metric, Service
-from node.services.alerts.lifecycle import limited
+from node.service import Metric, Service, ServiceHost
+from node.services.alerts.lifecycle import limit_causes
 from node.services.alerts.messages import to_concern
 from node.services.alerts.routes import AlertRoutes
-from node.services.alerts.scan import Scan
+from node.services.alerts.scan import SymptomScanner
 from node.services.alerts.settings import SETTINGS, WAIT
 from node.services.alerts.steward import AlertSteward, ListAlertGroups
 from node.services.alerts.store import AlertLog, AlertStore
 
 log = get_logger(__name__)
 
-SHORTEST, LONGEST = 0.25, 5.0
+MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL = 0.25, 5.0
 """Seconds between two rounds. Within these bounds, six rounds fit into `alerts.wait`."""
 
 
-class Alerts(Service):
-    commons = (AlertLog,)
+class AlertService(Service):
+    shared_records = (AlertLog,)
     settings = SETTINGS
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._store, self._scan = AlertStore(host), Scan(host)
+        self._store, self._scan = AlertStore(host), SymptomScanner(host)
         self._steward = AlertSteward(host, self._store)
         self.route_owners = (AlertRoutes(self._store), self._steward)
         self.calls = find_handlers(self, self._steward, self._scan.raised, self._scan.stalls)
 
-    def warnings(self) -> Iterable[str]:
-        return self._steward.warnings()
+    def list_warnings(self) -> Iterable[str]:
+        return self._steward.list_warnings()
 
-    def concerns(self, tenant: str | None) -> Iterable[Concern]:
+    def list_concerns(self, tenant: str | None) -> Iterable[Concern]:
         """List the open alerts about tasks. A silence only holds back messages, so silenced alerts count too."""
-        for alert in self._store.alerts.all().values():
+        for alert in self._store.alerts.get_all().values():
             about_tasks = any(example.task for example in alert.examples)
             if about_tasks and alert.state != "resolved" and tenant in (None, alert.tenant):
                 yield to_concern(alert, name_tenant=tenant is None)
 
-    async def metrics(self) -> Iterable[Metric]:
-        alerts = [alert for alert in self._store.alerts.all().values() if alert.state != "resolved"]
+    async def collect_metrics(self) -> Iterable[Metric]:
+        alerts = [alert for alert in self._store.alerts.get_all().values() if alert.state != "resolved"]
         counts = Counter((alert.tenant, alert.rule) for alert in alerts)
         about = "Open alerts of the whole mesh, by rule. Every node reports the same numbers."
         return [
@@ -58,33 +58,35 @@ class Alerts(Service):
     @handles
     async def _list_groups(self, _: ListAlertGroups) -> list[AlertGroup] | None:
         groups = self._scan.groups
-        return None if groups is None else list(limited(groups, self._store.open_ids()).values())
+        return None if groups is None else list(limit_causes(groups, self._store.list_open_ids()).values())
 
     @handles
     async def _list_lagging_tasks(self, call: ListLaggingTasks) -> list[TaskLag]:
-        return self._scan.behind(call.tenant)
+        return self._scan.list_lagging(call.tenant)
 
     async def run(self) -> None:
         try:
             await asyncio.gather(
-                self._repeat(lambda: self._scan.run(self._store.silences_in_force())),
-                self._repeat(self._steward.round),
+                self._repeat_step(lambda: self._scan.scan_once(self._store.list_active_silences())),
+                self._repeat_step(self._steward.run_round),
             )
         finally:
             for task in self._steward.sending.values():
                 task.cancel()
             await asyncio.gather(*self._steward.sending.values(), return_exceptions=True)
 
-    async def _repeat(self, step: Callable[[], Awaitable[float | None]]) -> None:
+    async def _repeat_step(self, step: Callable[[], Awaitable[float | None]]) -> None:
         """`step` may return the minimum pause before its next call. A new `alerts.wait` ends the pause."""
-        changed, least = asyncio.Event(), 0.0
-        self.host.settings.listen(WAIT.key, changed.set)
+        changed, min_pause = asyncio.Event(), 0.0
+        self.host.settings.add_listener(WAIT.key, changed.set)
         while True:
             changed.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(least, SHORTEST, min(LONGEST, self.host.settings.get(WAIT) / 6))):
+                async with asyncio.timeout(
+                    max(min_pause, MIN_ROUND_INTERVAL, min(MAX_ROUND_INTERVAL, self.host.settings.get(WAIT) / 6))
+                ):
                     await changed.wait()
             try:
-                least = await step() or 0.0
+                min_pause = await step() or 0.0
             except Exception:  # alerts are needed most when something else is broken
                 log.exception("a round of alerts failed")

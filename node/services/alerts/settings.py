@@ -10,13 +10,13 @@ from collect_node.schema.alerts import Severity, ShortText
 from collect_node.schema.spec import Name, Seconds
 from node.config.setting import Setting
 from node.spec import units
-from node.spec.model import Section
+from node.spec.model import RequestBody
 
 SecretName = Annotated[dict[Literal["secret"], str], msgspec.Meta(min_length=1)]
 Mailbox = Annotated[str, msgspec.Meta(pattern=r"^[!-~]+@[!-~]+$(?!\n)")]
 
 
-class Receiver(Section, kw_only=True):
+class Receiver(RequestBody, kw_only=True):
     """`password`: sent as a bearer token if there is no `user`. `severity`: the lowest severity it receives."""
 
     kind: Literal["webhook", "alertmanager", "email", "apprise", "heartbeat"] = "webhook"
@@ -40,26 +40,26 @@ class Receiver(Section, kw_only=True):
             raise ValueError('an e-mail needs addresses; add from = "a@example.org", to = ["b@example.org"]')
         if self.kind == "email" and self.password and not self.user:
             raise ValueError("a mail server needs a user for the password; add user")
-        if isinstance(self.url, str) and self.kind != "apprise" and self.address(self.url).password:
+        if isinstance(self.url, str) and self.kind != "apprise" and self.parse_url(self.url).password:
             raise ValueError('url holds a password; give user, and password = {secret = "NAME"}')
 
-    def address(self, text: str) -> URL:
-        """Raises ValueError if this kind cannot use the URL."""
+    def parse_url(self, text: str) -> URL:
+        """Raise ValueError if this kind cannot use the URL."""
         url, scheme = URL(text), "smtp" if self.kind == "email" else "http"
         if url.scheme not in (scheme, f"{scheme}s") or not url.host:
             raise ValueError(f"url must begin with {scheme}://HOST or {scheme}s://HOST if kind is {self.kind}")
         return url
 
 
-READERS: dict[str, Callable[[str | float], float]] = {
-    "lag": units.duration,
-    "duration": units.duration,
-    "bytes": units.size,
-    "disk_free": units.size,
+BOUND_PARSERS: dict[str, Callable[[str | float], float]] = {
+    "lag": units.parse_duration,
+    "duration": units.parse_duration,
+    "bytes": units.parse_size,
+    "disk_free": units.parse_size,
 }
 
 
-class Rule(Section, kw_only=True):
+class AlertRule(RequestBody, kw_only=True):
     """`tasks`: a name, or a pattern with *. `for_`: how long the condition must hold."""
 
     metric: Literal["lag", "records", "bytes", "duration", "errors", "dead_letters", "failed_share", "disk_free"]
@@ -73,17 +73,17 @@ class Rule(Section, kw_only=True):
     def check(self) -> None:
         if (self.above is None) == (self.below is None):
             raise ValueError("a rule needs one bound; give either above or below")
-        if self.metric not in READERS and isinstance(self._bound, str):
+        if self.metric not in BOUND_PARSERS and isinstance(self._bound, str):
             raise ValueError(f"{self._bound!r} is not a bound for {self.metric}; give a number without quotes")
-        self.excess(0)
+        self.compute_excess(0)
 
     @property
     def _bound(self) -> str | float:
         return self.above or self.below or 0
 
-    def excess(self, value: float) -> float:
-        """How far the value lies beyond the bound. Above zero, the rule is broken."""
-        bound = READERS.get(self.metric, float)(self._bound)
+    def compute_excess(self, value: float) -> float:
+        """Return how far the value lies beyond the bound. Above zero, the rule is broken."""
+        bound = BOUND_PARSERS.get(self.metric, float)(self._bound)
         return value - bound if self.above is not None else bound - value
 
     @property
@@ -95,8 +95,8 @@ class Rule(Section, kw_only=True):
 RECEIVERS: Setting[Receiver | None] = Setting(
     "alerts.receivers.*", Receiver, None, "Where alerts are sent.", check=Receiver.check, private=True
 )
-RULES: Setting[Rule | None] = Setting(
-    "alerts.rules.*", Rule, None, "A threshold on a metric of scheduled tasks or nodes.", check=Rule.check
+RULES: Setting[AlertRule | None] = Setting(
+    "alerts.rules.*", AlertRule, None, "A threshold on a metric of scheduled tasks or nodes.", check=AlertRule.check
 )
 WAIT = Setting("alerts.wait", Seconds, 30.0, "How long a new alert waits for more tasks with its cause.")
 INTERVAL = Setting("alerts.interval", Seconds, 300.0, "The minimum time before a message about more tasks.")

@@ -15,17 +15,17 @@ from typing import NamedTuple
 
 from collect_node.schema.alerts import AlertExample
 from node.calls import Call, handles
-from node.clock import boottime, wall_ms
+from node.clock import read_boottime, read_wall_ms
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.run import LiveRun, LiveShard
-from node.core.scheduling.task import LiveTask, WorkKey, needs_of
-from node.core.task_view import blocking_reason, waiting_reason
-from node.error_summary import common_part
-from node.service import Host
+from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
+from node.core.task_view import explain_blocked, explain_waiting
+from node.error_summary import normalize_error
+from node.service import ServiceHost
 from node.services.alerts.settings import STALLED_AFTER
-from node.services.alerts.symptoms import LONGEST, Symptom
+from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
 from node.spec.effective import decode_spec
-from node.spec.units import duration_text
+from node.spec.units import format_duration
 from sharding.ids import TaskId
 
 MAX_REPORT_AGE_MS = 30_000
@@ -33,7 +33,7 @@ MAX_REPORT_AGE_MS = 30_000
 QUEUE_STUCK = "it waits for a free place, but no other run is about to free one"
 
 
-class Progress(NamedTuple):
+class ProgressMark(NamedTuple):
     """`step`: changes whenever the run advances. `read`: the most records read so far. `at`: when either changed."""
 
     step: tuple[object, ...]
@@ -48,106 +48,108 @@ class ReadIdleTime(Call[float], name="alert-idle-time"):
 class StallDetector:
     """Call `begin_scan`, and then a `check_` method for each live task and bulk group of this node."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         self._host, self._core = host, host.core
-        self._progress: dict[WorkKey | BulkGroup, Progress] = {}
-        self._previous: dict[WorkKey | BulkGroup, Progress] = {}
+        self._progress: dict[TaskKey | BulkGroup, ProgressMark] = {}
+        self._previous: dict[TaskKey | BulkGroup, ProgressMark] = {}
         self._ended_runs = 0
         self._limit = 0.0
-        self._busy_at = self._mesh_busy_at = boottime()
+        self._busy_at = self._mesh_busy_at = read_boottime()
         """When this node, and any node, last scheduled a run that was on its way to an end."""
 
     @handles
     async def _report_idle_time(self, _: ReadIdleTime) -> float:
-        return boottime() - self._busy_at
+        return read_boottime() - self._busy_at
 
     async def begin_scan(self) -> None:
         self._previous, self._progress = self._progress, {}
         self._limit = self._host.settings.get(STALLED_AFTER)
         ended_runs = self._host.run_counters.runs.total()
         if ended_runs != self._ended_runs:
-            self._ended_runs, self._busy_at = ended_runs, boottime()
+            self._ended_runs, self._busy_at = ended_runs, read_boottime()
         self._mesh_busy_at = max(self._mesh_busy_at, self._busy_at)
-        if self._previous and boottime() - self._mesh_busy_at > self._limit / 2:
+        if self._previous and read_boottime() - self._mesh_busy_at > self._limit / 2:
             answers = await self._host.ask_live_nodes(ReadIdleTime())
             idle_times = [seconds for seconds in answers.values() if seconds is not None]
-            self._mesh_busy_at = max([self._mesh_busy_at, *(boottime() - seconds for seconds in idle_times)])
+            self._mesh_busy_at = max([self._mesh_busy_at, *(read_boottime() - seconds for seconds in idle_times)])
 
-    def check_task(self, work: LiveTask) -> Iterator[Symptom]:
-        name = work.entry.name or str(work.id)
-        if reason := blocking_reason(self._core, work):
-            yield _blocked(work.tenant, AlertExample(name, reason, str(work.id)))
-        elif not work.desired.paused and (reason := self._explain_stall(work)):
-            yield self._stalled(work.tenant, AlertExample(name, reason, str(work.id)))
+    def check_task(self, task: LiveTask) -> Iterator[Symptom]:
+        name = task.group.name or str(task.id)
+        if reason := explain_blocked(self._core, task):
+            yield _build_blocked_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
+        elif not task.desired.paused and (reason := self._explain_stall(task)):
+            yield self._build_stall_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
 
     def check_group(self, group: BulkGroup) -> Iterator[Symptom]:
         """Check all tasks of a bulk group together. A task leaves its group when it reports progress."""
-        now = boottime()
+        now = read_boottime()
         overdue = [index for index, (_, since) in group.leased.items() if now - since > self._limit]
         if overdue:
-            example = _example_from(group, overdue[0], "its node has reported nothing")
-            yield self._stalled(group.tenant, example, len(overdue))
+            example = _build_example(group, overdue[0], "its node has reported nothing")
+            yield self._build_stall_symptom(group.tenant, example, len(overdue))
         elif group.leased:
             self._busy_at = now
         if not group.pending:
             return
-        ledger, first = self._core.replicator.ledger(group.slot), group.pending[0]
+        ledger, first = self._core.replicator.ensure_ledger(group.slot), group.pending[0]
         entry = ledger.batches[group.batch]
-        needs = group.needs or needs_of(decode_spec(ledger.spec(group.batch, first)), entry.roots, entry.origin)
+        needs = group.needs or derive_requirements(
+            decode_spec(ledger.get_spec(group.batch, first)), entry.roots, entry.origin
+        )
         if reason := self._core.steward.leasing.explain_no_node(needs):
-            yield _blocked(group.tenant, _example_from(group, first, reason), len(group.pending))
-        elif reason := self._explain_queue(group.tenant, self._track(group, (len(group),), 0)):
-            yield self._stalled(group.tenant, _example_from(group, first, reason), len(group.pending))
+            yield _build_blocked_symptom(group.tenant, _build_example(group, first, reason), len(group.pending))
+        elif reason := self._explain_queue(group.tenant, self._track_progress(group, (len(group),), 0)):
+            yield self._build_stall_symptom(group.tenant, _build_example(group, first, reason), len(group.pending))
 
-    def _explain_stall(self, work: LiveTask) -> str | None:
+    def _explain_stall(self, task: LiveTask) -> str | None:
         """Say where the task is stuck, or return None if it is not."""
-        run = work.run
-        if run is None and work.scheduled and not work.due:
+        run = task.run
+        if run is None and task.scheduled and not task.due_times:
             return None
-        if (waits := waiting_reason(self._core, work)) or run is None:
-            return (waits or "its run cannot begin") if self._track(work.key, (), 0) > self._limit else None
-        leased, begun = run.leased(), [*run.shards.begun(), run.step]
+        if (waits := explain_waiting(self._core, task)) or run is None:
+            return (waits or "its run cannot begin") if self._track_progress(task.key, (), 0) > self._limit else None
+        leased, begun = run.list_leased(), [*run.shards.list_begun(), run.step]
         error = next((shard.error for shard in begun if shard.error), None)
         if leased and _follows_stream(run) and all(map(_is_caught_up, leased)):
             return None
         positions = hash(repr([shard.position for shard in begun if shard.position is not None]))
-        step = (run.name, run.phase, run.open, positions, bool(leased or error))
-        seconds = self._track(work.key, step, run.totals().read)
+        step = (run.name, run.phase, run.open_count, positions, bool(leased or error))
+        seconds = self._track_progress(task.key, step, run.sum_totals().read)
         if not (leased or error):
-            return self._explain_queue(work.tenant, seconds)
+            return self._explain_queue(task.tenant, seconds)
         between_records = max((1 / shard.rate for shard in leased if shard.rate), default=0)
         if seconds > self._limit + between_records:
             return error or _describe_activity(run)
         if not _follows_stream(run):
-            self._busy_at = boottime()
+            self._busy_at = read_boottime()
         return None
 
     def _explain_queue(self, tenant: str, waited: float) -> str | None:
-        if min(waited, boottime() - self._mesh_busy_at) <= self._limit:
+        if min(waited, read_boottime() - self._mesh_busy_at) <= self._limit:
             return None
-        return next(iter(self._host.quotas.delays(tenant)), QUEUE_STUCK)
+        return next(iter(self._host.quotas.explain_delays(tenant)), QUEUE_STUCK)
 
-    def _track(self, key: WorkKey | BulkGroup, step: tuple[object, ...], read: int) -> float:
+    def _track_progress(self, key: TaskKey | BulkGroup, step: tuple[object, ...], read: int) -> float:
         """Record how far the work has come. Returns the seconds since it last advanced."""
         progress = self._previous.get(key)
         if progress is None or step != progress.step or read > progress.read:
-            progress = Progress(step, read, boottime())
+            progress = ProgressMark(step, read, read_boottime())
         self._progress[key] = progress
-        return boottime() - progress.at
+        return read_boottime() - progress.at
 
-    def _stalled(self, tenant: str, example: AlertExample, tasks: int = 1) -> Symptom:
-        text = f"no progress for more than {duration_text(self._limit)}: {example.text}"
-        cause = f"no progress: {common_part(example.text)}"
-        example = AlertExample(example.name, text[:LONGEST], example.task)
-        return Symptom(tenant, "stalled", cause[:LONGEST], example, tasks=tasks)
+    def _build_stall_symptom(self, tenant: str, example: AlertExample, tasks: int = 1) -> Symptom:
+        text = f"no progress for more than {format_duration(self._limit)}: {example.text}"
+        cause = f"no progress: {normalize_error(example.text)}"
+        example = AlertExample(example.name, text[:MAX_TEXT_LENGTH], example.task)
+        return Symptom(tenant, "stalled", cause[:MAX_TEXT_LENGTH], example, tasks=tasks)
 
 
-def _blocked(tenant: str, example: AlertExample, tasks: int = 1) -> Symptom:
-    example = AlertExample(example.name, example.text[:LONGEST], example.task)
+def _build_blocked_symptom(tenant: str, example: AlertExample, tasks: int = 1) -> Symptom:
+    example = AlertExample(example.name, example.text[:MAX_TEXT_LENGTH], example.task)
     return Symptom(tenant, "blocked", example.text, example, "critical", tasks=tasks)
 
 
-def _example_from(group: BulkGroup, index: int, text: str) -> AlertExample:
+def _build_example(group: BulkGroup, index: int, text: str) -> AlertExample:
     task = str(TaskId(group.slot, group.batch, index))
     return AlertExample(task, text, task)
 
@@ -161,7 +163,7 @@ def _is_caught_up(shard: LiveShard) -> bool:
     """Check whether the job waits for its source, and has committed all that it has read."""
     totals = shard.totals
     committed = shard.reached in (None, shard.position) or totals.read <= totals.written + totals.skipped + totals.dead
-    return shard.state == "running" and committed and wall_ms() - shard.at_ms < MAX_REPORT_AGE_MS
+    return shard.state == "running" and committed and read_wall_ms() - shard.at_ms < MAX_REPORT_AGE_MS
 
 
 def _describe_activity(run: LiveRun) -> str:

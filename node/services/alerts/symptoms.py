@@ -9,17 +9,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
-from node.core.forecast.past_runs import MISSED
+from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
-from node.error_summary import common_part, describe_dead_letters
-from node.services.alerts.settings import Rule
-from node.spec.units import duration_text
+from node.error_summary import describe_dead_letters, normalize_error
+from node.services.alerts.settings import AlertRule
+from node.spec.units import format_duration
 from state import merge
 
-EXAMPLES = 10
-LONGEST = 400
+MAX_EXAMPLES = 10
+MAX_TEXT_LENGTH = 400
 """Maximum characters in a cause or an example."""
-SHARE_OF = 20
+FAILED_SHARE_RUNS = 20
 """The number of recent runs that `failed_share` covers."""
 
 
@@ -36,102 +36,106 @@ class Symptom(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def id_of(*parts: str | None) -> str:
+def derive_id(*parts: str | None) -> str:
     return hashlib.blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
-def symptoms_of(work: LiveTask, rules: Mapping[str, Rule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
+def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
     """`linger`: seconds for which an unusual run counts although later runs were normal."""
-    name = work.entry.name or str(work.id)
+    name = task.group.name or str(task.id)
 
-    def symptom(rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning") -> Symptom:
-        example = AlertExample(name, text[:LONGEST], str(work.id))
-        return Symptom(work.tenant, rule, cause[:LONGEST], example, severity, weight)
+    def build_symptom(rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning") -> Symptom:
+        example = AlertExample(name, text[:MAX_TEXT_LENGTH], str(task.id))
+        return Symptom(task.tenant, rule, cause[:MAX_TEXT_LENGTH], example, severity, weight)
 
-    if (reason := work.desired.quarantine) and (work.scheduled or work.next_request()):
-        remedy = f"remove the cause, then run `collect resume {work.id}`"
+    if (reason := task.desired.quarantine) and (task.scheduled or task.find_next_request()):
+        remedy = f"remove the cause, then run `collect resume {task.id}`"
         cause = "quarantined after repeated hangs or crashes of its worker"
-        yield symptom("quarantined", cause, f"{reason}; {remedy}", severity="critical")
-    if work.desired.deleted or work.desired.paused or (work.effective.spec.schedule and not work.scheduled):
+        yield build_symptom("quarantined", cause, f"{reason}; {remedy}", severity="critical")
+    if task.desired.deleted or task.desired.paused or (task.effective.spec.schedule and not task.scheduled):
         return
-    runs = list(work.past.recent.values())
+    runs = list(task.past.recent.values())
     if runs and (last := runs[-1].fact).state == "failed":
-        yield symptom("failed", common_part(last.error), last.error, severity="critical")
+        yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical")
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {anomaly.cause: anomaly.text for run in fresh for anomaly in run.anomalies}
-    if late := work.late(now_ms):
-        unusual.pop(MISSED, None)
-        cause = MISSED if work.effective.spec.expect.deadline else "later than usual"
-        yield symptom("late", cause, f"should have ended {duration_text(late)} ago", late)
+    if late := task.measure_lateness(now_ms):
+        unusual.pop(DEADLINE_MISSED, None)
+        cause = DEADLINE_MISSED if task.effective.spec.expect.deadline else "later than usual"
+        yield build_symptom("late", cause, f"should have ended {format_duration(late)} ago", late)
     for cause, text in unusual.items():
-        yield symptom("late" if cause == MISSED else "anomaly", cause, text)
+        yield build_symptom("late" if cause == DEADLINE_MISSED else "anomaly", cause, text)
     for title, rule in rules.items():
-        applies = work.scheduled and rule.tenant in (None, work.tenant) and fnmatchcase(name, rule.tasks)
-        value = _figure(work, rule.metric, now_ms) if applies else None
-        if value is not None and (excess := rule.excess(value)) > 0:
-            text = duration_text(value) if rule.metric in ("lag", "duration") else f"{round(value, 2):,}"
-            yield symptom(title, rule.condition, f"{rule.metric} is {text}", excess, rule.severity)
+        applies = task.scheduled and rule.tenant in (None, task.tenant) and fnmatchcase(name, rule.tasks)
+        value = _measure_metric(task, rule.metric, now_ms) if applies else None
+        if value is not None and (excess := rule.compute_excess(value)) > 0:
+            text = format_duration(value) if rule.metric in ("lag", "duration") else f"{round(value, 2):,}"
+            yield build_symptom(title, rule.condition, f"{rule.metric} is {text}", excess, rule.severity)
 
 
-def find_dead_letters(work: LiveTask) -> Iterator[Symptom]:
+def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
     """Report the dead letters of all runs, even if the task is paused or has ended: the sink still lacks the records.
 
     The reasons are left out. They may quote records, and alerts are sent to other systems.
     """
-    if not work.desired.deleted and (count := len(merge.listed_letter_ids(work.facts))):
-        name, task = work.entry.name, str(work.id)
-        text = describe_dead_letters(count, name if name and work.tenant == "default" else task)
-        example = AlertExample(name or task, text[:LONGEST], task)
-        yield Symptom(work.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count)
+    if not live_task.desired.deleted and (count := len(merge.collect_letter_ids(live_task.facts))):
+        name, task = live_task.group.name, str(live_task.id)
+        text = describe_dead_letters(count, name if name and live_task.tenant == "default" else task)
+        example = AlertExample(name or task, text[:MAX_TEXT_LENGTH], task)
+        yield Symptom(live_task.tenant, "dead_letters", "records were set aside as dead letters", example, weight=count)
 
 
-def _figure(work: LiveTask, metric: str, now_ms: int) -> float | None:
+def _measure_metric(task: LiveTask, metric: str, now_ms: int) -> float | None:
     if metric == "lag":
-        return work.lag(now_ms)
+        return task.measure_lag(now_ms)
     if metric == "failed_share":
-        states = [run.fact.state for run in work.past.recent.values()][-SHARE_OF:]
+        states = [run.fact.state for run in task.past.recent.values()][-FAILED_SHARE_RUNS:]
         return states.count("failed") / len(states) if states else None
-    return work.past.figures.get(metric)
+    return task.past.metrics.get(metric)
 
 
-def covers(silence: Silence, group: AlertGroup) -> bool:
-    """Whether the silence is about this group, or about some of its tasks."""
+def silence_matches(silence: Silence, group: AlertGroup) -> bool:
+    """Check whether the silence applies to this group, or to some of its tasks."""
     pairs = ((silence.alert, group.id), (silence.rule, group.rule), (silence.tenant, group.tenant))
     return all(wanted in (None, value) for wanted, value in pairs)
 
 
-def grouped(symptoms: Iterable[Symptom], silences: Sequence[Silence]) -> list[AlertGroup]:
+def group_symptoms(symptoms: Iterable[Symptom], silences: Sequence[Silence]) -> list[AlertGroup]:
     by_cause: dict[str, list[Symptom]] = {}
     for symptom in symptoms:
-        by_cause.setdefault(id_of(*symptom[:3]), []).append(symptom)
-    return [_group(name, members, silences) for name, members in by_cause.items()]
+        by_cause.setdefault(derive_id(*symptom[:3]), []).append(symptom)
+    return [_build_group(name, members, silences) for name, members in by_cause.items()]
 
 
-def _group(name: str, members: list[Symptom], silences: Sequence[Silence]) -> AlertGroup:
-    one = min(members, key=lambda each: each.severity != "critical")
-    group = AlertGroup(id=name, tenant=one.tenant, rule=one.rule, cause=one.cause, severity=one.severity)
-    patterns = [each.tasks for each in silences if each.tasks and one.example.task and covers(each, group)]
-    loud = [each for each in members if not any(fnmatchcase(each.example.name, p) for p in patterns)]
-    worst = sorted(loud or members, key=lambda each: (-each.weight, each.example.name))[:EXAMPLES]
+def _build_group(name: str, members: list[Symptom], silences: Sequence[Silence]) -> AlertGroup:
+    leading = min(members, key=lambda each: each.severity != "critical")
+    group = AlertGroup(
+        id=name, tenant=leading.tenant, rule=leading.rule, cause=leading.cause, severity=leading.severity
+    )
+    patterns = [each.tasks for each in silences if each.tasks and leading.example.task and silence_matches(each, group)]
+    unmuted = [each for each in members if not any(fnmatchcase(each.example.name, p) for p in patterns)]
+    worst = sorted(unmuted or members, key=lambda each: (-each.weight, each.example.name))[:MAX_EXAMPLES]
     examples, count = [each.example for each in worst], sum(each.tasks for each in members)
-    return replace(group, count=count, muted=count - sum(each.tasks for each in loud), examples=examples)
+    return replace(group, count=count, muted=count - sum(each.tasks for each in unmuted), examples=examples)
 
 
-def merged(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:
-    """The groups of all nodes, by id. The nodes take turns in giving examples."""
+def merge_groups(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:
+    """Merge the groups of all nodes by id. The examples are taken from the nodes in turn."""
     parts: dict[str, list[AlertGroup]] = {}
     for group in groups:
         parts.setdefault(group.id, []).append(group)
-    return {name: _sum(same) for name, same in parts.items()}
+    return {name: _sum_groups(same) for name, same in parts.items()}
 
 
-def _sum(parts: list[AlertGroup]) -> AlertGroup:
-    loud = [part for part in parts if part.muted < part.count] or parts
-    examples = [example for at in range(EXAMPLES) for part in loud for example in part.examples[at : at + 1]]
+def _sum_groups(parts: list[AlertGroup]) -> AlertGroup:
+    unmuted = [part for part in parts if part.muted < part.count] or parts
+    examples = [
+        example for index in range(MAX_EXAMPLES) for part in unmuted for example in part.examples[index : index + 1]
+    ]
     count, muted = sum(part.count for part in parts), sum(part.muted for part in parts)
     return replace(
         min(parts, key=lambda part: part.severity != "critical"),
         count=count,
         muted=muted,
-        examples=examples[:EXAMPLES],
+        examples=examples[:MAX_EXAMPLES],
     )

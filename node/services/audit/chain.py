@@ -27,15 +27,15 @@ from collect_node.schema.access import AuditEntry
 from node.services.audit.heads import DAY, KEPT_DAYS
 from state.storage.durable import replace_file
 
-LARGEST_FILE = 16 << 20
-LARGEST_LOG = 1 << 30
+MAX_FILE_BYTES = 16 << 20
+MAX_LOG_BYTES = 1 << 30
 """Bytes. If the log grows larger, the oldest files are removed early."""
-EXPIRE = "expire_audit"
+EXPIRE_OPERATION = "expire_audit"
 """The operation of the entry that records a deletion."""
-_BEGINNING = re.compile(rb'\{"previous":"[0-9a-f]*","digest":"([0-9a-f]+)"')
+_LINE_PREFIX = re.compile(rb'\{"previous":"[0-9a-f]*","digest":"([0-9a-f]+)"')
 
 
-class Link(msgspec.Struct):
+class ChainLink(msgspec.Struct):
     """Ties an entry to the one before it. `previous`: that entry's hash, or "" in the first entry.
 
     `first`: the number of the oldest entry that the log kept. Stubs and entries of version 1.0.0 do not have it.
@@ -45,29 +45,29 @@ class Link(msgspec.Struct):
     first: int | None = None
 
 
-_link = msgspec.json.Decoder(Link).decode
-_entry = msgspec.json.Decoder(AuditEntry).decode
+_decode_link = msgspec.json.Decoder(ChainLink).decode
+_decode_entry = msgspec.json.Decoder(AuditEntry).decode
 _encode = msgspec.json.Encoder().encode
 
 
-class Changed(Exception):
+class LogTampered(Exception):
     """The log was altered after it was written. The text says where."""
 
 
-class Chain:
+class AuditChain:
     """`keep`: seconds. The newest file is never removed. Use it in one thread at a time."""
 
     def __init__(self, folder: Path, keep: float) -> None:
-        self._folder, self._keep = folder, keep
+        self._folder, self._retention = folder, keep
         self.number, self.hash = 0, ""
         """The number and hash of the last entry."""
         self._first = 1
-        if files := self._files():
-            _cut_torn(files[-1])
-            self.number = int(files[-1].stem) + len(_lines(files[-1])) - 1
-        if last := next((lines[-1] for lines in map(_lines, reversed(files)) if lines), None):
-            self.hash = _hash(last)
-            with contextlib.suppress(Changed):  # `verify` reports it
+        if files := self._list_files():
+            _truncate_torn_line(files[-1])
+            self.number = int(files[-1].stem) + len(_read_lines(files[-1])) - 1
+        if last := next((lines[-1] for lines in map(_read_lines, reversed(files)) if lines), None):
+            self.hash = _hash_line(last)
+            with contextlib.suppress(LogTampered):  # `verify` reports it
                 self._first = _read_link(last, self.number).first or int(files[0].stem)
 
     def append(self, entries: Sequence[AuditEntry]) -> None:
@@ -75,26 +75,26 @@ class Chain:
         path, outdated = self._choose_files()
         first = self._first
         if outdated:
-            first = int(self._files()[len(outdated)].stem)
+            first = int(self._list_files()[len(outdated)].stem)
         number, last, lines = self.number, self.hash, []
         for entry in entries:
             content = f',"first":{first},'.encode() + _encode(entry)[1:]
-            digest = f',"digest":"{_digest(content)}"' if entry.tenant else ""
+            digest = f',"digest":"{_digest_bytes(content)}"' if entry.tenant else ""
             line = f'{{"previous":"{last}"{digest}'.encode() + content
             lines.append(line + b"\n")
-            number, last = number + 1, _hash(line)
-        _write(path, b"".join(lines))
+            number, last = number + 1, _hash_line(line)
+        _append_durably(path, b"".join(lines))
         self.number, self.hash, self._first = number, last, first
         with contextlib.suppress(OSError):  # the next new file tries again
             for old in outdated:
                 old.unlink()
 
-    def expire(self, tenant: str, *, before: str, now: str, plan: bool) -> int:
+    def expire_tenant(self, tenant: str, *, before: str, now: str, plan: bool) -> int:
         """Delete the entries of a tenant before an instant, and return their number. Raises OSError."""
         count = 0
-        for path in self._files():
-            lines = _lines(path) if path.exists() else []  # `append` removes old files
-            kept = [_stub(line) if _is_due(line, tenant, before) else line for line in lines]
+        for path in self._list_files():
+            lines = _read_lines(path) if path.exists() else []  # `append` removes old files
+            kept = [_make_stub(line) if _is_expired(line, tenant, before) else line for line in lines]
             old, new = sum(map(_is_stub, lines)), sum(map(_is_stub, kept))
             count += new - old
             if new > old and not plan:
@@ -105,71 +105,71 @@ class Chain:
                             at=now,
                             who="retention",
                             address="",
-                            operation=EXPIRE,
+                            operation=EXPIRE_OPERATION,
                             on=path.name,
                             status=200,
                             changes=changes,
                         )
                     ]
                 )
-                _replace_first(path, kept)
+                _replace_first_lines(path, kept)
         return count
 
-    def newest_first(self) -> Iterator[AuditEntry]:
-        """All entries that can be read. `verify` finds the others."""
-        for path in reversed(self._files()):
-            yield from filter(None, map(_read, reversed(_lines(path))))
+    def iter_newest_first(self) -> Iterator[AuditEntry]:
+        """Yield all entries that can be read. `verify` finds the others."""
+        for path in reversed(self._list_files()):
+            yield from filter(None, map(_parse_entry, reversed(_read_lines(path))))
 
     def verify(self, heads: Mapping[int, str]) -> int:
         """Return how many entries there are. Raises Changed. `heads`: number -> hash, as members remember them."""
-        files, count = self._files(), 0
+        files, count = self._list_files(), 0
         number = int(files[0].stem) - 1 if files else 0
         self._check_beginning(files, heads)
         last = heads.get(number) if number else ""
         for path in files:
             if int(path.stem) != number + 1:
-                raise Changed(f"entries {number + 1} to {int(path.stem) - 1} are missing")
-            for line in _lines(path):
+                raise LogTampered(f"entries {number + 1} to {int(path.stem) - 1} are missing")
+            for line in _read_lines(path):
                 count, number = count + 1, number + 1
                 if last not in (None, _read_link(line, number).previous):
-                    raise Changed(f"entry {number - 1} was changed, or others beside it removed")
-                last = _hash(line)
+                    raise LogTampered(f"entry {number - 1} was changed, or others beside it removed")
+                last = _hash_line(line)
                 if heads.get(number, last) != last:
-                    raise Changed(f"entry {number} or an earlier one was changed: other nodes remember another")
+                    raise LogTampered(f"entry {number} or an earlier one was changed: other nodes remember another")
         if max([self.number, *heads]) > number:
-            raise Changed(f"the entries after {number} are missing")
+            raise LogTampered(f"the entries after {number} are missing")
         if number > self.number:
-            raise Changed(f"the entries after {self.number} were not written by this node")
+            raise LogTampered(f"the entries after {self.number} were not written by this node")
         if last not in (None, self.hash):
-            raise Changed(f"entry {number} was changed")
+            raise LogTampered(f"entry {number} was changed")
         _check_stubs(files)
         return count
 
-    def _files(self) -> list[Path]:
+    def _list_files(self) -> list[Path]:
         return sorted(self._folder.glob(f"{'[0-9]' * 12}.jsonl"))
 
     def _check_beginning(self, files: Sequence[Path], heads: Mapping[int, str]) -> None:
-        """Raises Changed if the oldest entries were removed before their time."""
+        """Raise Changed if the oldest entries were removed before their time."""
         expected = self._first
         # The last entry may be forged too. But the entries after a head are younger than that head, so only a short
         # retention or a large log explains their absence.
-        is_small = sum(path.stat().st_size for path in files) < LARGEST_LOG // 8
-        if heads and is_small and self._keep > KEPT_DAYS * DAY:
+        is_small = sum(path.stat().st_size for path in files) < MAX_LOG_BYTES // 8
+        if heads and is_small and self._retention > KEPT_DAYS * DAY:
             expected = min(expected, min(heads) + 1)
         if files and (first := int(files[0].stem)) > expected:
-            raise Changed(f"entries {expected} to {first - 1} were removed before their time")
+            raise LogTampered(f"entries {expected} to {first - 1} were removed before their time")
 
     def _choose_files(self) -> tuple[Path, list[Path]]:
         """The file for the next entries, a new one each day, and the files that are then too old to keep."""
-        files = self._files()
-        if files and _is_of_today(files[-1]) and files[-1].stat().st_size < LARGEST_FILE:
+        files = self._list_files()
+        if files and _is_of_today(files[-1]) and files[-1].stat().st_size < MAX_FILE_BYTES:
             return files[-1], []
         self._folder.mkdir(mode=0o700, exist_ok=True)
         path, size = self._folder / f"{self.number + 1:012d}.jsonl", 0
         for index in reversed(range(len(files) - 1)):
             state = files[index].stat()
             size += state.st_size
-            if size > LARGEST_LOG or time.time() - state.st_mtime > self._keep:
+            if size > MAX_LOG_BYTES or time.time() - state.st_mtime > self._retention:
                 return path, files[: index + 1]
         return path, []
 
@@ -178,7 +178,7 @@ def _is_of_today(path: Path) -> bool:
     return time.gmtime(path.stat().st_mtime)[:3] == time.gmtime()[:3]
 
 
-def _write(path: Path, data: bytes) -> None:
+def _append_durably(path: Path, data: bytes) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:
         size = os.fstat(descriptor).st_size
@@ -193,70 +193,74 @@ def _write(path: Path, data: bytes) -> None:
         os.close(descriptor)
 
 
-def _lines(path: Path) -> list[bytes]:
-    """The lines of the file, without an incomplete last line."""
+def _read_lines(path: Path) -> list[bytes]:
+    """Return the lines of the file, without an incomplete last line."""
     return path.read_bytes().split(b"\n")[:-1]
 
 
-def _cut_torn(path: Path) -> None:
+def _truncate_torn_line(path: Path) -> None:
     """Remove a last line that a crash left incomplete."""
     data = path.read_bytes()
     if not data.endswith(b"\n"):
         os.truncate(path, data.rfind(b"\n") + 1)
 
 
-def _replace_first(path: Path, lines: list[bytes]) -> None:
+def _replace_first_lines(path: Path, lines: list[bytes]) -> None:
     """Replace the first lines of the file. Its remaining lines and modification time are kept."""
     if path.exists():
         state = path.stat()
-        replace_file(path, b"\n".join([*lines, *_lines(path)[len(lines) :], b""]))
+        replace_file(path, b"\n".join([*lines, *_read_lines(path)[len(lines) :], b""]))
         os.utime(path, ns=(state.st_atime_ns, state.st_mtime_ns))
 
 
-def _is_due(line: bytes, tenant: str, before: str) -> bool:
-    entry = _read(line) if tenant.encode() in line else None
+def _is_expired(line: bytes, tenant: str, before: str) -> bool:
+    entry = _parse_entry(line) if tenant.encode() in line else None
     return entry is not None and entry.tenant == tenant and entry.at < before
 
 
-def _read(line: bytes) -> AuditEntry | None:
+def _parse_entry(line: bytes) -> AuditEntry | None:
     try:
-        return _entry(line)
+        return _decode_entry(line)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
 
 
-def _stub(line: bytes) -> bytes:
-    """The stub that remains when an entry is deleted. A line without a correct digest is returned whole."""
-    found = _BEGINNING.match(line)
-    return found[0] + b"}" if found and found[1].decode() == _digest(line[found.end() :]) else line
+def _make_stub(line: bytes) -> bytes:
+    """Return the stub that remains when an entry is deleted. A line without a correct digest is returned whole."""
+    match = _LINE_PREFIX.match(line)
+    return match[0] + b"}" if match and match[1].decode() == _digest_bytes(line[match.end() :]) else line
 
 
 def _is_stub(line: bytes) -> bool:
-    return _BEGINNING.fullmatch(line, 0, len(line) - 1) is not None
+    return _LINE_PREFIX.fullmatch(line, 0, len(line) - 1) is not None
 
 
 def _check_stubs(files: Sequence[Path]) -> None:
-    """Raises Changed if a file has more stubs than the log has recorded."""
+    """Raise Changed if a file has more stubs than the log has recorded."""
     stubs, recorded = Counter[str](), Counter[str]()
     for path in files:
-        for line in _lines(path):
+        for line in _read_lines(path):
             stubs[path.name] += _is_stub(line)
-            if EXPIRE.encode() in line and (entry := _read(line)) and entry.operation == EXPIRE:
+            if (
+                EXPIRE_OPERATION.encode() in line
+                and (entry := _parse_entry(line))
+                and entry.operation == EXPIRE_OPERATION
+            ):
                 recorded[entry.on] = entry.changes.get("/stubs", (0, 0))[1]
     if unrecorded := stubs - recorded:
-        raise Changed(f"entries in {min(unrecorded)} were deleted, but not by a rule of retention")
+        raise LogTampered(f"entries in {min(unrecorded)} were deleted, but not by a rule of retention")
 
 
-def _hash(line: bytes) -> str:
-    return _digest(_stub(line))
+def _hash_line(line: bytes) -> str:
+    return _digest_bytes(_make_stub(line))
 
 
-def _digest(data: bytes) -> str:
+def _digest_bytes(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
-def _read_link(line: bytes, number: int) -> Link:
+def _read_link(line: bytes, number: int) -> ChainLink:
     try:
-        return _link(line)
+        return _decode_link(line)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise Changed(f"entry {number} was changed") from None
+        raise LogTampered(f"entry {number} was changed") from None

@@ -8,36 +8,39 @@ from typing import Any
 import msgspec
 
 from node.spec.credentials import is_credential
-from node.spec.problems import MASK, escape
+from node.spec.problems import MASK, escape_pointer
 
-MOST = 20
+MAX_CHANGES = 20
 """Maximum changed values in one entry. A page of 1000 entries must fit into one message between nodes."""
-LONGEST = 120
+MAX_VALUE_LENGTH = 120
 """Maximum characters in a value or a pointer."""
 _IN_URL = re.compile(r"(?<=://)[^/]*(?=@)|(?<=\?).*", re.DOTALL)
 """Matches the user, password and query of a URL."""
 
 
-def changes(before: Any, after: Any) -> dict[str, tuple[Any, Any]]:
-    """JSON pointer -> (value before, value after)."""
-    old, new = (dict(_leaves(msgspec.to_builtins(value), "")) for value in (before, after))
-    changed = (at for at in old | new if old.get(at) != new.get(at))
-    return {at[:LONGEST]: (_masked(at, old.get(at)), _masked(at, new.get(at))) for at in islice(changed, MOST)}
+def diff_for_audit(before: Any, after: Any) -> dict[str, tuple[Any, Any]]:
+    """Map each JSON pointer that changed to (value before, value after)."""
+    old, new = (dict(_walk_leaves(msgspec.to_builtins(value), "")) for value in (before, after))
+    changed = (pointer for pointer in old | new if old.get(pointer) != new.get(pointer))
+    return {
+        pointer[:MAX_VALUE_LENGTH]: (_mask_value(pointer, old.get(pointer)), _mask_value(pointer, new.get(pointer)))
+        for pointer in islice(changed, MAX_CHANGES)
+    }
 
 
-def _leaves(value: Any, pointer: str) -> Iterator[tuple[str, Any]]:
+def _walk_leaves(value: Any, pointer: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict | list | tuple):
         for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _leaves(inner, f"{pointer}/{escape(str(key))}")
+            yield from _walk_leaves(inner, f"{pointer}/{escape_pointer(str(key))}")
     else:
         yield pointer, value
 
 
-def _masked(pointer: str, value: Any) -> Any:
+def _mask_value(pointer: str, value: Any) -> Any:
     if isinstance(value, int) and value.bit_length() > 63:  # calls between nodes cannot carry it
         value = str(value)
     if not isinstance(value, str):
         return value
     if is_credential(pointer.rpartition("/")[2]):
         return MASK
-    return (_IN_URL.sub(MASK, value) if "://" in value else value)[:LONGEST]
+    return (_IN_URL.sub(MASK, value) if "://" in value else value)[:MAX_VALUE_LENGTH]

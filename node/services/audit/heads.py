@@ -6,7 +6,7 @@ This lets a node detect a change to its log even if somebody recomputed all late
 import msgspec
 
 from node.security.roster import BadRoster
-from node.security.shared_records import Commons
+from node.security.shared_records import SharedRecords
 
 DAY = 86_400
 KEPT_DAYS = 8
@@ -33,27 +33,27 @@ class AuditHead(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def kept_until(self) -> float:
         return (self.day + KEPT_DAYS) * DAY
 
-    def joined(self, other: "AuditHead") -> "AuditHead":
+    def merge(self, other: "AuditHead") -> "AuditHead":
         return max(self, other, key=lambda head: (head.number, head.hash))
 
-    def check(self, _now: float) -> None:
+    def validate(self, _now: float) -> None:
         """Raise BadRoster if a value is out of bounds."""
         if not (0 <= self.number < MAX_NUMBER and len(self.node) <= 64 and len(self.hash) <= 64):
             raise BadRoster("the head of an audit log has a value out of bounds")
 
 
-class AuditHeads(Commons[AuditHead]):
-    name, about = "audit", "heads of audit logs"
+class AuditHeads(SharedRecords[AuditHead]):
+    name, label = "audit", "heads of audit logs"
     file = "audit.heads"
-    kind = AuditHead
-    most = MAX_NUMBER
+    record_type = AuditHead
+    max_records = MAX_NUMBER
 
-    def of(self, node: str, now: float) -> dict[int, str]:
+    def get_hashes(self, node: str, now: float) -> dict[int, str]:
         """Number -> hash of the entries that members remember of this node. Of two hashes for one number, no log
         can have both, so the result has a hash that no entry has.
         """
         hashes: dict[int, str] = {}
-        for head in self.all(now):
+        for head in self.list_records(now):
             if head.node.partition("/")[0] == node and hashes.setdefault(head.number, head.hash) != head.hash:
                 hashes[head.number] = "conflict"
         return hashes

@@ -16,22 +16,22 @@ from structlog import get_logger
 
 from collect_node.schema.access import AuditEntry
 from node.api.context import CALLER, CHANGE
-from node.api.route import route_of
+from node.api.route import get_route
 from node.calls import Call
-from node.clock import boottime, wall_ms
-from node.core.task_view import instant
-from node.services.audit.chain import Chain, Changed
-from node.services.audit.changes import changes
+from node.clock import read_boottime, read_wall_ms
+from node.core.task_view import format_timestamp
+from node.services.audit.chain import AuditChain, LogTampered
+from node.services.audit.changes import diff_for_audit
 
-REFUSED = (401, 403)
-READS = frozenset({"GET", "HEAD", "OPTIONS"})
+REFUSED_STATUSES = (401, 403)
+READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 BURST, INTERVAL = 20, 60.0
 """Of the requests of one token that change nothing, this many are recorded at once, and then one in this many seconds.
 That is at most 2 MB a day. Requests without a valid token share one such allowance.
 """
-MOST = 100_000
+MAX_QUEUED_ENTRIES = 100_000
 """Maximum entries waiting to be written."""
-LONGEST = 500
+MAX_PATH_LENGTH = 500
 """Maximum characters in the `on` field of an entry."""
 
 log = get_logger(__name__)
@@ -59,7 +59,7 @@ class ReadAuditEntries(Call[list[AuditEntry]], name="audit-read", kw_only=True):
             and self.tenant in (None, entry.tenant)
             and (not self.until or entry.at <= self.until)
             and self.on in entry.on
-            and (not self.refused or entry.status in REFUSED)
+            and (not self.refused or entry.status in REFUSED_STATUSES)
         )
 
 
@@ -77,34 +77,34 @@ class _Allowance:
         return True
 
 
-class Journal:
+class AuditJournal:
     """`chain`: where the entries go. `waiting`: set while some entries are not yet on disk."""
 
-    def __init__(self, chain: Chain) -> None:
+    def __init__(self, chain: AuditChain) -> None:
         self.chain = chain
         self.waiting = asyncio.Event()
-        self._entries: deque[AuditEntry] = deque(maxlen=MOST)
-        self._using = asyncio.Lock()
+        self._entries: deque[AuditEntry] = deque(maxlen=MAX_QUEUED_ENTRIES)
+        self._lock = asyncio.Lock()
         self._allowances = defaultdict[tuple[str | None, str | None], _Allowance](_Allowance)
 
-    def witness(self, request: web.Request, response: web.StreamResponse) -> None:
-        if request.method in READS and response.status not in REFUSED:
+    def record_request(self, request: web.Request, response: web.StreamResponse) -> None:
+        if request.method in READ_METHODS and response.status not in REFUSED_STATUSES:
             return
-        caller, route = request.get(CALLER), route_of(request)
+        caller, route = request.get(CALLER), get_route(request)
         entry = AuditEntry(
-            at=instant(wall_ms()),
+            at=format_timestamp(read_wall_ms()),
             who=caller.name if caller else None,
             address=request.remote or "",
             operation=route.name if route else request.method[:20],
-            on=(response.headers.get("Location") or request.path_qs)[:LONGEST],
+            on=(response.headers.get("Location") or request.path_qs)[:MAX_PATH_LENGTH],
             status=response.status,
             tenant=caller.tenant if caller else None,
-            changes=changes(*request[CHANGE]) if CHANGE in request else {},
+            changes=diff_for_audit(*request[CHANGE]) if CHANGE in request else {},
         )
         if caller is None or caller.role == "viewer" or 400 <= response.status < 500:
             allowance = self._allowances[entry.tenant, entry.who]
             entry.skipped = 0 if allowance.latest is None else allowance.latest.skipped + 1
-            allowance.latest = None if allowance.take(boottime()) else entry
+            allowance.latest = None if allowance.take(read_boottime()) else entry
             if allowance.latest is not None:
                 return
         self._entries.append(entry)
@@ -112,20 +112,20 @@ class Journal:
 
     def release_skipped(self, *, stopping: bool = False) -> None:
         """Record the last skipped request of each token that is allowed one again, so that its count is not lost."""
-        now = boottime()
+        now = read_boottime()
         for key, allowance in list(self._allowances.items()):
             if allowance.latest is not None and (stopping or allowance.take(now)):
-                self._entries.append(msgspec.structs.replace(allowance.latest, at=instant(wall_ms())))
+                self._entries.append(msgspec.structs.replace(allowance.latest, at=format_timestamp(read_wall_ms())))
                 allowance.latest = None
             elif allowance.full_at < now:
                 del self._allowances[key]
 
-    async def write(self) -> None:
+    async def flush(self) -> None:
         """Write the waiting entries to disk. If that fails, they stay queued."""
-        await asyncio.shield(self._write())  # a thread cannot be cancelled, and two must not overlap
+        await asyncio.shield(self._write_entries())  # a thread cannot be cancelled, and two must not overlap
 
-    async def _write(self) -> None:
-        async with self._using:
+    async def _write_entries(self) -> None:
+        async with self._lock:
             self.waiting.clear()
             entries = list(self._entries)
             self._entries.clear()
@@ -137,37 +137,37 @@ class Journal:
                 self._entries.extendleft(reversed(entries))
                 log.error("the audit log cannot be written", error=error.strerror, waiting=len(entries))
 
-    async def last(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
-        """The newest matching entries, oldest first."""
-        await self.write()
-        async with self._using:
-            return await asyncio.to_thread(self._last, wanted)
+    async def read_latest(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
+        """Return the newest matching entries, oldest first."""
+        await self.flush()
+        async with self._lock:
+            return await asyncio.to_thread(self._find_latest, wanted)
 
-    def _last(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
-        found: list[AuditEntry] = []
-        for entry in self.chain.newest_first():
-            if entry.at < wanted.since or len(found) == wanted.limit:
+    def _find_latest(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
+        entries: list[AuditEntry] = []
+        for entry in self.chain.iter_newest_first():
+            if entry.at < wanted.since or len(entries) == wanted.limit:
                 break
             if wanted.matches(entry):
-                found.append(entry)
-        return found[::-1]
+                entries.append(entry)
+        return entries[::-1]
 
-    async def expire(self, tenant: str, before: str, *, plan: bool) -> int:
-        """As `Chain.expire`."""
+    async def expire_tenant(self, tenant: str, before: str, *, plan: bool) -> int:
+        """As `AuditChain.expire_tenant`."""
 
-        async def alone() -> int:
-            await self.write()
-            async with self._using:
-                now = instant(wall_ms())
-                return await asyncio.to_thread(self.chain.expire, tenant, before=before, now=now, plan=plan)
+        async def expire_under_lock() -> int:
+            await self.flush()
+            async with self._lock:
+                now = format_timestamp(read_wall_ms())
+                return await asyncio.to_thread(self.chain.expire_tenant, tenant, before=before, now=now, plan=plan)
 
-        return await asyncio.shield(alone())
+        return await asyncio.shield(expire_under_lock())
 
-    async def verify(self, heads: Mapping[int, str]) -> tuple[int, str]:
-        """The number of entries, and what is wrong with them."""
-        await self.write()
-        async with self._using:
+    async def verify_chain(self, heads: Mapping[int, str]) -> tuple[int, str]:
+        """Return the number of entries, and what is wrong with them."""
+        await self.flush()
+        async with self._lock:
             try:
                 return await asyncio.to_thread(self.chain.verify, heads), ""
-            except Changed as changed:
+            except LogTampered as changed:
                 return self.chain.number, str(changed)

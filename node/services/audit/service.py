@@ -17,23 +17,23 @@ from node.api.response import JSON, NDJSON
 from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, ExpireAuditEntries, find_handlers, handles
-from node.clock import boottime, wall_ms
-from node.core.task_view import instant
-from node.problems import Refused, bad_parameter, refuse
+from node.clock import read_boottime, read_wall_ms
+from node.core.task_view import format_timestamp
+from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
-from node.service import Host, Service
-from node.services.audit.chain import Chain
+from node.service import Service, ServiceHost
+from node.services.audit.chain import AuditChain
 from node.services.audit.heads import DAY, AuditHead, AuditHeads
-from node.services.audit.journal import Journal, ReadAuditEntries
-from node.spec.units import duration
+from node.services.audit.journal import AuditJournal, ReadAuditEntries
+from node.spec.units import parse_duration
 
 T = TypeVar("T")
 
-PAUSE = 0.2
+FLUSH_DELAY = 0.2
 """Seconds to collect entries before writing them."""
-SHARE_EVERY = 60.0
+SHARE_INTERVAL = 60.0
 """Seconds between announcements of this node's head to the other members."""
-READ_WITHIN, VERIFY_WITHIN = 10.0, 60.0
+READ_TIMEOUT, VERIFY_TIMEOUT = 10.0, 60.0
 """Seconds that a node has to answer."""
 
 log = get_logger(__name__)
@@ -52,15 +52,15 @@ class VerifyAuditLog(Call[tuple[int, str]], name="audit-verify"):
 
 class AuditService(Service):
     tag = "access"
-    commons = (AuditHeads,)
+    shared_records = (AuditHeads,)
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._journal = Journal(Chain(host.data / "audit", host.config.state.audit_retention))
+        self._journal = AuditJournal(AuditChain(host.data / "audit", host.config.state.audit_retention))
         self._process = secrets.token_hex(4)
         self._shared: AuditHead | None = None
         self._shared_at = -math.inf
-        self.witnesses = (self._journal.witness,)
+        self.response_hooks = (self._journal.record_request,)
         self.calls = find_handlers(self)
 
     @get("/v1/audit", role="admin", scope="tenant")
@@ -92,7 +92,7 @@ class AuditService(Service):
             who=who, operation=operation, on=on, refused=refused, since=start, until=until, tenant=tenant, limit=limit
         )  # fmt: skip
         entries, missing = [], {}
-        for node, outcome in self._add_dead_nodes(await self.host.collect_outcomes(call, within=READ_WITHIN)):
+        for node, outcome in self._add_dead_nodes(await self.host.collect_outcomes(call, within=READ_TIMEOUT)):
             if isinstance(outcome, Exception):
                 missing[node] = str(outcome)
             else:
@@ -102,7 +102,7 @@ class AuditService(Service):
     @get("/v1/audit/check", role="admin", answer_media=(JSON, NDJSON))
     async def check_audit(self) -> list[AuditCheck]:
         """Check that the audit logs of all live nodes are unaltered."""
-        outcomes = await self.host.collect_outcomes(VerifyAuditLog(), within=VERIFY_WITHIN)
+        outcomes = await self.host.collect_outcomes(VerifyAuditLog(), within=VERIFY_TIMEOUT)
         return [
             AuditCheck(node=node, sound=None, reason=str(outcome))
             if isinstance(outcome, Exception)
@@ -117,33 +117,35 @@ class AuditService(Service):
 
     @handles
     async def _read_entries(self, call: ReadAuditEntries) -> list[AuditEntry]:
-        return await self._journal.last(call)
+        return await self._journal.read_latest(call)
 
     @handles
     async def _verify_log(self, _: VerifyAuditLog) -> tuple[int, str]:
-        return await self._journal.verify(self.host.shared(AuditHeads).of(self.host.core.me, time.time()))
+        return await self._journal.verify_chain(
+            self.host.get_shared_records(AuditHeads).get_hashes(self.host.core.me, time.time())
+        )
 
     @handles
     async def _expire_entries(self, call: ExpireAuditEntries) -> int:
         try:
-            return await self._journal.expire(call.tenant, call.before, plan=call.plan)
+            return await self._journal.expire_tenant(call.tenant, call.before, plan=call.plan)
         except OSError as error:
-            raise refuse(507, "disk", f"the audit log cannot be rewritten: {error.strerror}") from None
+            raise build_refusal(507, "disk", f"the audit log cannot be rewritten: {error.strerror}") from None
 
     async def run(self) -> None:
         try:
             while True:
                 with contextlib.suppress(TimeoutError):  # the last head is shared even if no entry follows
-                    async with asyncio.timeout(SHARE_EVERY):
+                    async with asyncio.timeout(SHARE_INTERVAL):
                         await self._journal.waiting.wait()
-                await asyncio.sleep(PAUSE)
+                await asyncio.sleep(FLUSH_DELAY)
                 self._journal.release_skipped()
-                await self._journal.write()
-                if boottime() - self._shared_at >= SHARE_EVERY:
+                await self._journal.flush()
+                if read_boottime() - self._shared_at >= SHARE_INTERVAL:
                     await self._share_head()
         finally:
             self._journal.release_skipped(stopping=True)
-            await self._journal.write()
+            await self._journal.flush()
             await self._share_head()
 
     async def _share_head(self) -> None:
@@ -151,12 +153,12 @@ class AuditService(Service):
 
         An unchanged head is sent again each day, because members forget it after a week.
         """
-        chain, heads = self._journal.chain, self.host.shared(AuditHeads)
+        chain, heads = self._journal.chain, self.host.get_shared_records(AuditHeads)
         node, day = f"{self.host.core.me}/{self._process}", int(time.time() // DAY)
         head = AuditHead(node=node, day=day, number=chain.number, hash=chain.hash)
         if not chain.number or head == self._shared:
             return
-        self._shared, self._shared_at = head, boottime()
+        self._shared, self._shared_at = head, read_boottime()
         try:
             await self.host.share_records(heads, head)
         except Refused as refused:
@@ -166,6 +168,6 @@ class AuditService(Service):
 def _subtract_age(age: str) -> str:
     """Return the timestamp that lies `age` before now."""
     try:
-        return instant(max(0, wall_ms() - int(duration(age) * 1000)))
+        return format_timestamp(max(0, read_wall_ms() - int(parse_duration(age) * 1000)))
     except ValueError as error:
-        raise bad_parameter("since", str(error), value=age[:64]) from None
+        raise build_parameter_error("since", str(error), value=age[:64]) from None

@@ -12,24 +12,24 @@ from structlog import get_logger
 from collect_node.schema.backup import BackupStatus, DrillResult, SettingsBackup
 from node.api.route import get, post
 from node.calls import Call, find_handlers, handles
-from node.clock import boottime, wall_ms
-from node.core.task_view import instant
+from node.clock import read_boottime, read_wall_ms
+from node.core.task_view import format_timestamp
 from node.membership.enrollment import Enrollment
-from node.problems import refuse
-from node.runtime.sharing import keep
+from node.problems import build_refusal
+from node.runtime.sharing import run_enrollment
 from node.security.roster import BadRoster
-from node.service import Host, Metric, Service
-from node.services.backup.shipper import Shipper
+from node.service import Metric, Service, ServiceHost
+from node.services.backup.shipper import BackupShipper
 
 log = get_logger(__name__)
 
-INTERVAL = 2.0
-"""Seconds between two objects of a busy node. It leaves time to take over from a dead node within `MOST_LAG`."""
-MOST_LAG = 10.0
-DRILL_EVERY, DRILL_SOON = 7 * 86_400.0, 600.0
-"""Seconds until the next drill: `DRILL_EVERY` after a pass, `DRILL_SOON` after a failure or at startup."""
+SHIP_INTERVAL = 2.0
+"""Seconds between two objects of a busy node. It leaves time to take over from a dead node within `MAX_LAG`."""
+MAX_LAG = 10.0
+DRILL_INTERVAL, DRILL_RETRY_DELAY = 7 * 86_400.0, 600.0
+"""Seconds until the next drill: `DRILL_INTERVAL` after a pass, `DRILL_RETRY_DELAY` after a failure or at startup."""
 DRILL_TIMEOUT = 15.0
-LAST_WRITE = 3.0
+FINAL_WRITE_TIMEOUT = 3.0
 """Seconds that a stopping node waits for the store."""
 
 
@@ -41,17 +41,17 @@ class DrillBackup(Call[BackupStatus], name="backup-drill"):
     """Any node -> all nodes: read a slot from the backup and compare it, then report the state of the backup."""
 
 
-class Backup(Service):
+class BackupService(Service):
     """`shipper`: None if this node has no backup. `drill`: the last drill."""
 
     tag = "backup"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self.shipper = Shipper(host) if host.config.backup.url else None
+        self.shipper = BackupShipper(host) if host.config.backup.url else None
         self.calls = find_handlers(self)
         self.drill: DrillResult | None = None
-        self._next_drill = boottime() + DRILL_SOON
+        self._next_drill = read_boottime() + DRILL_RETRY_DELAY
         self._error: str | None = None
         self._unprotected: list[str] = []
 
@@ -59,20 +59,20 @@ class Backup(Service):
         if (shipper := self.shipper) is None:
             return
         try:
-            await asyncio.gather(self._keep_shipping(shipper), self._watch(shipper))
+            await asyncio.gather(self._ship_forever(shipper), self._watch_peers_and_drill(shipper))
         finally:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._ship(shipper), LAST_WRITE)
+                await asyncio.wait_for(self._try_ship(shipper), FINAL_WRITE_TIMEOUT)
 
-    async def _keep_shipping(self, shipper: Shipper) -> None:
+    async def _ship_forever(self, shipper: BackupShipper) -> None:
         while True:
-            if self.host.health.compared:  # until then the node assumes it stewards all slots
-                await self._ship(shipper)
-            await asyncio.sleep(INTERVAL)
+            if self.host.health.synced:  # until then the node assumes it stewards all slots
+                await self._try_ship(shipper)
+            await asyncio.sleep(SHIP_INTERVAL)
 
-    async def _ship(self, shipper: Shipper) -> None:
+    async def _try_ship(self, shipper: BackupShipper) -> None:
         try:
-            await shipper.ship()
+            await shipper.ship_changes()
         except (OSError, ValueError) as error:
             if self._error is None:
                 log.error("the backup cannot be written", error=str(error))
@@ -80,30 +80,30 @@ class Backup(Service):
         else:
             self._error = None
 
-    async def _watch(self, shipper: Shipper) -> None:
+    async def _watch_peers_and_drill(self, shipper: BackupShipper) -> None:
         """Ask the next two nodes for their last objects, and drill when it is due."""
         core = self.host.core
         while True:
-            await asyncio.sleep(INTERVAL)
-            following = sorted(core.ownership.live() - {core.me}, key=lambda node: (node < core.me, node))[:2]
+            await asyncio.sleep(SHIP_INTERVAL)
+            following = sorted(core.ownership.get_live_nodes() - {core.me}, key=lambda node: (node < core.me, node))[:2]
             answers = await self.host.rpc.call_all(following, ReadBackupStatus())
             peers = list(filter(None, answers.values()))
             shipper.peers = {peer.node: peer.last for peer in peers if peer.last or peer.error or not peer.url}
             self._unprotected = [peer.node for peer in peers if not peer.url]
-            if boottime() >= self._next_drill and shipper.has_tasks:
+            if read_boottime() >= self._next_drill and shipper.has_tasks:
                 await self._run_drill(DrillBackup())
 
-    def warnings(self) -> Iterator[str]:
+    def list_warnings(self) -> Iterator[str]:
         """Warnings contain no changing numbers, because a warning is identified by its text."""
         name, more = self.host.config.node.name, "`collect backup status` says why"
-        if self.shipper is not None and self.shipper.lag > MOST_LAG:
-            yield f"the backup of node {name} is more than {MOST_LAG:g} s behind; {more}"
+        if self.shipper is not None and self.shipper.lag > MAX_LAG:
+            yield f"the backup of node {name} is more than {MAX_LAG:g} s behind; {more}"
         if self.drill is not None and self.drill.problems:
             yield f"the backup of node {name} has failed its drill; {more}"
         for node in self._unprotected:
             yield f"the backup lacks the tasks of node {node}; add [backup] to its node.toml"
 
-    async def metrics(self) -> Iterable[Metric]:
+    async def collect_metrics(self) -> Iterable[Metric]:
         shipper, drill = self.shipper, self.drill
         if shipper is None:
             return ()
@@ -128,11 +128,11 @@ class Backup(Service):
     async def _run_drill(self, _: DrillBackup) -> BackupStatus:
         if self.shipper is not None:
             try:
-                self.drill = await self.shipper.drill()
+                self.drill = await self.shipper.run_drill()
             except (OSError, ValueError) as error:
-                self.drill = DrillResult(at=instant(wall_ms()), slot=None, facts=0, problems=[str(error)])
+                self.drill = DrillResult(at=format_timestamp(read_wall_ms()), slot=None, facts=0, problems=[str(error)])
             proven = self.drill.facts and not self.drill.problems
-            self._next_drill = boottime() + (DRILL_EVERY if proven else DRILL_SOON)
+            self._next_drill = read_boottime() + (DRILL_INTERVAL if proven else DRILL_RETRY_DELAY)
             log.info("a drill has read the backup", facts=self.drill.facts, problems=self.drill.problems)
         return await self._report_status(ReadBackupStatus())
 
@@ -153,19 +153,19 @@ class Backup(Service):
         They are merged as if they came from a returning node. The answer lists the kinds of records that changed.
         """
         try:
-            kinds = await keep(self.host.membership, partial(self._merge, body.records))
+            kinds = await run_enrollment(self.host.membership, partial(self._merge_records, body.records))
         except (BadRoster, ValueError) as error:
-            raise refuse(422, "invalid", f"these records are not from a backup: {error}") from None
+            raise build_refusal(422, "invalid", f"these records are not from a backup: {error}") from None
         self.host.settings.refresh()
         return kinds
 
-    async def _merge(self, records: Mapping[str, str], enrollment: Enrollment) -> list[str]:
+    async def _merge_records(self, records: Mapping[str, str], enrollment: Enrollment) -> list[str]:
         kinds = []
-        for commons in self.host.membership.commons:
+        for commons in self.host.membership.shared_records:
             given = records.get(commons.name) if commons.backed_up else None
-            if given and (changed := commons.merge(base64.b64decode(given), time.time())):
-                await enrollment.share(commons, *changed)
-                kinds.append(commons.about)
+            if given and (changed := commons.merge_encoded(base64.b64decode(given), time.time())):
+                await enrollment.share_records(commons, *changed)
+                kinds.append(commons.label)
         return kinds
 
 

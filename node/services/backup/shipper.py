@@ -12,62 +12,62 @@ from pyroaring import BitMap
 
 from collect_node.schema.backup import DrillResult
 from node.backup import objects
-from node.backup.objects import Entry, Object
-from node.backup.replay import Replay, days_of
+from node.backup.objects import BackupEntry, BackupObject
+from node.backup.replay import BackupReplay, list_days
 from node.backup.stores import BackupStore
-from node.clock import boottime, wall_ms
-from node.core.task_view import instant
-from node.service import Host
-from sharding.slots import shown
+from node.clock import read_boottime, read_wall_ms
+from node.core.task_view import format_timestamp
+from node.service import ServiceHost
+from sharding.slots import format_slot
 from state import facts as model
 from state.envelope import Writer
-from state.ledger import Change
-from state.snapshot import Kept
-from state.storage.archive import Rotten
+from state.ledger import FactChange
+from state.snapshot import StoredFact
+from state.storage.archive import CorruptData
 
-HEARTBEAT = 300.0
+HEARTBEAT_INTERVAL = 300.0
 """Seconds after which an idle node writes an empty object. This reveals a broken store before it is needed."""
 OBJECT_BYTES = 4 << 20
 """Once an object reaches this size, no more slots are copied into it."""
-MOST_WAITING = 32 << 20
+MAX_QUEUED_BYTES = 32 << 20
 """Maximum bytes of changes queued while the store fails. Beyond that they are dropped and all slots are recopied."""
 
 
-class Series:
+class BackupSeries:
     """`copied`: the slots that the series holds in full. `objects`: slot -> the numbers of the objects with its facts.
 
     `keys`: each object is also encrypted to these, for drills. They exist only in the memory of this process.
     """
 
     def __init__(self, mesh: str, node: str, now_ms: int) -> None:
-        self.name, self.day = objects.series_name(mesh, node, now_ms), objects.day_of(now_ms)
-        self.keys = objects.new_keys()
+        self.name, self.day = objects.make_series_name(mesh, node, now_ms), objects.format_day(now_ms)
+        self.keys = objects.generate_keys()
         self.length = 0
         self.copied: set[int] = set()
         self.objects: dict[int, BitMap] = {}
         self.digests: dict[str, bytes] = {}
 
 
-class Shipper:
-    """`last`: the newest object in the store. `written`: bytes since the start. `peers`: see `Object`."""
+class BackupShipper:
+    """`last`: the newest object in the store. `written`: bytes since the start. `peers`: see `BackupObject`."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         self._host, self._core, self._config = host, host.core, host.config.backup
         self.last: str | None = None
         self.written = 0
         self.peers: dict[str, str | None] = {}
         self._busy = asyncio.Lock()
-        self._waiting: list[Entry] = []
+        self._waiting: list[BackupEntry] = []
         self._bytes = self._uncopied = 0
-        self._unsent: Object | None = None
-        self._complete_at = self._sent_at = boottime()
-        self._begin(safe=set())
-        self._core.listeners.append(self._changed)
-        host.driver.compactor.on_restore.append(lambda slot, row: self._note(slot, row.data))
+        self._unsent: BackupObject | None = None
+        self._complete_at = self._sent_at = read_boottime()
+        self._begin_series(safe=set())
+        self._core.listeners.append(self._on_changes)
+        host.driver.compactor.on_restore.append(lambda slot, row: self._record_facts(slot, row.data))
 
-    def _begin(self, safe: set[int]) -> None:
+    def _begin_series(self, safe: set[int]) -> None:
         """Start a series. `safe`: the slots that the last series holds in full."""
-        self._series, self._safe = Series(self._host.mesh_id, self._host.config.node.name, wall_ms()), safe
+        self._series, self._safe = BackupSeries(self._host.mesh_id, self._host.config.node.name, read_wall_ms()), safe
 
     @cached_property
     def _store(self) -> BackupStore:
@@ -76,89 +76,89 @@ class Shipper:
     @property
     def lag(self) -> float:
         """Seconds. The backup has every change older than this."""
-        return boottime() - self._complete_at
+        return read_boottime() - self._complete_at
 
     @property
     def has_tasks(self) -> bool:
         return bool(self._series.objects)
 
-    def _changed(self, slot: int, changes: list[Change], author: Writer) -> None:
-        if changes and self._follows(slot):
+    def _on_changes(self, slot: int, changes: list[FactChange], author: Writer) -> None:
+        if changes and self._is_backed_up_here(slot):
             seq = self._core.replicator.ledgers[slot].heads.get(author, 0)
-            self._note(slot, [Kept(key, msgspec.msgpack.encode(fact), seq=seq) for key, fact in changes])
+            self._record_facts(slot, [StoredFact(key, msgspec.msgpack.encode(fact), seq=seq) for key, fact in changes])
 
-    def _follows(self, slot: int) -> bool:
-        return slot in self._series.copied or self._core.steward_of(slot) == self._core.me
+    def _is_backed_up_here(self, slot: int) -> bool:
+        return slot in self._series.copied or self._core.find_steward(slot) == self._core.me
 
-    def _note(self, slot: int, content: list[Kept] | bytes) -> None:
-        if self._bytes > MOST_WAITING:
+    def _record_facts(self, slot: int, content: list[StoredFact] | bytes) -> None:
+        if self._bytes > MAX_QUEUED_BYTES:
             self._waiting, self._bytes, self._series.copied, self._safe = [], 0, set(), set()
-        if self._follows(slot):
-            self._add(Entry(wall_ms(), slot, content))
+        if self._is_backed_up_here(slot):
+            self._queue_entry(BackupEntry(read_wall_ms(), slot, content))
 
-    def _add(self, entry: Entry) -> None:
+    def _queue_entry(self, entry: BackupEntry) -> None:
         self._waiting.append(entry)
-        self._bytes += entry.size()
+        self._bytes += entry.count_bytes()
 
-    def _whole(self, slot: int) -> Iterator[Entry]:
+    def _snapshot_slot(self, slot: int) -> Iterator[BackupEntry]:
         batches = self._host.driver.storage.batches
-        yield Entry(wall_ms(), slot, list(self._core.replicator.ledgers[slot].facts()))
-        for name in batches.archive.names(slot):
-            with contextlib.suppress(Rotten):  # the node repairs the row, and `on_restore` brings it
+        yield BackupEntry(read_wall_ms(), slot, list(self._core.replicator.ledgers[slot].iter_facts()))
+        for name in batches.archive.list_batch_names(slot):
+            with contextlib.suppress(CorruptData):  # the node repairs the row, and `on_restore` brings it
                 if (row := batches.get(slot, name)) is not None:
-                    yield Entry(wall_ms(), slot, row.data)
+                    yield BackupEntry(read_wall_ms(), slot, row.data)
 
-    async def ship(self) -> None:
+    async def ship_changes(self) -> None:
         """Write everything that the store lacks. Raises OSError, Rotten; the next call then continues."""
         async with self._busy:
-            await self._ship()
+            await self._ship_locked()
 
-    async def _ship(self) -> None:
-        await self._send()
-        if self._series.day != objects.day_of(wall_ms()):
-            self._cut()
-            await self._send()
-            self._begin(safe=self._series.copied)
+    async def _ship_locked(self) -> None:
+        await self._upload_pending()
+        if self._series.day != objects.format_day(read_wall_ms()):
+            self._build_next_object()
+            await self._upload_pending()
+            self._begin_series(safe=self._series.copied)
         new, left = not self._series.length, None
         while left is None or left:
-            began = boottime()
-            left = await self._copy_some()
+            began = read_boottime()
+            left = await self._copy_new_slots()
             self._uncopied = len(left - self._safe)
-            self._cut()
-            await self._send()
+            self._build_next_object()
+            await self._upload_pending()
             if not self._uncopied:
                 self._complete_at = began
         self._safe = set()
         if new:
-            await asyncio.to_thread(self._expire)
+            await asyncio.to_thread(self._expire_old_days)
 
-    async def _copy_some(self) -> set[int]:
+    async def _copy_new_slots(self) -> set[int]:
         """Copy slots that are new to this node or to the series. Returns the slots that are left."""
         core, series = self._core, self._series
         ledgers = core.replicator.ledgers
-        mine = {slot for slot, ledger in ledgers.items() if ledger.heads and core.steward_of(slot) == core.me}
-        series.copied &= mine
-        for slot in mine - series.copied:
-            for entry in self._whole(slot):
-                self._add(entry)
+        stewarded = {slot for slot, ledger in ledgers.items() if ledger.heads and core.find_steward(slot) == core.me}
+        series.copied &= stewarded
+        for slot in stewarded - series.copied:
+            for entry in self._snapshot_slot(slot):
+                self._queue_entry(entry)
             series.copied.add(slot)
             if self._bytes >= OBJECT_BYTES:
                 break
             await asyncio.sleep(0)
-        return mine - series.copied
+        return stewarded - series.copied
 
-    def _cut(self) -> None:
+    def _build_next_object(self) -> None:
         """Build the next object from the waiting entries."""
-        series, shared = self._series, self._changed_commons()
-        if not (self._waiting or shared) and series.length and boottime() < self._sent_at + HEARTBEAT:
+        series, shared = self._series, self._encode_changed_records()
+        if not (self._waiting or shared) and series.length and read_boottime() < self._sent_at + HEARTBEAT_INTERVAL:
             return
         series.length += 1
         for entry in self._waiting:
             series.objects.setdefault(entry.slot, BitMap()).add(series.length)
-        self._unsent = Object(
-            name=objects.object_name(series.name, series.length),
+        self._unsent = BackupObject(
+            name=objects.make_object_name(series.name, series.length),
             node=self._host.config.node.name,
-            until_ms=wall_ms(),
+            until_ms=read_wall_ms(),
             entries=self._waiting,
             uncopied=self._uncopied,
             peers=self.peers,
@@ -166,78 +166,80 @@ class Shipper:
         )
         self._waiting, self._bytes = [], 0
 
-    def _changed_commons(self) -> dict[str, bytes]:
+    def _encode_changed_records(self) -> dict[str, bytes]:
         now, changed = time.time(), {}
-        for commons in self._host.membership.commons:
-            if commons.backed_up and (digest := commons.digest(now)) != self._series.digests.get(commons.name):
+        for commons in self._host.membership.shared_records:
+            if commons.backed_up and (digest := commons.compute_digest(now)) != self._series.digests.get(commons.name):
                 self._series.digests[commons.name] = digest
-                changed[commons.name] = msgspec.msgpack.encode(commons.all(now))
+                changed[commons.name] = msgspec.msgpack.encode(commons.list_records(now))
         return changed
 
-    async def _send(self) -> None:
+    async def _upload_pending(self) -> None:
         if (content := self._unsent) is not None:
-            self.written += await asyncio.to_thread(self._create, content)
-            self._unsent, self.last, self._sent_at = None, content.name, boottime()
+            self.written += await asyncio.to_thread(self._store_object, content)
+            self._unsent, self.last, self._sent_at = None, content.name, read_boottime()
 
-    def _create(self, content: Object) -> int:
-        data = objects.encrypted(content, [*self._config.recipients, self._series.keys.recipient])
+    def _store_object(self, content: BackupObject) -> int:
+        data = objects.encrypt_object(content, [*self._config.recipients, self._series.keys.recipient])
         self._store.create(content.name, data)
         return len(data)
 
-    def _expire(self) -> None:
+    def _expire_old_days(self) -> None:
         """Delete old days. The latest days are always kept, so a clock that jumps ahead cannot wipe the backup."""
         mesh, days = self._host.mesh_id, int(self._config.keep // 86_400) + 1
-        for day in days_of(self._store, mesh)[:-days]:
+        for day in list_days(self._store, mesh)[:-days]:
             self._store.expire(f"{mesh}/{day}")
 
     # ---- drills
 
-    async def drill(self) -> DrillResult:
+    async def run_drill(self) -> DrillResult:
         """Read a random slot back, and compare it. If it differs, a new series begins. Raises OSError, Rotten."""
         async with self._busy:
-            await self._ship()
+            await self._ship_locked()
             series = self._series
             slot = random.choice([*series.copied] or [None])
-            expected = [] if slot is None else list(self._whole(slot))
-            self._cut()
-            await self._send()
+            expected = [] if slot is None else list(self._snapshot_slot(slot))
+            self._build_next_object()
+            await self._upload_pending()
             numbers = [series.length] if slot is None else list(series.objects[slot])
             length = series.length
-        facts, problems = await asyncio.to_thread(self._compare, series, length, numbers, expected)
+        facts, problems = await asyncio.to_thread(self._compare_with_store, series, length, numbers, expected)
         if problems:
             async with self._busy:
-                await self._send()
-                self._begin(safe=set())
+                await self._upload_pending()
+                self._begin_series(safe=set())
         return DrillResult(
-            at=instant(wall_ms()),
-            slot=None if slot is None else shown(slot),
+            at=format_timestamp(read_wall_ms()),
+            slot=None if slot is None else format_slot(slot),
             facts=facts,
             problems=problems[:20],
         )
 
-    def _compare(self, series: Series, length: int, numbers: list[int], expected: list[Entry]) -> tuple[int, list[str]]:
-        """How many facts were compared, and the problems."""
-        found, wanted = (Replay(self._store, [series.keys.identity], 1 << 62) for _ in range(2))
-        wanted.add(Object(name="", node="", until_ms=0, entries=expected))
+    def _compare_with_store(
+        self, series: BackupSeries, length: int, numbers: list[int], expected: list[BackupEntry]
+    ) -> tuple[int, list[str]]:
+        """Return how many facts were compared, and the problems."""
+        restored, original = (BackupReplay(self._store, [series.keys.identity], 1 << 62) for _ in range(2))
+        original.add(BackupObject(name="", node="", until_ms=0, entries=expected))
         listed = set(self._store.names(series.name))
-        names = {objects.object_name(series.name, number) for number in range(1, length + 1)} - listed
-        names.update(objects.object_name(series.name, number) for number in numbers)
-        for content in found.fetch(sorted(names), listed):
-            found.add(content, only_slot=expected[0].slot if expected else None)
+        names = {objects.make_object_name(series.name, number) for number in range(1, length + 1)} - listed
+        names.update(objects.make_object_name(series.name, number) for number in numbers)
+        for content in restored.fetch_objects(sorted(names), listed):
+            restored.add(content, only_slot=expected[0].slot if expected else None)
         equal = [
-            _equal(fact, found.batches.get(batch, {}).get(key))
-            for batch, facts in wanted.batches.items()
+            _is_same_fact(fact, restored.batches.get(batch, {}).get(key))
+            for batch, facts in original.batches.items()
             for key, fact in facts.items()
         ]
         if not all(equal):
-            found.problems.append(f"{equal.count(False)} of {len(equal)} facts are missing or differ")
-        return len(equal), found.problems
+            restored.problems.append(f"{equal.count(False)} of {len(equal)} facts are missing or differ")
+        return len(equal), restored.problems
 
 
-def _equal(mine: Kept, restored: Kept | None) -> bool:
+def _is_same_fact(local: StoredFact, restored: StoredFact | None) -> bool:
     """Two versions of the program may encode one fact differently. The backup still has erased dead letters."""
     return restored is not None and (
-        mine.value == restored.value
-        or (mine.key[0] in "lw" and len(mine.value) < len(restored.value))
-        or model.decode(mine.key, mine.value) == model.decode(mine.key, restored.value)
+        local.value == restored.value
+        or (local.key[0] in "lw" and len(local.value) < len(restored.value))
+        or model.decode_fact(local.key, local.value) == model.decode_fact(local.key, restored.value)
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from node.execution.plugin_calls import MAX_CACHE_BYTES
 
-RESERVE = 1 << 30
+RESERVED_BYTES = 1 << 30
 """Bytes of disk space that ordinary entries leave free for the task log."""
 _DAMAGED = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 _USED = (
@@ -17,7 +17,7 @@ _USED = (
 )
 
 
-class Disk:
+class DiskCache:
     """Holds up to `size` bytes. The oldest entries go first. `durable`: a write survives a loss of power.
 
     The file is made on the first write. The methods block, and raise OSError.
@@ -29,28 +29,30 @@ class Disk:
         self._db: sqlite3.Connection | None = None
 
     def read(self, names: Sequence[str]) -> dict[str, bytes]:
-        """As many of the entries as fit into one message."""
-        found: dict[str, bytes] = {}
+        """Return as many of the entries as fit into one message."""
+        entries: dict[str, bytes] = {}
         if not self._path.exists():
-            return found
+            return entries
         with self._transaction() as db:
             size = 0
             for name in names:
                 for (value,) in db.execute("SELECT value FROM entries WHERE name = ?", (name,)):
-                    found[name] = value
+                    entries[name] = value
                     size += len(value)
                 if size > MAX_CACHE_BYTES:
                     break
-        return found
+        return entries
 
     def write(self, entries: Mapping[str, bytes]) -> None:
         with self._transaction() as db:
-            room = self._size
+            max_bytes = self._size
             if not self._durable:
-                room = min(room, self._path.stat().st_size + shutil.disk_usage(self._path).free - RESERVE)
+                max_bytes = min(
+                    max_bytes, self._path.stat().st_size + shutil.disk_usage(self._path).free - RESERVED_BYTES
+                )
             db.executemany("REPLACE INTO entries VALUES (?, ?)", entries.items())
             oldest = "DELETE FROM entries WHERE rowid IN (SELECT rowid FROM entries ORDER BY rowid LIMIT 16)"
-            while db.execute(_USED).fetchone()[0] > room and db.execute(oldest).rowcount:
+            while db.execute(_USED).fetchone()[0] > max_bytes and db.execute(oldest).rowcount:
                 pass
 
     def close(self) -> None:

@@ -18,19 +18,19 @@ _TIME = struct.Struct(">d")
 _BODY = _TIME.size + 12
 
 
-class Level(Protocol):
-    """Holds sealed values by name. Never raises an error."""
+class CacheLevel(Protocol):
+    """Holds encrypted values by name. Never raises an error."""
 
     async def get(self, names: Sequence[str]) -> dict[str, bytes]: ...
     async def put(self, entries: Mapping[str, bytes]) -> object: ...
 
 
-def expiry(sealed: bytes) -> float:
-    """Seconds since the epoch."""
+def read_expiry(sealed: bytes) -> float:
+    """Return when the entry expires, in seconds since the epoch."""
     return float(_TIME.unpack_from(sealed)[0])
 
 
-class Entry:
+class CacheKey:
     """The name and the cipher for one key of a tenant."""
 
     def __init__(self, secret: bytes, tenant: str, kind: str, key: str) -> None:
@@ -38,14 +38,14 @@ class Entry:
         self.key, self.name = key, f"{tenant}:{kind}:{digest[:16].hex()}"
         self._aes_key = digest[32:]
 
-    def seal(self, value: bytes, until: float) -> bytes:
+    def encrypt(self, value: bytes, until: float) -> bytes:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         time, nonce = _TIME.pack(until), os.urandom(_BODY - _TIME.size)
         return time + nonce + AESGCM(self._aes_key).encrypt(nonce, value, time)
 
-    def open(self, sealed: bytes, now: float) -> bytes | None:
-        """The value, or None if it is expired, damaged or forged."""
+    def decrypt(self, sealed: bytes, now: float) -> bytes | None:
+        """Return the value, or None if it is expired, damaged or forged."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -54,4 +54,4 @@ class Entry:
             value = AESGCM(self._aes_key).decrypt(nonce, sealed[_BODY:], time)
         except (InvalidTag, ValueError):
             return None
-        return value if now < expiry(sealed) else None
+        return value if now < read_expiry(sealed) else None

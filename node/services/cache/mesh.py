@@ -12,13 +12,13 @@ from gossip.identity import NodeId
 from node.calls import Call
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
-from node.service import Host
-from node.services.cache.disk import Disk
-from sharding.placement import rank
+from node.service import ServiceHost
+from node.services.cache.disk import DiskCache
+from sharding.placement import rank_nodes
 
-SIZE = 1 << 30
+MAX_DISK_BYTES = 1 << 30
 """Bytes on each node for ordinary entries, and as many for durable ones."""
-PATIENCE = 5.0
+CALL_TIMEOUT = 5.0
 """Seconds to wait for another node to answer."""
 
 
@@ -34,46 +34,48 @@ class AccessDurableDisk(AccessDisk, name="cache.durable"):
 
 
 class MeshLevel:
-    def __init__(self, host: Host, *, durable: bool) -> None:
+    def __init__(self, host: ServiceHost, *, durable: bool) -> None:
         self._host, self._durable = host, durable
         self._call_type = AccessDurableDisk if durable else AccessDisk
         name = "durable" if durable else "ordinary"
-        self.disk = Disk(host.data / "cache" / f"{name}-1.db", SIZE, durable=durable)
+        self.disk = DiskCache(host.data / "cache" / f"{name}-1.db", MAX_DISK_BYTES, durable=durable)
 
     async def get(self, names: Sequence[str]) -> dict[str, bytes]:
         if not self._durable:
-            return await self._read(self._holders(names))
-        found = await self._read({self._host.core.me: names})
-        if len(found) < len(names):
-            found |= await self._read(dict.fromkeys(self._host.core.ownership.live(), names))
-        return found
+            return await self._read_from_nodes(self._assign_nodes(names))
+        entries = await self._read_from_nodes({self._host.core.me: names})
+        if len(entries) < len(names):
+            entries |= await self._read_from_nodes(dict.fromkeys(self._host.core.ownership.get_live_nodes(), names))
+        return entries
 
     async def put(self, entries: Mapping[str, bytes]) -> bool:
         """Whether any node has stored its part."""
         writes = (
-            self._ask(node, self._call_type(write={name: entries[name] for name in names}))
-            for node, names in self._holders(entries).items()
+            self._call_node(node, self._call_type(write={name: entries[name] for name in names}))
+            for node, names in self._assign_nodes(entries).items()
         )
         return any(answer is not None for answer in await asyncio.gather(*writes))
 
-    def _holders(self, names: Iterable[str]) -> dict[NodeId, list[str]]:
+    def _assign_nodes(self, names: Iterable[str]) -> dict[NodeId, list[str]]:
         core = self._host.core
-        others = core.ownership.live() - core.replicator.sync_schedule.far - {core.me}
+        others = core.ownership.get_live_nodes() - core.replicator.sync_schedule.far - {core.me}
         holders = defaultdict(list)
         for name in names:
-            chosen = [core.me, *rank(name, others)[:2]] if self._durable else rank(name, [core.me, *others])[:1]
+            chosen = (
+                [core.me, *rank_nodes(name, others)[:2]] if self._durable else rank_nodes(name, [core.me, *others])[:1]
+            )
             for node in chosen:
                 holders[node].append(name)
         return holders
 
-    async def _read(self, wanted: Mapping[NodeId, Sequence[str]]) -> dict[str, bytes]:
+    async def _read_from_nodes(self, wanted: Mapping[NodeId, Sequence[str]]) -> dict[str, bytes]:
         answers = await asyncio.gather(
-            *(self._ask(node, self._call_type(read=names)) for node, names in wanted.items())
+            *(self._call_node(node, self._call_type(read=names)) for node, names in wanted.items())
         )
         return {name: value for answer in answers if answer for name, value in answer.items()}
 
-    async def _ask(self, node: NodeId, call: AccessDisk) -> dict[str, bytes] | None:
+    async def _call_node(self, node: NodeId, call: AccessDisk) -> dict[str, bytes] | None:
         try:
-            return await self._host.rpc.call(node, call, timeout=PATIENCE)
+            return await self._host.rpc.call_node(node, call, timeout=CALL_TIMEOUT)
         except (NoAnswer, Refused):
             return None

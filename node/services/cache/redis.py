@@ -6,15 +6,15 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from node.config.stores import StoreConfig
-from node.services.cache.entry import expiry
+from node.services.cache.entry import read_expiry
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
 PREFIX = "collect:"
-PATIENCE = 2.0
+COMMAND_TIMEOUT = 2.0
 """Seconds to wait for an answer."""
-CHECK_EVERY = 5.0
+CHECK_INTERVAL = 5.0
 """Seconds. After a failure only these checks use Redis, so an outage makes no task wait."""
 
 
@@ -27,33 +27,37 @@ class RedisLevel:
         self.failure: str | None = None
 
     async def get(self, names: Sequence[str]) -> dict[str, bytes]:
-        values = None if self.failure else await self._use(lambda redis: redis.mget([PREFIX + name for name in names]))
+        values = (
+            None
+            if self.failure
+            else await self._run_command(lambda redis: redis.mget([PREFIX + name for name in names]))
+        )
         return {name: value for name, value in zip(names, values or (), strict=False) if value is not None}
 
     async def put(self, entries: Mapping[str, bytes]) -> None:
-        async def store(redis: "Redis") -> None:
+        async def store_entries(redis: "Redis") -> None:
             async with redis.pipeline(transaction=False) as pipeline:
                 for name, sealed in entries.items():
-                    pipeline.set(PREFIX + name, sealed, ex=max(1, int(expiry(sealed) - time.time())))
+                    pipeline.set(PREFIX + name, sealed, ex=max(1, int(read_expiry(sealed) - time.time())))
                 await pipeline.execute()
 
         if not self.failure:
-            await self._use(store)
+            await self._run_command(store_entries)
 
-    async def watch(self) -> None:
+    async def monitor_connection(self) -> None:
         """Check Redis until cancelled."""
         try:
             while True:
                 if self.failure:
                     await self._close()  # the password may have changed
-                if await self._use(lambda redis: redis.set(f"{PREFIX}check", "", ex=60)):
+                if await self._run_command(lambda redis: redis.set(f"{PREFIX}check", "", ex=60)):
                     self.failure = None
-                await asyncio.sleep(CHECK_EVERY)
+                await asyncio.sleep(CHECK_INTERVAL)
         finally:
             await self._close()
 
-    async def _use(self, command: Callable[["Redis"], Awaitable[Any]]) -> Any:
-        """The answer; None if Redis fails."""
+    async def _run_command(self, command: Callable[["Redis"], Awaitable[Any]]) -> Any:
+        """Return the response, or None if Redis fails."""
         from redis.asyncio import Redis
         from redis.exceptions import RedisError
 
@@ -62,17 +66,17 @@ class RedisLevel:
                 # Do not give the driver a time-out: on Python 3.11 it may then swallow a cancellation.
                 self._redis = Redis.from_url(
                     self._store.url,
-                    password=self._store.password(),
+                    password=self._store.read_password(),
                     socket_timeout=None,
                     socket_keepalive=True,
                 )
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(COMMAND_TIMEOUT):
                 return await command(self._redis)
         except (RedisError, OSError, ValueError) as error:
-            self.failure = str(error) or f"no answer within {PATIENCE:g} s"
+            self.failure = str(error) or f"no answer within {COMMAND_TIMEOUT:g} s"
             return None
 
     async def _close(self) -> None:
         if self._redis is not None:
-            await self._use(lambda redis: redis.aclose())
+            await self._run_command(lambda redis: redis.aclose())
             self._redis = None

@@ -7,22 +7,22 @@ from collections.abc import Iterable
 
 from node.calls import find_handlers, handles
 from node.execution.plugin_calls import ReadCache, WriteCache
-from node.problems import refuse
-from node.service import Host, Metric, Service
-from node.services.cache.entry import Entry, Level
+from node.problems import build_refusal
+from node.service import Metric, Service, ServiceHost
+from node.services.cache.entry import CacheKey, CacheLevel
 from node.services.cache.memory import MemoryLevel
 from node.services.cache.mesh import AccessDisk, AccessDurableDisk, MeshLevel
 from node.services.cache.redis import RedisLevel
 
-MEMORY = 16 << 20
+MEMORY_BYTES = 16 << 20
 """Size of the first level, in bytes."""
 
 
 class CacheService(Service):
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._mesh, self._durable = MeshLevel(host, durable=False), MeshLevel(host, durable=True)
-        self._levels: dict[str, Level] = {"memory": MemoryLevel(MEMORY)}
+        self._levels: dict[str, CacheLevel] = {"memory": MemoryLevel(MEMORY_BYTES)}
         self._redis: RedisLevel | None = None
         if store := host.config.stores.get("redis"):
             self._levels["redis"] = self._redis = RedisLevel(store)
@@ -38,20 +38,20 @@ class CacheService(Service):
                 return await asyncio.to_thread(disk.read, call.read)
             await asyncio.to_thread(disk.write, call.write or {})
         except OSError as error:
-            raise refuse(503, "cache", str(error)) from None
+            raise build_refusal(503, "cache", str(error)) from None
         return {}
 
     @handles
     async def _read_entries(self, call: ReadCache) -> dict[str, bytes]:
         missing = {entry.name: entry for entry in self._build_entries(call, call.keys)}
         values: dict[str, bytes] = {}
-        earlier: list[Level] = []
+        earlier: list[CacheLevel] = []
         for label, level in [("mesh", self._durable)] if call.durable else self._levels.items():
             if not missing:
                 break
             hits = {}
             for name, sealed in (await level.get(list(missing))).items():
-                if (value := missing[name].open(sealed, time.time())) is not None:
+                if (value := missing[name].decrypt(sealed, time.time())) is not None:
                     values[missing.pop(name).key], hits[name] = value, sealed
             self._lookups[call.tenant, call.kind, label] += len(hits)
             if hits:
@@ -64,20 +64,20 @@ class CacheService(Service):
     async def _write_entries(self, call: WriteCache) -> None:
         until = time.time() + call.ttl
         entries = self._build_entries(call, call.entries)
-        sealed = {entry.name: entry.seal(call.entries[entry.key], until) for entry in entries}
+        sealed = {entry.name: entry.encrypt(call.entries[entry.key], until) for entry in entries}
         if not call.durable:
             await asyncio.gather(*(level.put(sealed) for level in self._levels.values()))
         elif not await self._durable.put(sealed):
-            raise refuse(503, "cache", f"no node can store the {call.kind}; check their disks")
+            raise build_refusal(503, "cache", f"no node can store the {call.kind}; check their disks")
 
-    def _build_entries(self, call: ReadCache | WriteCache, keys: Iterable[str]) -> list[Entry]:
+    def _build_entries(self, call: ReadCache | WriteCache, keys: Iterable[str]) -> list[CacheKey]:
         """Name the entries. Durable ones do not use the mesh key: they never leave the mesh, and must survive a key
         rotation.
         """
         secret = b"" if call.durable else self.host.ring.current.secret
-        return [Entry(secret, call.tenant, call.kind, key) for key in keys]
+        return [CacheKey(secret, call.tenant, call.kind, key) for key in keys]
 
-    async def metrics(self) -> Iterable[Metric]:
+    async def collect_metrics(self) -> Iterable[Metric]:
         about = "Look-ups in the cache, by the level that had the entry: memory, redis, mesh, or miss."
         return [
             Metric(
@@ -90,13 +90,13 @@ class CacheService(Service):
             for (tenant, kind, level), count in self._lookups.items()
         ]
 
-    def warnings(self) -> Iterable[str]:
+    def list_warnings(self) -> Iterable[str]:
         if self._redis and self._redis.failure:
             yield f"the cache works without Redis: {self._redis.failure.rstrip('.')}; check [stores.redis]"
 
     async def run(self) -> None:
         try:
-            await (self._redis.watch() if self._redis else asyncio.Event().wait())
+            await (self._redis.monitor_connection() if self._redis else asyncio.Event().wait())
         finally:
             self._mesh.disk.close()
             self._durable.disk.close()

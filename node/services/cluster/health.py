@@ -7,13 +7,13 @@ import msgspec
 
 from collect_node.schema.cluster import Concern, DrainProgress, HealthState, MeshHealth
 from gossip.identity import NodeId
-from gossip.member import State
-from gossip.versions import spoken
-from node.clock import wall_ms
-from node.core.task_view import instant
-from node.error_summary import common_part
-from node.service import Host
-from node.services.cluster.warnings import absent_concerns, ref_of, shortage_concerns
+from gossip.member import MemberState
+from gossip.versions import negotiate_protocol
+from node.clock import read_wall_ms
+from node.core.task_view import format_timestamp
+from node.error_summary import normalize_error
+from node.service import ServiceHost
+from node.services.cluster.warnings import format_node_ref, list_absence_concerns, list_shortage_concerns
 from state.replication.copies import MissingCopies
 
 SUMMARIES = {
@@ -38,57 +38,57 @@ class NodeStatus(msgspec.Struct):
 class HealthReport:
     """Remembers when each concern began."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         self._host, self._core = host, host.core
         self._seen: dict[str, tuple[int, int]] = {}
 
-    def health(self, answers: Mapping[NodeId, NodeStatus | None]) -> MeshHealth:
+    def assess_health(self, answers: Mapping[NodeId, NodeStatus | None]) -> MeshHealth:
         """`answers`: the status of each node that was asked; None if it did not answer."""
-        concerns = [*self._warnings(answers), *self.shared(answers)]
-        self._date(concerns)
+        concerns = [*self._gather_warnings(answers), *self.list_shared_concerns(answers)]
+        self._set_start_times(concerns)
         return judge_health([*concerns, *self.list_task_concerns(None)])
 
     def list_task_concerns(self, tenant: str | None) -> list[Concern]:
-        return [concern for service in self._host.services for concern in service.concerns(tenant)]
+        return [concern for service in self._host.services for concern in service.list_concerns(tenant)]
 
-    def _date(self, concerns: list[Concern]) -> None:
-        now = wall_ms()
+    def _set_start_times(self, concerns: list[Concern]) -> None:
+        now = read_wall_ms()
         self._seen = {key: seen for key, seen in self._seen.items() if now - seen[1] < FORGET_AFTER_MS}
         for concern in concerns:
             first = self._seen.get(concern.id, (now, now))[0]
             self._seen[concern.id] = first, now
-            concern.since = instant(first)
+            concern.since = format_timestamp(first)
 
-    def own_warnings(self) -> list[str]:
-        return [warning for service in self._host.services for warning in service.warnings()]
+    def list_own_warnings(self) -> list[str]:
+        return [warning for service in self._host.services for warning in service.list_warnings()]
 
-    def shared(self, answers: Mapping[NodeId, NodeStatus | None]) -> list[Concern]:
-        """The concerns that every node can detect on its own."""
-        return [*self._members(answers), *self._mesh(answers)]
+    def list_shared_concerns(self, answers: Mapping[NodeId, NodeStatus | None]) -> list[Concern]:
+        """List the concerns that every node can detect on its own."""
+        return [*self._check_members(answers), *self._check_mesh(answers)]
 
-    def _warnings(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
+    def _gather_warnings(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
         """The warnings of the services of all nodes. Equal warnings are listed once."""
-        own, members = self.own_warnings(), self._core.ownership.members
+        own, members = self.list_own_warnings(), self._core.ownership.members
         yield from (Concern(id=warning, what=warning) for warning in own)
-        told = set(map(common_part, own))
+        seen = set(map(normalize_error, own))
         for node, answer in answers.items():
             for warning in answer.warnings if answer else ():
-                if (cause := common_part(warning)) not in told and node in members:
-                    told.add(cause)
+                if (cause := normalize_error(warning)) not in seen and node in members:
+                    seen.add(cause)
                     yield Concern(id=cause, what=f"node {members[node].meta.name}: {warning}")
 
-    def _members(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
+    def _check_members(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
         for node, member in sorted(self._core.ownership.members.items()):
             name = member.meta.name
-            if member.state is State.DEAD:
+            if member.state is MemberState.DEAD:
                 yield Concern(
                     id=f"dead {node}",
                     what=f"node {name} ({node}) is dead",
                     effect="other nodes continue its work",
                     remedy="start it again, or if it is gone for good: "
-                    f"`collect drain {ref_of(self._core, node)} --forget`",
+                    f"`collect drain {format_node_ref(self._core, node)} --forget`",
                 )
-            elif node not in self._core.ownership.live():
+            elif node not in self._core.ownership.get_live_nodes():
                 continue
             elif node in answers and answers[node] is None:
                 yield Concern(
@@ -97,7 +97,7 @@ class HealthReport:
                     effect="numbers and tasks may be missing here",
                     remedy="look at its log",
                 )
-            elif not self._core.ownership.ready(node):
+            elif not self._core.ownership.is_ready(node):
                 reason = f": {member.meta.reason}" if member.meta.reason else ""
                 yield Concern(
                     id=f"unready {node}",
@@ -105,8 +105,8 @@ class HealthReport:
                     effect="it takes no work",
                 )
 
-    def _mesh(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
-        stewards = self._core.stewards()
+    def _check_mesh(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
+        stewards = self._core.list_stewards()
         if None in stewards:
             yield Concern(
                 id="stewards",
@@ -115,19 +115,19 @@ class HealthReport:
                 remedy="start the nodes that are missing",
                 failing=True,
             )
-        yield from self._versions_and_names()
-        yield from absent_concerns(self._core)
-        yield from shortage_concerns(self._core, [answer.short for answer in answers.values() if answer])
+        yield from self._check_versions_and_names()
+        yield from list_absence_concerns(self._core)
+        yield from list_shortage_concerns(self._core, [answer.short for answer in answers.values() if answer])
 
-    def _versions_and_names(self) -> Iterator[Concern]:
-        live = sorted(self._core.ownership.live())
+    def _check_versions_and_names(self) -> Iterator[Concern]:
+        live = sorted(self._core.ownership.get_live_nodes())
         metas = [self._core.ownership.members[node].meta for node in live]
         if len({meta.protocol for meta in metas}) > 1:
-            each = ", ".join(f"{meta.name} {meta.version} ({meta.protocol})" for meta in metas)
+            listing = ", ".join(f"{meta.name} {meta.version} ({meta.protocol})" for meta in metas)
             yield Concern(
                 id="protocols",
-                what=f"nodes of several protocols: {each}",
-                effect=f"the mesh speaks {spoken(metas)} until all are upgraded",
+                what=f"nodes of several protocols: {listing}",
+                effect=f"the mesh speaks {negotiate_protocol(metas)} until all are upgraded",
             )
         names = Counter(meta.name for meta in metas)
         for name in sorted(name for name, count in names.items() if count > 1):
@@ -152,6 +152,6 @@ def judge_health(concerns: list[Concern]) -> MeshHealth:
     )
 
 
-def sentence(concern: Concern) -> str:
+def format_concern(concern: Concern) -> str:
     """For `collect cluster`."""
     return "; ".join(filter(None, (f"{concern.what} (since {concern.since})", concern.effect, concern.remedy)))

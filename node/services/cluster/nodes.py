@@ -12,103 +12,103 @@ from structlog import get_logger
 
 from collect_node.schema.cluster import DrainProgress, Node
 from gossip.identity import NodeId
-from gossip.member import LIVE, State
+from gossip.member import LIVE, MemberState
 from node.api.request import PathId
 from node.api.route import delete, post
 from node.calls import Call, handles
-from node.clock import boottime
+from node.clock import read_boottime
 from node.core.machine import Core
-from node.problems import Refused, refuse
+from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
-from node.service import Host
+from node.service import ServiceHost
 from node.services.cluster.health import NodeStatus
-from node.services.cluster.overview import Overview, ReadNodeStatus
-from node.services.cluster.warnings import CopyWatch, absent
-from node.spec.model import Section
+from node.services.cluster.overview import ClusterOverview, ReadNodeStatus
+from node.services.cluster.warnings import CopyWatch, list_absent_nodes
+from node.spec.model import RequestBody
 from state.storage.durable import replace_file
 
 log = get_logger(__name__)
 
 DRAIN_FILE = "drain"
-ALONE = "no other live node stores data; start another node, or cancel another node's drain"
+ONLY_NODE_MESSAGE = "no other live node stores data; start another node, or cancel another node's drain"
 
 
-class Drain:
+class DrainControl:
     def __init__(self, folder: Path, core: Core) -> None:
         self._path = folder / DRAIN_FILE
         self._core = core
         self._done = False
-        if self.wanted:
+        if self.requested:
             log.warning("this node is still draining from before its restart; `collect drain NODE --cancel` stops that")
-            self._apply(wanted=True)
+            self._apply_to_core(wanted=True)
 
     @property
-    def wanted(self) -> bool:
+    def requested(self) -> bool:
         return self._path.exists()
 
-    def order(self, *, wanted: bool) -> None:
+    def set_draining(self, *, wanted: bool) -> None:
         """Start or cancel the drain. The order is saved to disk first.
 
         Raises Refused: 409 if no other node can take over, 507 if the write fails.
         """
-        if wanted == self.wanted:
+        if wanted == self.requested:
             return
-        if wanted and self._alone():
-            raise refuse(409, "nobody-else", f"this node cannot be drained: {ALONE}")
+        if wanted and self._is_only_node():
+            raise build_refusal(409, "nobody-else", f"this node cannot be drained: {ONLY_NODE_MESSAGE}")
         try:
             if wanted:
                 replace_file(self._path, b"1\n")
             else:
                 self._path.unlink()
         except OSError as error:
-            raise refuse(
+            raise build_refusal(
                 507,
                 "not-durable",
                 f"the order cannot be written to the node's disk ({error.strerror}); nothing was changed. Free some "
                 "space there, or stop the node and let others take over with `collect drain NODE --forget`",
             ) from None
         log.info("this node is drained" if wanted else "the drain of this node was cancelled")
-        self._apply(wanted=wanted)
+        self._apply_to_core(wanted=wanted)
 
-    def _apply(self, *, wanted: bool) -> None:
+    def _apply_to_core(self, *, wanted: bool) -> None:
         self._core.copies.draining = wanted
-        self._core.executor.pause(paused=wanted)
+        self._core.executor.set_paused(paused=wanted)
         self._done = False
 
-    def _alone(self) -> bool:
-        """Whether this is the only live node that could take slots."""
+    def _is_only_node(self) -> bool:
+        """Check whether this is the only live node that could take slots."""
         members = self._core.ownership.members
-        return not any(members[node].meta.weight for node in self._core.ownership.live() - {self._core.me})
+        return not any(members[node].meta.weight for node in self._core.ownership.get_live_nodes() - {self._core.me})
 
-    def progress(self) -> DrainProgress | None:
+    def measure_progress(self) -> DrainProgress | None:
         """Measure how far the drain has come; None if this node is not draining."""
         if not self._core.copies.draining:
             return None
-        core, unsafe = self._core, self._core.copies.unsafe()
+        core, unsafe = self._core, self._core.copies.list_unsafe_slots()
         left = core.me not in {candidate.id for candidate in core.ownership.placement.candidates}
         total = sum(bool(ledger.heads) for ledger in core.replicator.ledgers.values())
         progress = DrainProgress(
             total=total,
-            slots=len(core.table.mine),
+            slots=len(core.scheduler.owned_slots),
             copies=len(unsafe) if left else total,
-            running=core.executor.busy,
-            voting=core.leases.counted,
-            waits_for=self._waits_for(unsafe),
-            problem=ALONE if self._alone() else None,
+            running=core.executor.active_count,
+            voting=core.leases.is_vote_needed,
+            waits_for=self._list_awaited_nodes(unsafe),
+            problem=ONLY_NODE_MESSAGE if self._is_only_node() else None,
         )
         progress.done = left and not (progress.slots or progress.copies or progress.running or progress.voting)
         return progress
 
-    def _waits_for(self, unsafe: list[int]) -> list[str]:
-        """The dead nodes that should have the missing copies."""
+    def _list_awaited_nodes(self, unsafe: list[int]) -> list[str]:
+        """List the dead nodes that should have the missing copies."""
         core = self._core
-        members, live = core.ownership.members, core.ownership.live()
-        owners = {node for slot in unsafe for node in core.ownership.placement.owners(slot)}
+        members, live = core.ownership.members, core.ownership.get_live_nodes()
+        owners = {node for slot in unsafe for node in core.ownership.placement.get_replicas(slot)}
         return sorted(members[node].meta.name for node in owners if node not in live)
 
-    def note(self) -> None:
+    def log_completion(self) -> None:
         """Log once when everything has moved to other nodes."""
-        progress = self.progress()
+        progress = self.measure_progress()
         done = progress is not None and progress.done
         if done != self._done:
             self._done = done
@@ -117,10 +117,10 @@ class Drain:
 
 TIMEOUT = 3.0
 """Seconds that a node has to carry out an order."""
-FORGET_WITHIN = 2.0
+FORGET_TIMEOUT = 2.0
 
 
-class DrainBody(Section):
+class DrainBody(RequestBody):
     """`cancel`: stop draining the node."""
 
     cancel: bool = False
@@ -138,22 +138,22 @@ class DrainNode(Call[NodeStatus], name="node-drain"):
     action: str
 
 
-class Nodes:
+class NodeControl:
     """`node`: an id, a unique id prefix, or a name."""
 
     tag = "mesh"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         self._host, self._core = host, host.core
-        self._drain = Drain(host.data, host.core)
+        self._drain = DrainControl(host.data, host.core)
         self._copies = CopyWatch(host.core)
-        self.overview = Overview(host, self._drain.progress)
+        self.overview = ClusterOverview(host, self._drain.measure_progress)
 
-    def check(self) -> None:
+    def run_checks(self) -> None:
         """Called every few seconds: log state changes, and record the history."""
-        self._drain.note()
+        self._drain.log_completion()
         self._copies.check()
-        self.overview.record()
+        self.overview.record_sample()
 
     @post(
         "/v1/nodes/{id}/{action:pause|resume}",
@@ -177,32 +177,32 @@ class Nodes:
         return await self._send_order(node, DrainNode("undrain" if body.cancel else "drain"))
 
     async def _send_order(self, node: str, order: PauseNode | DrainNode) -> Node:
-        target = self.overview.find(node)
+        target = self.overview.find_node(node)
         try:
-            status = await self._host.rpc.call(target, order, timeout=TIMEOUT)
+            status = await self._host.rpc.call_node(target, order, timeout=TIMEOUT)
         except NoAnswer as error:
             detail = str(error)
-            if order.action == "drain" and self._core.ownership.members[target].state is State.DEAD:
+            if order.action == "drain" and self._core.ownership.members[target].state is MemberState.DEAD:
                 detail += "; if it is gone for good: collect drain NODE --forget"
-            raise refuse(503, "no-answer", detail, retry_after=1.0) from None
-        return self.overview.node(target, status)
+            raise build_refusal(503, "no-answer", detail, retry_after=1.0) from None
+        return self.overview.describe_node(target, status)
 
     @handles
     async def _obey_order(self, order: PauseNode | DrainNode) -> NodeStatus:
         if isinstance(order, DrainNode):
-            self._drain.order(wanted=order.action == "drain")
-        elif self._drain.wanted:
+            self._drain.set_draining(wanted=order.action == "drain")
+        elif self._drain.requested:
             detail = f"this node is being drained; {order.action} it after `collect drain NODE --cancel`"
-            raise refuse(409, "draining", detail)
+            raise build_refusal(409, "draining", detail)
         else:
-            self._core.executor.pause(paused=order.action == "pause")
+            self._core.executor.set_paused(paused=order.action == "pause")
         self._host.driver.flush_soon()
-        self._host.health.tell()
+        self._host.health.broadcast_facts()
         return await self.overview.report_status(ReadNodeStatus())
 
-    def _retire(self, node: NodeId) -> None:
-        self._host.membership.retire(node)
-        self._core.leases.forget(frozenset([node]))
+    def _retire_node(self, node: NodeId) -> None:
+        self._host.membership.retire_member(node)
+        self._core.leases.forget_nodes(frozenset([node]))
 
     @delete("/v1/nodes/{id}", role="admin", problems=(404, 409))
     async def forget_node(self, node: PathId) -> Node:
@@ -212,30 +212,32 @@ class Nodes:
         live node cannot be forgotten. The answer is the node's state after the change.
         """
         try:
-            target = self.overview.find(node, also=absent(self._core))
+            target = self.overview.find_node(node, also=list_absent_nodes(self._core))
         except Refused as refused:
-            if refused.problem.status != 404 or (voter := self._voter(node)) is None:
+            if refused.problem.status != 404 or (voter := self._find_voter(node)) is None:
                 raise
-            self._retire(voter)
-            return _unknown(voter)
+            self._retire_node(voter)
+            return _build_placeholder_node(voter)
         member = self._core.ownership.members[target]
         if member.state in LIVE:
             detail = f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten"
-            raise refuse(409, "alive", f"{detail}; stop it first, or empty it with `collect drain {member.meta.name}`")
-        self._retire(target)
-        end = boottime() + FORGET_WITHIN
-        while self._core.ownership.members[target].state is State.DEAD and boottime() < end:
+            raise build_refusal(
+                409, "alive", f"{detail}; stop it first, or empty it with `collect drain {member.meta.name}`"
+            )
+        self._retire_node(target)
+        end = read_boottime() + FORGET_TIMEOUT
+        while self._core.ownership.members[target].state is MemberState.DEAD and read_boottime() < end:
             await asyncio.sleep(0.02)
-        return self.overview.node(target, None)
+        return self.overview.describe_node(target, None)
 
-    def _voter(self, ref: str) -> NodeId | None:
-        """A node that gossip has forgotten after a day, but that still counts toward majorities."""
-        found = [node for node in self._core.leases.maps.members if node.startswith(ref)]
-        return found[0] if len(found) == 1 else None
+    def _find_voter(self, ref: str) -> NodeId | None:
+        """Find a node that gossip has forgotten after a day, but that still counts toward majorities."""
+        matches = [node for node in self._core.leases.electorates.members if node.startswith(ref)]
+        return matches[0] if len(matches) == 1 else None
 
 
-def _unknown(node: NodeId) -> Node:
+def _build_placeholder_node(node: NodeId) -> Node:
     return Node(
-        id=node, name=node, state=str(State.LEFT), region="", zone="", addresses={}, load={}, slots=0, version="",
+        id=node, name=node, state=str(MemberState.LEFT), region="", zone="", addresses={}, load={}, slots=0, version="",
         boot=0, plugins={}, ready=False,
     )  # fmt: skip

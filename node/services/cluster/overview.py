@@ -22,17 +22,17 @@ from collect_node.schema.cluster import (
     TaskLag,
 )
 from gossip.identity import NodeId
-from gossip.member import State
+from gossip.member import MemberState
 from node.calls import Call, ListConcerns, ListLaggingTasks, handles
-from node.clock import wall_ms
-from node.core.task_view import instant
-from node.problems import refuse
-from node.service import Host
-from node.services.cluster.health import HealthReport, NodeStatus, sentence
+from node.clock import read_wall_ms
+from node.core.task_view import format_timestamp
+from node.problems import build_refusal
+from node.service import ServiceHost
+from node.services.cluster.health import HealthReport, NodeStatus, format_concern
 
 RATE_WINDOW = 5.0
 HISTORY_STEP = 5.0
-HISTORY = 120
+HISTORY_LENGTH = 120
 """Steps: ten minutes."""
 
 
@@ -48,14 +48,14 @@ class ReadRecordRates(Call[list[float]], name="history"):
     """Any node -> all nodes: report the records per second of the last ten minutes, oldest first."""
 
 
-class Overview:
+class ClusterOverview:
     """`drain()`: the progress of this node's drain; None if it is not draining."""
 
-    def __init__(self, host: Host, drain: Callable[[], DrainProgress | None]) -> None:
+    def __init__(self, host: ServiceHost, drain: Callable[[], DrainProgress | None]) -> None:
         self._host, self._drain, self.core = host, drain, host.core
-        self._history: deque[tuple[float, int, int]] = deque()
+        self._samples: deque[tuple[float, int, int]] = deque()
         self._process = psutil.Process()
-        self._past: deque[float] = deque(maxlen=HISTORY)
+        self._rate_history: deque[float] = deque(maxlen=HISTORY_LENGTH)
         self.report = HealthReport(host)
 
     # ---- status
@@ -65,81 +65,88 @@ class Overview:
         tasks = Counter[str]()
         for (_tenant, state), number in (await self._host.counts.read_for_users()).items():
             tasks[state] += number
-        return NodeStatus(self.core.copies.short(), dict(tasks), self.load(), self._drain(), self.report.own_warnings())
+        return NodeStatus(
+            self.core.copies.count_missing_copies(),
+            dict(tasks),
+            self.measure_load(),
+            self._drain(),
+            self.report.list_own_warnings(),
+        )
 
     @handles
     async def _report_missing_copies(self, _: ReadMissingCopies) -> NodeStatus:
-        return NodeStatus(self.core.copies.short())
+        return NodeStatus(self.core.copies.count_missing_copies())
 
     @handles
     async def _list_concerns(self, _: ListConcerns) -> list[Concern]:
         answers = await self._host.ask_live_nodes(ReadMissingCopies())
-        return self.report.shared({node: status for node, status in answers.items() if status})
+        return self.report.list_shared_concerns({node: status for node, status in answers.items() if status})
 
-    def load(self) -> dict[str, float]:
-        tasks, records = self._rates()
+    def measure_load(self) -> dict[str, float]:
+        tasks, records = self._measure_rates()
         return {
             "cpu": round(self._process.cpu_percent() / 100, 3),
             "rss": float(self._process.memory_info().rss),
-            "running": float(self.core.executor.running),
-            "queued": float(sum(len(g.pending) for gs in self.core.table.bulk.values() for g in gs)),
+            "running": float(self.core.executor.running_count),
+            "queued": float(sum(len(g.pending) for gs in self.core.scheduler.bulk.values() for g in gs)),
             "tasks_per_s": tasks,
             "records_per_s": records,
-            "refused": float(self._host.refused()),
-            "replica_lag_p99": round(self.core.replicator.ack_latency.p99(), 4),
+            "refused": float(self._host.count_refused()),
+            "replica_lag_p99": round(self.core.replicator.ack_latency.compute_p99(), 4),
         }
 
-    def _rates(self) -> tuple[float, float]:
+    def _measure_rates(self) -> tuple[float, float]:
         counters = self._host.run_counters
         now, runs, written = time.monotonic(), counters.runs.total(), counters.records["written"].total()
-        self._history.append((now, runs, written))
-        while now - self._history[0][0] > RATE_WINDOW and len(self._history) > 2:
-            self._history.popleft()
-        then, runs_then, written_then = self._history[0]
+        self._samples.append((now, runs, written))
+        while now - self._samples[0][0] > RATE_WINDOW and len(self._samples) > 2:
+            self._samples.popleft()
+        then, runs_then, written_then = self._samples[0]
         seconds = max(now - then, 0.001)
-        if len(self._history) < 2:
+        if len(self._samples) < 2:
             return 0.0, 0.0
         return round((runs - runs_then) / seconds, 1), round((written - written_then) / seconds, 1)
 
-    def record(self) -> None:
+    def record_sample(self) -> None:
         """Called every `HISTORY_STEP` seconds."""
-        self._past.append(self._rates()[1])
+        self._rate_history.append(self._measure_rates()[1])
         self.judge_locally()
 
     def judge_locally(self) -> MeshHealth:
         """Return the health of the mesh as far as this node knows it without asking the others."""
-        return self.report.health({self.core.me: NodeStatus(self.core.copies.short())})
+        return self.report.assess_health({self.core.me: NodeStatus(self.core.copies.count_missing_copies())})
 
     @handles
     async def _report_record_rates(self, _: ReadRecordRates) -> list[float]:
-        return list(self._past)
+        return list(self._rate_history)
 
     # ---- the cluster
 
-    async def cluster(self) -> Cluster:
-        return Cluster(**await self._cluster())
+    async def fetch_cluster(self) -> Cluster:
+        return Cluster(**await self._fetch_cluster_fields())
 
-    async def overview(self) -> MeshOverview:
-        cluster, parts = await asyncio.gather(self._cluster(), self._host.ask_live_nodes(ReadRecordRates()))
+    async def fetch_overview(self) -> MeshOverview:
+        cluster, parts = await asyncio.gather(
+            self._fetch_cluster_fields(), self._host.ask_live_nodes(ReadRecordRates())
+        )
         newest_first = zip_longest(*(reversed(part) for part in parts.values() if part), fillvalue=0.0)
         history = [round(sum(each), 1) for each in newest_first][::-1]
         return MeshOverview(**cluster, history=history, history_step=HISTORY_STEP)
 
-    async def behind(self, tenant: str | None) -> list[TaskLag]:
+    async def fetch_lagging_tasks(self, tenant: str | None) -> list[TaskLag]:
         """The tasks that are furthest behind. Each node finds its own while it scans for alerts."""
         answers = await self._host.ask_live_nodes(ListLaggingTasks(tenant))
         return heapq.nlargest(MAX_LAGGING_TASKS, (task for tasks in answers.values() for task in tasks or ()))
 
-    async def _cluster(self) -> dict[str, Any]:
-        """The fields of a `Cluster`."""
+    async def _fetch_cluster_fields(self) -> dict[str, Any]:
         answers = await self._host.ask_live_nodes(ReadNodeStatus())
         tasks = Counter[str]()
         for answer in filter(None, answers.values()):
             tasks.update(answer.tasks)
-        work = self._stewarded()
-        nodes = [self._node(node, answers.get(node), work) for node in sorted(self.core.ownership.members)]
-        nodes = [node for node in nodes if node.state != State.LEFT]
-        health = self.report.health(answers)
+        slot_counts = self._count_stewarded_slots()
+        nodes = [self._build_node(node, answers.get(node), slot_counts) for node in sorted(self.core.ownership.members)]
+        nodes = [node for node in nodes if node.state != MemberState.LEFT]
+        health = self.report.assess_health(answers)
         return {
             "id": self._host.mesh_id,
             "node": self.core.me,
@@ -149,22 +156,22 @@ class Overview:
             "tasks_per_s": round(sum(node.load.get("tasks_per_s", 0.0) for node in nodes), 1),
             "records_per_s": round(sum(node.load.get("records_per_s", 0.0) for node in nodes), 1),
             "backlog": tasks["pending"],
-            "as_of": instant(wall_ms()),
-            "warnings": list(map(sentence, health.concerns)),
+            "as_of": format_timestamp(read_wall_ms()),
+            "warnings": list(map(format_concern, health.concerns)),
             "health": health,
         }
 
-    def node(self, node: NodeId, answer: NodeStatus | None) -> Node:
-        return self._node(node, answer, self._stewarded())
+    def describe_node(self, node: NodeId, answer: NodeStatus | None) -> Node:
+        return self._build_node(node, answer, self._count_stewarded_slots())
 
-    def _stewarded(self) -> Counter[NodeId | None]:
+    def _count_stewarded_slots(self) -> Counter[NodeId | None]:
         """How many slots each node stewards now, across all regions. The key None counts slots without a steward."""
-        work: Counter[NodeId | None] = Counter()
+        slot_counts: Counter[NodeId | None] = Counter()
         for region in {member.meta.region for member in self.core.ownership.members.values()}:
-            work.update(self.core.stewards_in(region))
-        return work
+            slot_counts.update(self.core.list_region_stewards(region))
+        return slot_counts
 
-    def _node(self, node: NodeId, answer: NodeStatus | None, work: Mapping[NodeId | None, int]) -> Node:
+    def _build_node(self, node: NodeId, answer: NodeStatus | None, slot_counts: Mapping[NodeId | None, int]) -> Node:
         member = self.core.ownership.members[node]
         facts = self._host.node_facts.get(node)
         roles, drain = member.meta.roles or NODE_ROLES, answer.drain if answer else None
@@ -176,7 +183,7 @@ class Overview:
             zone=member.meta.zone,
             addresses={"http": member.meta.http, "mesh": member.address, "join": member.meta.join},
             load=answer.load if answer else {},
-            slots=work.get(node, 0),
+            slots=slot_counts.get(node, 0),
             version=member.meta.version,
             boot=member.boot,
             plugins=dict(facts.plugins) if facts else {},
@@ -189,7 +196,7 @@ class Overview:
             drain=drain,
         )
 
-    def find(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:
+    def find_node(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:
         """The member with this id, unique id prefix or name. `also`: departed members that a name may also match.
         Raises Refused 404, 409.
         """
@@ -197,11 +204,11 @@ class Overview:
         exact = [
             n
             for n, m in members.items()
-            if ref == n or (ref == m.meta.name and (n in also or m.state is not State.LEFT))
+            if ref == n or (ref == m.meta.name and (n in also or m.state is not MemberState.LEFT))
         ]
-        found = exact or [node for node in members if node.startswith(ref)]
-        if not found:
-            raise refuse(404, "not-found", f"there is no node {ref!r}")
-        if len(found) > 1:
-            raise refuse(409, "ambiguous", f"more than one node is called {ref!r}: {', '.join(sorted(found))}")
-        return found[0]
+        matches = exact or [node for node in members if node.startswith(ref)]
+        if not matches:
+            raise build_refusal(404, "not-found", f"there is no node {ref!r}")
+        if len(matches) > 1:
+            raise build_refusal(409, "ambiguous", f"more than one node is called {ref!r}: {', '.join(sorted(matches))}")
+        return matches[0]

@@ -10,10 +10,10 @@ from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
 from node.calls import find_handlers
-from node.problems import refuse
-from node.service import Host, Metric, Service
-from node.services.cluster.metrics import metrics_of
-from node.services.cluster.nodes import Nodes
+from node.problems import build_refusal
+from node.service import Metric, Service, ServiceHost
+from node.services.cluster.metrics import collect_node_metrics
+from node.services.cluster.nodes import NodeControl
 from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.tenant_view import TenantView
 from plugins.registry import PluginInfo
@@ -24,9 +24,9 @@ PROBES = ("/healthz", "/readyz", "/metrics")
 class ClusterService(Service):
     tag = "mesh"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._nodes = Nodes(host)
+        self._nodes = NodeControl(host)
         self._tenants = TenantView(host, self._nodes.overview)
         self.route_owners = (self._nodes,)
         self.calls = find_handlers(self._nodes, self._nodes.overview, self._tenants)
@@ -35,34 +35,34 @@ class ClusterService(Service):
 
     async def _only_probes(self, request: web.Request) -> None:
         if request.path not in PROBES:
-            raise refuse(503, "no-api", "this node does not have the role api; ask a node that has it")
+            raise build_refusal(503, "no-api", "this node does not have the role api; ask a node that has it")
 
-    async def metrics(self) -> Iterable[Metric]:
-        return metrics_of(self.host, self._nodes.overview.judge_locally().state)
+    async def collect_metrics(self) -> Iterable[Metric]:
+        return collect_node_metrics(self.host, self._nodes.overview.judge_locally().state)
 
-    def warnings(self) -> Iterable[str]:
+    def list_warnings(self) -> Iterable[str]:
         return self.host.notices()
 
     async def run(self) -> None:
         while True:
-            self.host.health.tell()
-            self._nodes.check()
-            self._tenants.record()
+            self.host.health.broadcast_facts()
+            self._nodes.run_checks()
+            self._tenants.record_sample()
             await asyncio.sleep(HISTORY_STEP)
 
     @get("/v1/cluster", role="viewer", scope="tenant")
     async def read_cluster(self, caller: Caller) -> Cluster:
         """Get the members, slots, task counts and throughput of the mesh."""
         if caller.tenant is not None:
-            return await self._tenants.overview(caller.tenant)
-        return await self._nodes.overview.cluster()
+            return await self._tenants.fetch_overview(caller.tenant)
+        return await self._nodes.overview.fetch_cluster()
 
     @get("/v1/overview", role="viewer", scope="tenant")
     async def read_overview(self, caller: Caller) -> MeshOverview:
         """Get the same as /v1/cluster, plus ten minutes of records per second and the tasks furthest behind."""
         mesh = self._nodes.overview
-        reading = mesh.overview() if caller.tenant is None else self._tenants.overview(caller.tenant)
-        overview, lagging = await asyncio.gather(reading, mesh.behind(caller.tenant))
+        reading = mesh.fetch_overview() if caller.tenant is None else self._tenants.fetch_overview(caller.tenant)
+        overview, lagging = await asyncio.gather(reading, mesh.fetch_lagging_tasks(caller.tenant))
         overview.behind = lagging
         return overview
 
@@ -79,7 +79,7 @@ class ClusterService(Service):
     @get("/v1/plugins", role="viewer", scope="shared", answer_media=(JSON, NDJSON))
     async def list_plugins(self) -> list[PluginInfo]:
         """List the plugins of this node."""
-        return self.host.registry.describe()
+        return self.host.registry.describe_all()
 
     @get("/healthz", name="healthz", tag="probes", open=True, strict=False)
     async def check_liveness(self) -> Health:
@@ -89,7 +89,7 @@ class ClusterService(Service):
     @get("/readyz", name="readyz", tag="probes", open=True, strict=False, answers={200: Health, 503: Health})
     async def check_readiness(self, caller: Caller) -> Reply[Health]:
         """Check that the node takes work. If not, the status is 503, and a token of the mesh also gets the reasons."""
-        ready, reasons = self.host.health.readiness()
+        ready, reasons = self.host.health.check_readiness()
         if caller is ANONYMOUS or caller.tenant is not None:
             reasons = []  # they name folders on the host
         health = Health(status="ready" if ready else "not ready", reasons=reasons)

@@ -12,13 +12,13 @@ import msgspec
 
 from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview, Node
 from node.calls import Call, handles
-from node.clock import boottime
-from node.service import Host
+from node.clock import read_boottime
+from node.service import ServiceHost
 from node.services.cluster.health import judge_health
-from node.services.cluster.overview import Overview
+from node.services.cluster.overview import ClusterOverview
 
-STEP = 5.0
-STEPS = 120
+SAMPLE_INTERVAL = 5.0
+HISTORY_LENGTH = 120
 """The length of the history: ten minutes."""
 SUMMARIES = {
     "good": "all nodes work",
@@ -27,7 +27,7 @@ SUMMARIES = {
 }
 
 
-class Sample(NamedTuple):
+class CounterSample(NamedTuple):
     """Tenant -> what this node has counted up to the time `at`."""
 
     at: float
@@ -50,39 +50,41 @@ class ReadTenantStatus(Call[TenantStatus], name="tenant-status"):
 
 
 class TenantView:
-    def __init__(self, host: Host, mesh: Overview) -> None:
+    def __init__(self, host: ServiceHost, mesh: ClusterOverview) -> None:
         self._host, self._mesh = host, mesh
-        self._samples = deque([self._sample()], maxlen=STEPS + 1)
+        self._samples = deque([self._take_sample()], maxlen=HISTORY_LENGTH + 1)
 
-    def _sample(self) -> Sample:
+    def _take_sample(self) -> CounterSample:
         counters, runs = self._host.run_counters, Counter[str]()
         for (tenant, _), number in counters.runs.items():
             runs[tenant] += number
-        return Sample(boottime(), runs, counters.records["written"].copy())
+        return CounterSample(read_boottime(), runs, counters.records["written"].copy())
 
-    def record(self) -> None:
-        """Call it every `STEP` seconds."""
-        self._samples.append(self._sample())
+    def record_sample(self) -> None:
+        """Call it every `SAMPLE_INTERVAL` seconds."""
+        self._samples.append(self._take_sample())
 
     @handles
     async def _report_status(self, call: ReadTenantStatus) -> TenantStatus:
         counts, samples = await self._host.counts.read_for_users(), list(self._samples)
         return TenantStatus(
             tasks={state: number for (owner, state), number in counts.items() if owner == call.tenant},
-            load=_rates(call.tenant, samples[-2:][0], self._sample()),
-            history=[_rates(call.tenant, *pair)["records_per_s"] for pair in pairwise(samples)],
+            load=_compute_rates(call.tenant, samples[-2:][0], self._take_sample()),
+            history=[_compute_rates(call.tenant, *pair)["records_per_s"] for pair in pairwise(samples)],
         )
 
-    async def overview(self, tenant: str) -> MeshOverview:
-        mesh, answers = await asyncio.gather(self._mesh.cluster(), self._host.ask_live_nodes(ReadTenantStatus(tenant)))
+    async def fetch_overview(self, tenant: str) -> MeshOverview:
+        mesh, answers = await asyncio.gather(
+            self._mesh.fetch_cluster(), self._host.ask_live_nodes(ReadTenantStatus(tenant))
+        )
         parts = {str(node): answer for node, answer in answers.items() if answer}
         tasks = sum((Counter(part.tasks) for part in parts.values()), Counter[str]())
         newest_first = zip_longest(*(reversed(part.history) for part in parts.values()), fillvalue=0.0)
-        health = self._health(tenant, mesh.health)
+        health = self._assess_health(tenant, mesh.health)
         return MeshOverview(
             id=mesh.id,
             node=mesh.node,
-            nodes=[_node(node, parts.get(node.id)) for node in mesh.nodes],
+            nodes=[_redact_node(node, parts.get(node.id)) for node in mesh.nodes],
             slots=mesh.slots,
             tasks=dict(tasks),
             tasks_per_s=sum(part.load["tasks_per_s"] for part in parts.values()),
@@ -92,24 +94,24 @@ class TenantView:
             warnings=[concern.what for concern in health.concerns],
             health=health,
             history=[sum(each) for each in newest_first][::-1],
-            history_step=STEP,
+            history_step=SAMPLE_INTERVAL,
             tenant=tenant,
         )
 
-    def _health(self, tenant: str, mesh: MeshHealth | None) -> MeshHealth:
-        if (exhausted := self._host.quotas.exhausted(tenant)) is not None:
+    def _assess_health(self, tenant: str, mesh: MeshHealth | None) -> MeshHealth:
+        if (exhausted := self._host.quotas.find_exhausted(tenant)) is not None:
             concern = Concern(id="quota", what=str(exhausted), remedy="ask an admin of the mesh", failing=True)
             return MeshHealth(state="failing", summary="your tasks wait: a quota is used up", concerns=[concern])
-        of_nodes = judge_health([concern for concern in (mesh.concerns if mesh else ()) if not concern.tenant])
+        node_health = judge_health([concern for concern in (mesh.concerns if mesh else ()) if not concern.tenant])
         own = self._mesh.report.list_task_concerns(tenant)
         if not own:
-            return MeshHealth(state=of_nodes.state, summary=SUMMARIES[of_nodes.state])
-        if of_nodes.concerns:
-            own.append(Concern(id="mesh", what="the mesh needs its admin", failing=of_nodes.state == "failing"))
+            return MeshHealth(state=node_health.state, summary=SUMMARIES[node_health.state])
+        if node_health.concerns:
+            own.append(Concern(id="mesh", what="the mesh needs its admin", failing=node_health.state == "failing"))
         return judge_health(own)
 
 
-def _rates(tenant: str, before: Sample, after: Sample) -> dict[str, float]:
+def _compute_rates(tenant: str, before: CounterSample, after: CounterSample) -> dict[str, float]:
     seconds = max(after.at - before.at, 0.001)
     return {
         "tasks_per_s": round((after.runs[tenant] - before.runs[tenant]) / seconds, 1),
@@ -117,5 +119,5 @@ def _rates(tenant: str, before: Sample, after: Sample) -> dict[str, float]:
     }
 
 
-def _node(node: Node, part: TenantStatus | None) -> Node:
+def _redact_node(node: Node, part: TenantStatus | None) -> Node:
     return msgspec.structs.replace(node, load=part.load if part else {}, reason=None, drain=None)

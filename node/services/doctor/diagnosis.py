@@ -6,11 +6,11 @@ import msgspec
 
 from collect_node.schema.cluster import Diagnosis
 
-MOST_SKEW = 1.0
+MAX_CLOCK_SKEW = 1.0
 """Seconds. Schedules may have steps of a second."""
-LEAST_DISK = 1 << 30
-LEAST_FILES = 4096
-LEAST_DAYS = 14
+MIN_FREE_BYTES = 1 << 30
+MIN_OPEN_FILES = 4096
+MIN_CERTIFICATE_DAYS = 14
 ROOT_REMEDY = "make it a file that the node can read and write; the node then takes the root back by itself"
 
 
@@ -36,51 +36,51 @@ class Examination(msgspec.Struct, kw_only=True):
     root_errors: dict[str, str] = {}
 
 
-Nodes = Sequence[Examination]
+Examinations = Sequence[Examination]
 Findings = Iterator[tuple[str, str]]
 """What is wrong, and the remedy."""
 
 
-def _ports(nodes: Nodes) -> Findings:
+def _check_ports(nodes: Examinations) -> Findings:
     for node in nodes:
         for name, address in node.unreached.items():
             yield f"{node.name} gets no answer from {name}", f"allow TCP to {address} and the next two ports"
 
 
-def _clocks(nodes: Nodes) -> Findings:
+def _check_clocks(nodes: Examinations) -> Findings:
     skew, ahead, behind = max(
         ((by, name, node.name) for node in nodes for name, by in node.skew.items()), default=(0, "", "")
     )
-    if skew > MOST_SKEW:
+    if skew > MAX_CLOCK_SKEW:
         yield f"the clock of {ahead} is {skew:,.1f} s ahead of {behind}", "run NTP on all hosts"
 
 
-def _disks(nodes: Nodes) -> Findings:
+def _check_disks(nodes: Examinations) -> Findings:
     for node in nodes:
-        if node.free_bytes < LEAST_DISK:
+        if node.free_bytes < MIN_FREE_BYTES:
             yield (
                 f"{node.name} has only {node.free_bytes >> 20} MiB free",
                 "free some space on the disk of its data directory",
             )
 
 
-def _files(nodes: Nodes) -> Findings:
+def _check_open_files(nodes: Examinations) -> Findings:
     for node in nodes:
-        if 0 < node.most_files < LEAST_FILES:
+        if 0 < node.most_files < MIN_OPEN_FILES:
             yield (
                 f"{node.name} may open only {node.most_files} files",
                 "raise `ulimit -Hn` or LimitNOFILE to 8192",
             )
 
 
-def _certificates(nodes: Nodes) -> Findings:
+def _check_certificates(nodes: Examinations) -> Findings:
     for node in nodes:
-        if (days := node.certificate_days) is not None and days < LEAST_DAYS:
+        if (days := node.certificate_days) is not None and days < MIN_CERTIFICATE_DAYS:
             when = f"expires in {days:.0f} days" if days > 0 else "has expired"
             yield f"the certificate of {node.name} {when}", "replace the files http.tls_cert and http.tls_key"
 
 
-def _discovery(nodes: Nodes) -> Findings:
+def _check_discovery(nodes: Examinations) -> Findings:
     if len(nodes) > 1 and not any(node.finds_others for node in nodes):
         yield (
             "no node has seeds or mDNS, so the mesh falls apart if all addresses change",
@@ -88,19 +88,19 @@ def _discovery(nodes: Nodes) -> Findings:
         )
 
 
-def _versions(nodes: Nodes) -> Findings:
+def _check_versions(nodes: Examinations) -> Findings:
     if len({node.version for node in nodes}) > 1:
         yield ", ".join(f"{node.name} runs {node.version}" for node in nodes), "upgrade the older nodes"
 
 
-def _lacking(nodes: Nodes, field: str, remedy: str) -> Findings:
+def _check_same_names(nodes: Examinations, field: str, remedy: str) -> Findings:
     known = {name for node in nodes for name in getattr(node, field)}
     for node in nodes:
         if missing := known - getattr(node, field):
             yield f"{node.name} lacks {', '.join(sorted(missing))}", remedy
 
 
-def _roots(nodes: Nodes) -> Findings:
+def _check_roots(nodes: Examinations) -> Findings:
     first: dict[str, Examination] = {}
     for node in nodes:
         for root, cause in node.root_errors.items():
@@ -114,32 +114,32 @@ def _roots(nodes: Nodes) -> Findings:
                 )
 
 
-CHECKS: dict[str, tuple[Callable[[Nodes], Findings], str]] = {
-    "ports": (_ports, "all live nodes reach each other"),
-    "clocks": (_clocks, f"they agree within {MOST_SKEW:g} s"),
-    "disks": (_disks, f"each has {LEAST_DISK >> 30} GiB free or more"),
-    "open files": (_files, f"each node may open {LEAST_FILES} or more"),
-    "certificates": (_certificates, f"none expires within {LEAST_DAYS} days"),
-    "discovery": (_discovery, "the mesh has seeds or mDNS, or only one node"),
-    "versions": (_versions, "all nodes run the same"),
+CHECKS: dict[str, tuple[Callable[[Examinations], Findings], str]] = {
+    "ports": (_check_ports, "all live nodes reach each other"),
+    "clocks": (_check_clocks, f"they agree within {MAX_CLOCK_SKEW:g} s"),
+    "disks": (_check_disks, f"each has {MIN_FREE_BYTES >> 30} GiB free or more"),
+    "open files": (_check_open_files, f"each node may open {MIN_OPEN_FILES} or more"),
+    "certificates": (_check_certificates, f"none expires within {MIN_CERTIFICATE_DAYS} days"),
+    "discovery": (_check_discovery, "the mesh has seeds or mDNS, or only one node"),
+    "versions": (_check_versions, "all nodes run the same"),
     "plugins": (
-        lambda nodes: _lacking(nodes, "plugins", "install the same packages there"),
+        lambda nodes: _check_same_names(nodes, "plugins", "install the same packages there"),
         "all nodes have the same",
     ),
     "secrets": (
-        lambda nodes: _lacking(nodes, "secrets", "repeat `collect secrets set`"),
+        lambda nodes: _check_same_names(nodes, "secrets", "repeat `collect secrets set`"),
         "all nodes have the same",
     ),
-    "roots": (_roots, "shared roots are the same folder on all nodes"),
+    "roots": (_check_roots, "shared roots are the same folder on all nodes"),
 }
 """Name -> the check, and what to say if it finds nothing."""
-PROBLEMS = frozenset({"ports", "clocks", "roots"})
+CRITICAL_CHECKS = frozenset({"ports", "clocks", "roots"})
 """Findings of these checks harm tasks now. Other findings are warnings."""
 
 
-def diagnose(nodes: Nodes) -> Iterator[Diagnosis]:
+def diagnose_nodes(nodes: Examinations) -> Iterator[Diagnosis]:
     for name, (check, good) in CHECKS.items():
         yield from [
-            Diagnosis(check=name, state="problem" if name in PROBLEMS else "warning", what=what, remedy=remedy)
+            Diagnosis(check=name, state="problem" if name in CRITICAL_CHECKS else "warning", what=what, remedy=remedy)
             for what, remedy in check(nodes)
         ] or [Diagnosis(check=name, state="good", what=good)]

@@ -14,10 +14,10 @@ from node.api.route import get
 from node.calls import Call, find_handlers, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
-from node.service import Host, Service
-from node.services.doctor.diagnosis import ROOT_REMEDY, Examination, diagnose
+from node.service import Service, ServiceHost
+from node.services.doctor.diagnosis import ROOT_REMEDY, Examination, diagnose_nodes
 
-WITHIN = 3.0
+PROBE_TIMEOUT = 3.0
 """Seconds that a node has to report its time."""
 ROOT_RETRY_INTERVAL = 5.0
 """Seconds between attempts to use a dropped root again."""
@@ -31,14 +31,14 @@ class ReadClock(Call[float], name="time"):
     """An examined node -> the others: report the time, in Unix seconds."""
 
 
-class Doctor(Service):
+class DoctorService(Service):
     tag = "mesh"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.calls = find_handlers(self)
 
-    def warnings(self) -> Iterable[str]:
+    def list_warnings(self) -> Iterable[str]:
         for root, cause in self.host.health.root_errors.items():
             yield f"the root {root} cannot be used: {cause}; {ROOT_REMEDY}"
 
@@ -50,51 +50,55 @@ class Doctor(Service):
     @get("/v1/doctor", role="viewer")
     async def read_doctor(self) -> list[Diagnosis]:
         """Check the ports, clocks, disks and versions of all live nodes. Each finding has a remedy."""
-        results = await asyncio.gather(*map(self._examination, sorted(self.host.core.ownership.live())))
+        results = await asyncio.gather(*map(self._fetch_examination, sorted(self.host.core.ownership.get_live_nodes())))
         examined = [result for result in results if isinstance(result, Examination)]
-        return [*(result for result in results if isinstance(result, Diagnosis)), *diagnose(examined)]
+        return [*(result for result in results if isinstance(result, Diagnosis)), *diagnose_nodes(examined)]
 
-    async def _examination(self, node: NodeId) -> Examination | Diagnosis:
+    async def _fetch_examination(self, node: NodeId) -> Examination | Diagnosis:
         name = self.host.core.ownership.members[node].meta.name
         try:
-            return await self.host.rpc.call(node, ExamineNode(), timeout=2 * WITHIN)
+            return await self.host.rpc.call_node(node, ExamineNode(), timeout=2 * PROBE_TIMEOUT)
         except (NoAnswer, Refused, OSError) as error:
             what = f"{name} was not examined: {error}"
             return Diagnosis(check="nodes", state="warning", what=what, remedy="look at its log and its version")
 
     @handles
     async def _examine_node(self, _: ExamineNode) -> Examination:
-        host, facts = self.host, self.host.health.facts()
+        host, facts = self.host, self.host.health.build_facts()
         examination = Examination(
             name=facts.name,
             version=host.version,
             free_bytes=shutil.disk_usage(host.data).free,
             most_files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-            certificate_days=_days_left(host.config.http.tls_cert),
+            certificate_days=_count_days_left(host.config.http.tls_cert),
             finds_others=host.config.mesh.mdns or bool(host.config.mesh.seeds),
             plugins=frozenset(facts.plugins),
             secrets=frozenset(facts.secrets),
             shared_roots={name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id},
             root_errors=facts.root_errors,
         )
-        await asyncio.gather(*(self._probe(node, examination) for node in host.core.ownership.live() - {host.core.me}))
+        await asyncio.gather(
+            *(self._probe_peer(node, examination) for node in host.core.ownership.get_live_nodes() - {host.core.me})
+        )
         return examination
 
-    async def _probe(self, node: NodeId, into: Examination) -> None:
+    async def _probe_peer(self, node: NodeId, examination: Examination) -> None:
         """The other node reads its clock before this one does, so a slow answer never looks like a wrong clock."""
         member = self.host.core.ownership.members[node]
         try:
             with contextlib.suppress(Refused):  # the node is reachable, but did not report its time
-                into.skew[member.meta.name] = await self.host.rpc.call(node, ReadClock(), timeout=WITHIN) - time.time()
+                examination.skew[member.meta.name] = (
+                    await self.host.rpc.call_node(node, ReadClock(), timeout=PROBE_TIMEOUT) - time.time()
+                )
         except NoAnswer:
-            into.unreached[member.meta.name] = member.address
+            examination.unreached[member.meta.name] = member.address
 
     @handles
     async def _read_clock(self, _: ReadClock) -> float:
         return time.time()
 
 
-def _days_left(certificate: Path | None) -> float | None:
+def _count_days_left(certificate: Path | None) -> float | None:
     if certificate is None:
         return None
     from cryptography import x509

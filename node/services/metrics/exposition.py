@@ -1,7 +1,8 @@
 """Collects the metrics of all services for one answer, and limits the number of series.
 
-The first `MOST` values of a label have series of their own, until there are `SERIES` series with labels. All later
-values share the series `other`. This assignment is fixed while the node runs, because no counter may decrease.
+The first `MAX_LABEL_VALUES` values of a label have series of their own, until there are `MAX_SERIES` series with
+labels. All later values share the series `other`. This assignment is fixed while the node runs, because no counter may
+decrease.
 """
 
 from collections import defaultdict
@@ -13,11 +14,11 @@ from prometheus_client.registry import Collector
 
 from node.service import Metric, Service
 
-MOST = 15
+MAX_LABEL_VALUES = 15
 """A tenant has about 20 series."""
-SERIES = 410
+MAX_SERIES = 410
 """With the series `other` and those without labels, a node stays below 500."""
-FIXED = frozenset({"state", "level", "store", "version"})
+FIXED_LABELS = frozenset({"state", "level", "store", "version"})
 """Labels whose few values are named in the code."""
 OTHER = "other"
 Family = CounterMetricFamily | GaugeMetricFamily
@@ -31,35 +32,35 @@ class Exposition:
         self._values: dict[str, set[str]] = {}
         self._series: set[tuple[str, ...]] = set()
 
-    async def registry(self, tenant: str | None = None) -> CollectorRegistry:
-        """The current metrics. `tenant`: only the series with this tenant label."""
-        found = [metric for service in self._services for metric in await service.metrics()]
+    async def collect_registry(self, tenant: str | None = None) -> CollectorRegistry:
+        """Collect the current metrics. With `tenant`, keep only the series with this tenant label."""
+        metrics = [metric for service in self._services for metric in await service.collect_metrics()]
         if tenant is not None:
-            return registry_of(metric for metric in found if metric.labels.get("tenant") == tenant)
-        registry = registry_of(map(self._limited, found))
+            return build_registry(metric for metric in metrics if metric.labels.get("tenant") == tenant)
+        registry = build_registry(map(self._limit_cardinality, metrics))
         ProcessCollector(registry=registry)
         return registry
 
-    def _limited(self, metric: Metric) -> Metric:
-        if FIXED.issuperset(metric.labels):
+    def _limit_cardinality(self, metric: Metric) -> Metric:
+        if FIXED_LABELS.issuperset(metric.labels):
             return metric
-        labels = {label: self._value(label, value) for label, value in metric.labels.items()}
+        labels = {label: self._limit_label_value(label, value) for label, value in metric.labels.items()}
         series = (metric.name, *labels.values())
-        if len(self._series) < SERIES:
+        if len(self._series) < MAX_SERIES:
             self._series.add(series)
         elif series not in self._series:
-            labels = {label: value if label in FIXED else OTHER for label, value in labels.items()}
+            labels = {label: value if label in FIXED_LABELS else OTHER for label, value in labels.items()}
         return metric._replace(labels=labels)
 
-    def _value(self, label: str, value: str) -> str:
+    def _limit_label_value(self, label: str, value: str) -> str:
         known = self._values.setdefault(label, set())
-        if len(known) < MOST:
+        if len(known) < MAX_LABEL_VALUES:
             known.add(value)
         return value if value in known else OTHER
 
 
-def registry_of(metrics: Iterable[Metric]) -> CollectorRegistry:
-    """A registry with one family per name. Metrics that share a series are summed; ratios take the maximum."""
+def build_registry(metrics: Iterable[Metric]) -> CollectorRegistry:
+    """Build a registry with one family per name. Metrics that share a series are summed; ratios take the maximum."""
     kinds: dict[str, Metric] = {}
     series: dict[str, defaultdict[tuple[str, ...], float]] = {}
     for metric in metrics:
@@ -67,11 +68,11 @@ def registry_of(metrics: Iterable[Metric]) -> CollectorRegistry:
         values, key = series.setdefault(metric.name, defaultdict(float)), tuple(metric.labels.values())
         values[key] = max(values[key], metric.value) if metric.name.endswith("_ratio") else values[key] + metric.value
     registry = CollectorRegistry()
-    registry.register(_Snapshot([_family(kinds[name], found) for name, found in series.items()]))
+    registry.register(_Snapshot([_build_family(kinds[name], samples) for name, samples in series.items()]))
     return registry
 
 
-def _family(metric: Metric, series: Mapping[tuple[str, ...], float]) -> Family:
+def _build_family(metric: Metric, series: Mapping[tuple[str, ...], float]) -> Family:
     kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
     family = kind(metric.name, metric.about, labels=tuple(metric.labels))
     for values, value in series.items():

@@ -11,35 +11,37 @@ from node.api.context import Caller
 from node.api.request import TenantFilter
 from node.api.route import get
 from node.calls import ListSortedTasks
-from node.service import Host, Metric, Service
-from node.services.metrics.exposition import Exposition, registry_of
+from node.service import Metric, Service, ServiceHost
+from node.services.metrics.exposition import Exposition, build_registry
 
 MAX_TASKS = 1000
 LIST_TIMEOUT = 10.0
 MEDIA = ("text/plain", "application/openmetrics-text")
 
 
-class Metrics(Service):
+class MetricsService(Service):
     tag = "probes"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._exposition = Exposition(host.services)
 
     @get("/metrics", role="viewer", scope="tenant", answer_media=MEDIA)
     async def read_metrics(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Get the metrics of this node, in the text format of Prometheus or in OpenMetrics."""
-        return await make_aiohttp_handler(await self._exposition.registry(caller.tenant))(request)
+        return await make_aiohttp_handler(await self._exposition.collect_registry(caller.tenant))(request)
 
     @get("/metrics/tasks", role="viewer", scope="tenant", answer_media=MEDIA)
     async def read_task_metrics(self, request: web.Request, tenant: TenantFilter) -> web.StreamResponse:
         """Get the metrics of up to 1000 named tasks that this node schedules, those with the oldest data first."""
-        return await make_aiohttp_handler(registry_of(await self._measure_tasks(tenant)))(request)
+        return await make_aiohttp_handler(build_registry(await self._measure_tasks(tenant)))(request)
 
     async def _measure_tasks(self, tenant: str | None) -> list[Metric]:
         core = self.host.core
-        call = ListSortedTasks(slots=list(core.table.mine), tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS)
-        answer = await self.host.rpc.call(core.me, call, timeout=LIST_TIMEOUT)
+        call = ListSortedTasks(
+            slots=list(core.scheduler.owned_slots), tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS
+        )
+        answer = await self.host.rpc.call_node(core.me, call, timeout=LIST_TIMEOUT)
         tasks, more = answer.tasks, answer.more or len(answer.tasks) > MAX_TASKS
         return [
             Metric("collect_task_list_truncated", "gauge", "1 if the node has more tasks than it lists.", more),

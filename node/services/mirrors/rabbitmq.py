@@ -22,32 +22,32 @@ from node.api.app import MAX_BODY
 from node.api.response import JSON, TOML
 from node.calls import SubmitTaskFile
 from node.config.stores import StoreConfig
-from node.problems import Refused, refuse
-from node.runtime.calls import at_once
-from node.runtime.events import Event
-from node.service import Host
+from node.problems import Refused, build_refusal
+from node.runtime.calls import run_concurrently
+from node.runtime.events import StreamEvent
+from node.service import ServiceHost
 from node.spec.check import parse_json
 from node.spec.toml import parse_toml
-from plugins.rabbitmq.connection import PATIENCE, Rabbit, RabbitOptions, explained
-from plugins.rabbitmq.sink import AT_ONCE, PERSISTENT
+from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
+from plugins.rabbitmq.sink import MAX_UNCONFIRMED, PERSISTENT
 
 TASKS, REFUSED, EVENTS = "collect.tasks", "collect.refused", "collect.events"
 PREFETCH = 32
 """Messages that this node works on at once. Their tasks share the writes to the disks."""
-LONGEST_PROBLEM = 32_000
+MAX_PROBLEM_BYTES = 32_000
 """Bytes. All headers must fit into one frame of 128 kB."""
-PAUSE = 1.0
+REQUEUE_DELAY = 1.0
 """Seconds before a task goes back to the queue because the mesh cannot take it now."""
 
 
-class _StoreOptions(RabbitOptions):
+class _BrokerOptions(RabbitOptions):
     """The URL comes from node.toml and not from a task, so it may name files of the host."""
 
     url_options = RabbitOptions.url_options | {"cafile", "capath"}
 
 
 class Broker:
-    def __init__(self, host: Host, config: StoreConfig) -> None:
+    def __init__(self, host: ServiceHost, config: StoreConfig) -> None:
         self._host, self._config = host, config
         self._published = 0
         """The number of the last event that the server has confirmed."""
@@ -55,21 +55,23 @@ class Broker:
     @property
     def waiting(self) -> int:
         """Events that are not published yet."""
-        return self._host.events.last - self._published
+        return self._host.events.last_number - self._published
 
     async def serve(self, connected: Callable[[], None]) -> None:
         """Work until the connection fails. Raises CollectError."""
-        options = _StoreOptions(url=self._config.url, password=self._config.password())
-        rabbit, arrived = Rabbit(options), asyncio.Queue[DeliveredMessage]()
+        options = _BrokerOptions(url=self._config.url, password=self._config.read_password())
+        rabbit, arrived = RabbitConnection(options), asyncio.Queue[DeliveredMessage]()
         try:
-            with explained(options):
-                async with asyncio.timeout(PATIENCE):
-                    channel = await _declare(rabbit)
+            with translate_amqp_errors(options):
+                async with asyncio.timeout(RESPONSE_TIMEOUT):
+                    channel = await _declare_topology(rabbit)
                     await channel.basic_qos(prefetch_count=PREFETCH)
                     await channel.basic_consume(TASKS, arrived.put)
                 connected()
-                takers = (self._take(channel, arrived) for _ in range(PREFETCH))
-                async with at_once(_watch(channel), self._publish(channel), *takers) as ends:
+                takers = (self._consume_tasks(channel, arrived) for _ in range(PREFETCH))
+                async with run_concurrently(
+                    _wait_until_closed(channel), self._publish_events(channel), *takers
+                ) as ends:
                     done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
                     if not (end := done.pop()).cancelled():  # the driver cancels calls on a closed channel
                         end.result()
@@ -78,31 +80,37 @@ class Broker:
             with contextlib.suppress(Exception):  # the connection is already broken
                 await rabbit.close()
 
-    async def _take(self, channel: AbstractChannel, arrived: asyncio.Queue[DeliveredMessage]) -> None:
+    async def _consume_tasks(self, channel: AbstractChannel, arrived: asyncio.Queue[DeliveredMessage]) -> None:
         rpc = self._host.rpc
         while True:
             message = await arrived.get()
             assert message.delivery_tag is not None
             try:
-                await rpc.call(rpc.me, SubmitTaskFile(_task(message), _key(message)), timeout=PATIENCE)
+                await rpc.call_node(
+                    rpc.me,
+                    SubmitTaskFile(_parse_task(message), _derive_idempotency_key(message)),
+                    timeout=RESPONSE_TIMEOUT,
+                )
             except Refused as refused:
-                if _passes_soon(refused):
-                    await asyncio.sleep(PAUSE)
+                if _should_requeue(refused):
+                    await asyncio.sleep(REQUEUE_DELAY)
                     await channel.basic_nack(message.delivery_tag, requeue=True)
                     continue
-                await _refuse(channel, message, refused.problem)
+                await _publish_refusal(channel, message, refused.problem)
             except Exception as error:  # noqa: BLE001 -- otherwise the message would come back for ever
-                await _refuse(channel, message, refuse(500, "internal", f"the node failed: {error!r}").problem)
+                await _publish_refusal(
+                    channel, message, build_refusal(500, "internal", f"the node failed: {error!r}").problem
+                )
             await channel.basic_ack(message.delivery_tag)
 
-    async def _publish(self, channel: AbstractChannel) -> None:
+    async def _publish_events(self, channel: AbstractChannel) -> None:
         while True:
-            await self._host.events.beyond(self._published)
-            events = self._host.events.since(self._published)[:AT_ONCE]
-            await asyncio.gather(*(self._send(channel, event) for event in events))
+            await self._host.events.wait_for_event(self._published)
+            events = self._host.events.list_since(self._published)[:MAX_UNCONFIRMED]
+            await asyncio.gather(*(self._publish_event(channel, event) for event in events))
             self._published = events[-1][0]
 
-    async def _send(self, channel: AbstractChannel, event: Event) -> None:
+    async def _publish_event(self, channel: AbstractChannel, event: StreamEvent) -> None:
         (number, kind, data), core = event, self._host.core
         name = f"{core.me}-{core.boot}-{number}"
         await channel.basic_publish(
@@ -110,56 +118,56 @@ class Broker:
             exchange=EVENTS,
             routing_key=f"{kind}.{data['state']}" if "state" in data else kind,
             properties=Basic.Properties(content_type=JSON, delivery_mode=PERSISTENT, message_id=name),
-            timeout=PATIENCE,
+            timeout=RESPONSE_TIMEOUT,
         )
 
 
-async def _declare(rabbit: Rabbit) -> AbstractChannel:
+async def _declare_topology(rabbit: RabbitConnection) -> AbstractChannel:
     """Create what is missing. A queue that exists stays as it is, so it may be a quorum queue."""
     for queue in (TASKS, REFUSED):
         try:
-            await (await rabbit.channel()).queue_declare(queue, passive=True)
+            await (await rabbit.get_channel()).queue_declare(queue, passive=True)
         except ChannelNotFoundEntity:
             await rabbit.close()  # the server has closed the channel
-            await (await rabbit.channel()).queue_declare(queue, durable=True)
-    channel = await rabbit.channel()
+            await (await rabbit.get_channel()).queue_declare(queue, durable=True)
+    channel = await rabbit.get_channel()
     await channel.exchange_declare(EVENTS, exchange_type="topic", durable=True)
     await channel.exchange_declare(REFUSED, exchange_type="fanout", durable=True)
     await channel.queue_bind(REFUSED, REFUSED)
     return channel
 
 
-async def _watch(channel: Any) -> None:
-    """Returns when no more messages can come."""
+async def _wait_until_closed(channel: Any) -> None:
+    """Return when no more messages can come."""
     while channel.consumers and not channel.is_closed:
-        await asyncio.sleep(PAUSE)
+        await asyncio.sleep(REQUEUE_DELAY)
 
 
-def _passes_soon(refused: Refused) -> bool:
+def _should_requeue(refused: Refused) -> bool:
     """Whether to requeue the message. It blocks those behind it, so it must not wait for a tenant's daily quota."""
     if refused.problem.status == 429 and refused.problem.errors:
         return any(item.value == "submit_rate" for item in refused.problem.errors)
     return refused.problem.status > 500 or refused.retry_after is not None
 
 
-def _task(message: DeliveredMessage) -> Any:
+def _parse_task(message: DeliveredMessage) -> Any:
     if len(message.body) > MAX_BODY:
-        raise refuse(413, "too-large", f"the message has more than {MAX_BODY} bytes; send one task at a time")
+        raise build_refusal(413, "too-large", f"the message has more than {MAX_BODY} bytes; send one task at a time")
     try:
         return (parse_toml if message.header.properties.content_type == TOML else parse_json)(message.body)
     except ValueError as error:
-        raise refuse(400, "malformed", f"the message is {error}") from None
+        raise build_refusal(400, "malformed", f"the message is {error}") from None
 
 
-def _key(message: DeliveredMessage) -> str:
+def _derive_idempotency_key(message: DeliveredMessage) -> str:
     name = message.header.properties.message_id
     return hashlib.blake2b(name.encode(), digest_size=16).hexdigest() if name else uuid.uuid4().hex
 
 
-async def _refuse(channel: AbstractChannel, message: DeliveredMessage, problem: Problem) -> None:
+async def _publish_refusal(channel: AbstractChannel, message: DeliveredMessage, problem: Problem) -> None:
     """Republish the message with the problem attached. A plain AMQP reject could not carry the reason."""
     text, given = msgspec.json.encode(problem), message.header.properties
-    if len(text) > LONGEST_PROBLEM:
+    if len(text) > MAX_PROBLEM_BYTES:
         text = msgspec.json.encode(msgspec.structs.replace(problem, detail=problem.detail[:1000], errors=[]))
     properties = Basic.Properties(
         content_type=given.content_type,
@@ -168,4 +176,6 @@ async def _refuse(channel: AbstractChannel, message: DeliveredMessage, problem: 
         delivery_mode=PERSISTENT,
         headers={"problem": text.decode()},
     )
-    await channel.basic_publish(message.body, exchange=REFUSED, properties=properties, mandatory=True, timeout=PATIENCE)
+    await channel.basic_publish(
+        message.body, exchange=REFUSED, properties=properties, mandatory=True, timeout=RESPONSE_TIMEOUT
+    )

@@ -8,17 +8,17 @@ from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Run
 from node.core.task_view import TaskReader
 
 TASKS, RUNS, LETTERS = "collect_tasks", "collect_runs", "collect_dead_letters"
-_ALL = {"id": "name", "task": "name", "version": "integer", "tenant": "name"}
+_COMMON_COLUMNS = {"id": "name", "task": "name", "version": "integer", "tenant": "name"}
 COLUMNS = {
     TASKS: {
-        **_ALL,
+        **_COMMON_COLUMNS,
         **dict.fromkeys(("name", "region", "mode", "source", "state"), "name"),
         **dict.fromkeys(("reason", "schedule"), "text"),
         **dict.fromkeys(("priority", "revision"), "integer"),
         **dict.fromkeys(("created_at", "updated_at"), "timestamp"),
     },
     RUNS: {
-        **_ALL,
+        **_COMMON_COLUMNS,
         **dict.fromkeys(("run", "state"), "name"),
         **dict.fromkeys(("scheduled_at", "started_at", "finished_at"), "timestamp"),
         **{f"records_{what}": "integer" for what in ("read", "written", "skipped", "dead", "dropped")},
@@ -26,28 +26,28 @@ COLUMNS = {
         "error": "text",
     },
     LETTERS: {
-        **_ALL,
+        **_COMMON_COLUMNS,
         **dict.fromkeys(("run", "shard", "stream", "step", "code", "reason"), "text"),
         "attempts": "integer",
         "at": "timestamp",
     },
 }
 """Table -> column -> its kind, as in `plugins.sql.kinds`."""
-COMPARED = {
+COMPARED_COLUMNS = {
     TASKS: ("state", "revision"),
     RUNS: ("state", "records_read", "records_written", "records_dead", "bytes"),
     LETTERS: ("attempts",),
 }
-ACTIVE = frozenset({"pending", "scheduled", "running"})
+ACTIVE_STATES = frozenset({"pending", "scheduled", "running"})
 """These states follow each other without a fact in the ledger, so a comparison treats them as equal."""
 AHEAD = "has a version that this mesh has not reached"
-LISTED = 5000
+MAX_LISTED_ITEMS = 5000
 """Maximum shards or errors in one document. MongoDB allows 16 MB."""
 
 Values = Mapping[str, Any]
 
 
-class Row(NamedTuple):
+class MirrorRow(NamedTuple):
     """`values`: by column. `details`: builds a document's extra fields on demand; most rows are only compared."""
 
     table: str
@@ -55,7 +55,7 @@ class Row(NamedTuple):
     details: Callable[[], Values]
 
 
-class Store(Protocol):
+class MirrorStore(Protocol):
     """A connection to a mirror. All methods raise CollectError."""
 
     tables: Sequence[str]
@@ -66,7 +66,7 @@ class Store(Protocol):
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:
         """These columns of all rows of the tasks."""
 
-    async def write(self, table: str, rows: Sequence[Row]) -> None:
+    async def write(self, table: str, rows: Sequence[MirrorRow]) -> None:
         """Add or replace rows. A stored row with a higher version stays."""
 
     async def delete(self, table: str, ids: Sequence[str]) -> None: ...
@@ -74,54 +74,63 @@ class Store(Protocol):
     async def close(self) -> None: ...
 
 
-def rows_of(reader: TaskReader, version: int, tables: Sequence[str]) -> Iterator[Row]:
-    task = reader.task()
+def build_rows(reader: TaskReader, version: int, tables: Sequence[str]) -> Iterator[MirrorRow]:
+    task = reader.describe_task()
 
-    def row(table: str, shape: object, details: Callable[[], Values], **own: Any) -> Row:
+    def build_row(table: str, shape: object, details: Callable[[], Values], **own: Any) -> MirrorRow:
         own |= {"task": task.id, "version": version, "tenant": task.tenant}
         values = {name: own[name] if name in own else getattr(shape, name) for name in COLUMNS[table]}
-        return Row(table, values, details)
+        return MirrorRow(table, values, details)
 
-    yield row(
+    yield build_row(
         TASKS,
         task,
-        lambda: {"spec": task.spec, "errors": reader.errors()[:LISTED]},
+        lambda: {"spec": task.spec, "errors": reader.list_errors()[:MAX_LISTED_ITEMS]},
         state="deleted" if reader.desired.deleted else task.state,
         source=task.spec["source"].get("plugin"),
         schedule=task.spec.get("schedule"),
     )
-    for run in reader.runs():
-        yield row(RUNS, run, partial(_of_run, reader, run), id=f"{task.id}/{run.id}", run=run.id, **_counts(run))
-    for letter in reader.dead_letters() if LETTERS in tables else ():
-        yield row(LETTERS, letter, partial(_of_letter, letter), id=f"{task.id}/{letter.run}/{letter.id}")
+    for run in reader.list_runs():
+        yield build_row(
+            RUNS,
+            run,
+            partial(_build_run_details, reader, run),
+            id=f"{task.id}/{run.id}",
+            run=run.id,
+            **_build_count_columns(run),
+        )
+    for letter in reader.list_dead_letters() if LETTERS in tables else ():
+        yield build_row(
+            LETTERS, letter, partial(_build_letter_details, letter), id=f"{task.id}/{letter.run}/{letter.id}"
+        )
 
 
-def _counts(run: Run) -> dict[str, int]:
+def _build_count_columns(run: Run) -> dict[str, int]:
     counts = {f"records_{what}": getattr(run.records, what) for what in ("read", "written", "skipped", "dead")}
     return {**counts, "records_dropped": sum(run.records.dropped.values())}
 
 
-def _of_run(reader: TaskReader, run: Run) -> Values:
-    return {"shards": reader.shards(run.id, slice(LISTED)), "dropped": run.records.dropped}
+def _build_run_details(reader: TaskReader, run: Run) -> Values:
+    return {"shards": reader.list_shards(run.id, slice(MAX_LISTED_ITEMS)), "dropped": run.records.dropped}
 
 
-def _of_letter(letter: DeadLetterItem) -> Values:
+def _build_letter_details(letter: DeadLetterItem) -> Values:
     return {"position": letter.position, "record": letter.record}
 
 
-def may_change(row: Row) -> bool:
-    """Whether columns that are not compared may have changed."""
+def may_change(row: MirrorRow) -> bool:
+    """Check whether columns that are not compared may have changed."""
     return row.table == TASKS or (row.table == RUNS and row.values["state"] not in TERMINAL)
 
 
-def difference(row: Row, stored: Values | None) -> str:
-    """How the stored row differs, as the end of a sentence. Empty if it does not."""
+def describe_difference(row: MirrorRow, stored: Values | None) -> str:
+    """Say how the stored row differs, as the end of a sentence. Returns "" if it does not."""
     if stored is None:
         return "is missing"
     if (stored["version"] or 0) > row.values["version"]:
         return AHEAD
-    compared: Sequence[str] = COMPARED[row.table]
-    if row.values.get("state") in ACTIVE and stored["state"] in ACTIVE:
+    compared: Sequence[str] = COMPARED_COLUMNS[row.table]
+    if row.values.get("state") in ACTIVE_STATES and stored["state"] in ACTIVE_STATES:
         compared = ("revision",) if row.table == TASKS else ()
     unequal = (name for name in compared if stored[name] != row.values[name])
     return "; ".join(f"has {name} {stored[name]}, not {row.values[name]}" for name in unequal)

@@ -11,22 +11,22 @@ from structlog import get_logger
 from collect_node.plugin import CollectError
 from node.calls import MirrorFindings, VerifyMirror, find_handlers, handles
 from node.config.stores import MIRRORS
-from node.problems import refuse
-from node.service import Host, Metric, Service
-from node.services.mirrors.mirror import PATIENCE, Mirror
-from node.services.mirrors.rows import Store
+from node.problems import build_refusal
+from node.service import Metric, Service, ServiceHost
+from node.services.mirrors.mirror import STORE_TIMEOUT, Mirror
+from node.services.mirrors.rows import MirrorStore
 
 if TYPE_CHECKING:
     from node.services.mirrors.rabbitmq import Broker
 
-RETRY = 3.0
+RECONNECT_DELAY = 3.0
 """Seconds between two attempts to connect."""
 
 log = get_logger(__name__)
 
 
-class Stores(Service):
-    def __init__(self, host: Host) -> None:
+class MirrorService(Service):
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         stores = host.config.stores
         self._stores: dict[str, Mirror | Broker] = {name: Mirror(host, name) for name in MIRRORS if name in stores}
@@ -38,24 +38,24 @@ class Stores(Service):
         self.calls = find_handlers(self)
 
     async def run(self) -> None:
-        running = {asyncio.create_task(self._keep(name)) for name in self._stores}
+        running = {asyncio.create_task(self._serve_forever(name)) for name in self._stores}
         try:
             await asyncio.Event().wait()
         finally:
             while running:  # drivers use `wait_for`, which may swallow a cancellation in Python 3.11
                 for task in running:
                     task.cancel()
-                _, running = await asyncio.wait(running, timeout=RETRY)
+                _, running = await asyncio.wait(running, timeout=RECONNECT_DELAY)
 
-    def warnings(self) -> Iterable[str]:
+    def list_warnings(self) -> Iterable[str]:
         node = self.host.config.node.name
         return [f"node {node} cannot use [stores.{name}]: {why}" for name, why in self._failures.items()]
 
-    async def metrics(self) -> Iterable[Metric]:
-        found = []
+    async def collect_metrics(self) -> Iterable[Metric]:
+        samples = []
         for name, store in self._stores.items():
             up, labels = int(name not in self._failures), {"store": name}
-            found += [
+            samples += [
                 Metric("collect_store_up", "gauge", "0 while this node cannot use the store.", up, labels),
                 Metric(
                     "collect_store_backlog",
@@ -65,35 +65,35 @@ class Stores(Service):
                     labels,
                 ),
             ]
-        return found
+        return samples
 
-    async def _keep(self, name: str) -> None:
+    async def _serve_forever(self, name: str) -> None:
         while True:
             try:
-                await self._serve(name, partial(self._recovered, name))
+                await self._serve_store(name, partial(self._mark_recovered, name))
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 -- drivers also cancel calls
                 if (task := asyncio.current_task()) and task.cancelling():
                     raise asyncio.CancelledError from None
                 if name not in self._failures:
-                    log.warning("a store cannot be used", store=name, error=_reason(error))
-                self._failures[name] = _reason(error)
-            await asyncio.sleep(RETRY)
+                    log.warning("a store cannot be used", store=name, error=_describe_error(error))
+                self._failures[name] = _describe_error(error)
+            await asyncio.sleep(RECONNECT_DELAY)
 
-    async def _serve(self, name: str, on_success: Callable[[], None]) -> None:
-        one = self._stores[name]
-        if isinstance(one, Mirror):
-            async with self._connected(name) as store:
-                await one.follow(store, on_success)
+    async def _serve_store(self, name: str, on_success: Callable[[], None]) -> None:
+        handler = self._stores[name]
+        if isinstance(handler, Mirror):
+            async with self._connect_store(name) as store:
+                await handler.sync_forever(store, on_success)
         else:
-            await one.serve(on_success)
+            await handler.serve(on_success)
 
-    def _recovered(self, name: str) -> None:
+    def _mark_recovered(self, name: str) -> None:
         if self._failures.pop(name, None):
             log.info("a store can be used again", store=name)
 
     @contextlib.asynccontextmanager
-    async def _connected(self, name: str) -> AsyncIterator[Store]:
-        store: Store
+    async def _connect_store(self, name: str) -> AsyncIterator[MirrorStore]:
+        store: MirrorStore
         if name == "mongodb":
             from node.services.mirrors.mongodb import MongoStore
 
@@ -103,25 +103,27 @@ class Stores(Service):
 
             store = SqlStore(self.host.config.stores[name])
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(STORE_TIMEOUT):
                 await store.open()
             yield store
         finally:
             with contextlib.suppress(CollectError, OSError):
-                await asyncio.wait_for(store.close(), PATIENCE)
+                await asyncio.wait_for(store.close(), STORE_TIMEOUT)
 
     @handles
     async def _verify_mirror(self, call: VerifyMirror) -> MirrorFindings:
         name = call.store
         mirror = self._stores.get(name)
         if not isinstance(mirror, Mirror):
-            raise refuse(409, "no-store", f"it has no [stores.{name}], so its tasks are missing there; add the section")
+            raise build_refusal(
+                409, "no-store", f"it has no [stores.{name}], so its tasks are missing there; add the section"
+            )
         try:
-            async with self._connected(name) as store:
-                return MirrorFindings(*await mirror.verify(store, call.after, repair=call.repair))
+            async with self._connect_store(name) as store:
+                return MirrorFindings(*await mirror.verify_slots(store, call.after, repair=call.repair))
         except (CollectError, OSError) as error:
-            raise refuse(503, "store", f"[stores.{name}]: {_reason(error)}") from None
+            raise build_refusal(503, "store", f"[stores.{name}]: {_describe_error(error)}") from None
 
 
-def _reason(error: BaseException) -> str:
-    return f"no answer within {PATIENCE:g} s" if isinstance(error, TimeoutError) else str(error) or repr(error)
+def _describe_error(error: BaseException) -> str:
+    return f"no answer within {STORE_TIMEOUT:g} s" if isinstance(error, TimeoutError) else str(error) or repr(error)

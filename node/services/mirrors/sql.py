@@ -5,61 +5,67 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 from node.config.stores import StoreConfig
-from node.services.mirrors.rows import COLUMNS, RUNS, TASKS, Row, Values
-from plugins.sql.database import VALUE, Table
-from plugins.sql.url import Access, Tls, parse
+from node.services.mirrors.rows import COLUMNS, RUNS, TASKS, MirrorRow, Values
+from plugins.sql.database import PLACEHOLDER, TableSchema
+from plugins.sql.url import ConnectionSettings, Tls, parse_database_url
 
 
 class SqlStore:
-    """A `Store`."""
+    """A `MirrorStore`."""
 
     tables: Sequence[str] = (TASKS, RUNS)
 
     def __init__(self, config: StoreConfig) -> None:
-        self._db = Access(
-            place=parse(config.url), password=config.password() or "", tls=cast("Tls", config.tls)
+        self._db = ConnectionSettings(
+            url=parse_database_url(config.url), password=config.read_password() or "", tls=cast("Tls", config.tls)
         ).create_database()
-        self._described: dict[str, Table] = {}
+        self._schemas: dict[str, TableSchema] = {}
 
     async def open(self) -> None:
         db = await self._db.connect()
         for table in self.tables:
-            while (found := await db.table(None, table)) is None:
-                columns = ", ".join(f"{db.quoted(name)} {db.type_of(kind)}" for name, kind in COLUMNS[table].items())
+            while (schema := await db.describe_table(None, table)) is None:
+                columns = ", ".join(
+                    f"{db.quote_name(name)} {db.get_native_type(kind)}" for name, kind in COLUMNS[table].items()
+                )
                 keys = "PRIMARY KEY (id), UNIQUE (task, id)"
-                await db.define(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
-            self._described[table] = found
+                await db.execute_ddl(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
+            self._schemas[table] = schema
 
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:
-        listed = ", ".join(map(self._db.quoted, columns))
-        rows = await self._db.rows(f"SELECT {listed} FROM {table} WHERE task IN ({_marks(tasks)})", *tasks)
+        listed = ", ".join(map(self._db.quote_name, columns))
+        rows = await self._db.fetch_rows(
+            f"SELECT {listed} FROM {table} WHERE task IN ({_format_placeholders(tasks)})", *tasks
+        )
         return [dict(zip(columns, row, strict=True)) for row in rows]
 
-    async def write(self, table: str, rows: Sequence[Row]) -> None:
+    async def write(self, table: str, rows: Sequence[MirrorRow]) -> None:
         db, wanted = self._db, {row.values["id"]: row.values for row in rows}
         async with db.transaction():
-            versions = f"SELECT id, version FROM {table} WHERE id IN ({_marks(rows)}) ORDER BY id{db.lock}"
-            for name, version in await db.rows(versions, *wanted):
+            versions = (
+                f"SELECT id, version FROM {table} WHERE id IN ({_format_placeholders(rows)}) ORDER BY id{db.for_update}"
+            )
+            for name, version in await db.fetch_rows(versions, *wanted):
                 if (version or 0) > wanted[name]["version"]:
                     del wanted[name]
             columns = {
-                name: db.encode(column, [_storable(values[name]) for values in wanted.values()])
-                for name, column in self._described[table].columns.items()
+                name: db.encode_column(column, [_replace_nul(values[name]) for values in wanted.values()])
+                for name, column in self._schemas[table].columns.items()
                 if name in COLUMNS[table]
             }
-            await db.insert(None, table, columns, db.on_conflict([*columns], ["id"]))
+            await db.insert_rows(None, table, columns, db.build_upsert_clause([*columns], ["id"]))
 
     async def delete(self, table: str, ids: Sequence[str]) -> None:
-        await self._db.run(f"DELETE FROM {table} WHERE id IN ({_marks(ids)})", *ids)
+        await self._db.execute(f"DELETE FROM {table} WHERE id IN ({_format_placeholders(ids)})", *ids)
 
     async def close(self) -> None:
         await self._db.close()
 
 
-def _marks(values: Sequence[object]) -> str:
-    return ", ".join(VALUE * len(values))
+def _format_placeholders(values: Sequence[object]) -> str:
+    return ", ".join(PLACEHOLDER * len(values))
 
 
-def _storable(value: Any) -> Any:
+def _replace_nul(value: Any) -> Any:
     """An error may quote a NUL character, which PostgreSQL refuses."""
     return value.replace("\0", "\N{REPLACEMENT CHARACTER}") if isinstance(value, str) else value

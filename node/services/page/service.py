@@ -9,14 +9,14 @@ from aiohttp import web
 
 from collect_node.schema.access import SessionCode, SessionKey
 from collect_node.schema.tasks import Problem
-from node.api.response import json_answer
+from node.api.response import respond_json
 from node.api.route import delete, get, post
-from node.api.sessions import CODE_LIFE, SESSIONS, cookie_name
+from node.api.sessions import CODE_TTL, SESSIONS, get_cookie_name
 from node.service import Service
 
 FILES = {path.name: path for path in Path(__file__).with_name("files").iterdir()}
 MEDIA = ("text/html", "text/css", "text/javascript", "image/svg+xml")
-POLICY = {
+SECURITY_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
     "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
     "require-trusted-types-for 'script'; trusted-types 'none'",
@@ -27,7 +27,7 @@ POLICY = {
 }
 
 
-class Page(Service):
+class PageService(Service):
     tag = "page"
 
     @get("/", open=True, strict=False, answer_media=MEDIA)
@@ -40,7 +40,7 @@ class Page(Service):
         """Get a file of the web page. These files contain no data of the mesh."""
         if file not in FILES:
             raise web.HTTPNotFound
-        return web.FileResponse(FILES[file], headers=POLICY)
+        return web.FileResponse(FILES[file], headers=SECURITY_HEADERS)
 
     @post("/v1/sessions/codes", role="viewer", scope="shared", status=201)
     async def create_session_code(self, request: web.Request) -> SessionCode:
@@ -48,7 +48,7 @@ class Page(Service):
 
         Send the code as `Authorization: Code CODE` within two minutes.
         """
-        return SessionCode(code=request.app[SESSIONS].issue_code(request), expires_in=CODE_LIFE)
+        return SessionCode(code=request.app[SESSIONS].issue_code(request), expires_in=CODE_TTL)
 
     @post("/v1/sessions", role="viewer", scope="shared", answers={201: SessionKey})
     async def create_session(self, request: web.Request) -> web.Response:
@@ -57,14 +57,14 @@ class Page(Service):
         The cookie is valid only together with the key, sent as `X-Collect-Session`.
         """
         cookie, key = request.app[SESSIONS].open(request)
-        answer = json_answer(SessionKey(key=key), status=201)
-        answer.set_cookie(cookie_name(request), cookie, httponly=True, samesite="Strict", secure=request.secure)
+        answer = respond_json(SessionKey(key=key), status=201)
+        answer.set_cookie(get_cookie_name(request), cookie, httponly=True, samesite="Strict", secure=request.secure)
         return answer
 
     @delete("/v1/sessions", role="viewer", scope="shared", answers={204: None})
     async def delete_session(self, request: web.Request) -> web.Response:
         """End the session of this browser."""
-        request.app[SESSIONS].close(request.cookies.get(cookie_name(request), ""))
+        request.app[SESSIONS].close(request.cookies.get(get_cookie_name(request), ""))
         answer = web.Response(status=204)
-        answer.del_cookie(cookie_name(request))
+        answer.del_cookie(get_cookie_name(request))
         return answer

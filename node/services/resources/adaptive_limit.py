@@ -17,21 +17,21 @@ The constants come from `make bench ONLY=concurrency`.
 import math
 from typing import Literal
 
-QUEUED = 1.1
+QUEUE_FACTOR = 1.1
 """A latency of this many times the base indicates a queue."""
-CHANGED = 1.35
+REMEASURE_FACTOR = 1.35
 """If the latency differs from the base by this factor, the base is measured again."""
-USUAL_JITTER, MOST_SLACK = 0.04, 0.3
+USUAL_JITTER, MAX_SLACK = 0.04, 0.3
 """With more jitter both factors grow, at most by this share."""
-DRAINED = 0.85
+DRAIN_SHARE = 0.85
 """The share of the target's capacity used in a drain. Lower finds the base sooner, but leaves the target idle."""
-LEAST_STEP, MOST_STEP = 0.08, 0.5
+MIN_STEP, MAX_STEP = 0.08, 0.5
 """The share by which the limit changes. It doubles while the limit moves in one direction."""
-MOST_HELD = 16
+MAX_HOLD_ROUNDS = 16
 """Maximum rounds to hold a limit. Fewer if the limit is low (rounds take longer) or latencies are imprecise."""
-LEAST_ANSWERS, MOST_ANSWERS, PRECISION, LEAST_SECONDS = 6, 150, 0.06, 0.2
+MIN_SAMPLES, MAX_SAMPLES, PRECISION, MIN_SECONDS = 6, 150, 0.06, 0.2
 """A round continues while its mean latency is less precise than this."""
-TOO_MANY, ERROR_SHARE = 3, 0.15
+OVERLOAD_COUNT, ERROR_SHARE = 3, 0.15
 """Fewer errors in a round, or fewer late answers in a row, happen without overload too."""
 
 
@@ -57,18 +57,18 @@ class Latencies:
         return self.error <= PRECISION * self.mean
 
     @property
-    def late(self) -> float:
-        """A latency that an answer hardly ever reaches."""
+    def late_threshold(self) -> float:
+        """A latency that a response hardly ever reaches."""
         return max(1.8 * self.mean, self.mean + 5 * self.error * math.sqrt(self.count))
 
-    def enough(self, limit: int) -> bool:
-        if self.count < max(LEAST_ANSWERS, 2 * limit):
+    def has_enough_samples(self, limit: int) -> bool:
+        if self.count < max(MIN_SAMPLES, 2 * limit):
             return False
-        known = self.precise or self.count >= min(MOST_ANSWERS, 15 * limit)
-        return known and self.count * self.mean >= LEAST_SECONDS * limit
+        known = self.precise or self.count >= min(MAX_SAMPLES, 15 * limit)
+        return known and self.count * self.mean >= MIN_SECONDS * limit
 
-    def above(self, other: "Latencies", factor: float) -> bool:
-        """Whether this mean exceeds the other by `factor`, and by more than chance would explain."""
+    def is_slower_than(self, other: "Latencies", factor: float) -> bool:
+        """Check whether this mean exceeds the other by `factor`, and by more than chance would explain."""
         error = math.hypot(self.error, other.error)
         return self.mean > max(factor * other.mean + error, other.mean + 2.5 * error)
 
@@ -79,13 +79,13 @@ class AdaptiveLimit:
     def __init__(self) -> None:
         self.round, self.value = 0, 1
         self._phase: Literal["restart", "drain", "climb", "hold"] = "restart"
-        self._base, self._seen = Latencies(), Latencies()
-        self._step = MOST_STEP
-        self._errors = self._late = self._wait = 0
+        self._base, self._current = Latencies(), Latencies()
+        self._step = MAX_STEP
+        self._errors = self._late = self._rounds_to_wait = 0
         self._before_late, self._late_since = 1, 0.0
         self._stalled = False
         """The round has started over. That happens only once, because an overloaded target may answer in bursts too."""
-        self._held = self._jitter = 0.0
+        self._hold_latency = self._jitter = 0.0
         """The latency of the last round, if it held the limit; and the relative variation between such rounds."""
 
     @property
@@ -93,75 +93,80 @@ class AdaptiveLimit:
         """The current limit. The permit of a late answer stays unused until the next answer gives more evidence."""
         return max(1, self.value - self._late) if self._phase != "restart" else self.value
 
-    def observe(self, seconds: float, *, overloaded: bool, began: int, most: int, now: float) -> None:
-        """Count an answer. `began`: its round. `most`: what the limit may grow to."""
-        self.value = min(self.value, most)
+    def record_response(self, seconds: float, *, overloaded: bool, began: int, ceiling: int, now: float) -> None:
+        """Count a response. `began`: its round. `ceiling`: what the limit may grow to."""
+        self.value = min(self.value, ceiling)
         if overloaded:
             self._errors += began == self.round
-            if self._errors >= max(TOO_MANY, ERROR_SHARE * self._seen.count):
+            if self._errors >= max(OVERLOAD_COUNT, ERROR_SHARE * self._current.count):
                 self._back_off()
             return
         if self._phase != "restart" or (self._late and began != self.round):
-            self._watch(seconds, now)
+            self._detect_sudden_queue(seconds, now)
         if began == self.round:
-            self._seen.add(max(seconds, 1e-6))
-            if self._seen.enough(self.value) and (self._phase == "restart" or not self._late):
-                self._end_round(most)
+            self._current.add(max(seconds, 1e-6))
+            if self._current.has_enough_samples(self.value) and (self._phase == "restart" or not self._late):
+                self._end_round(ceiling)
 
-    def _watch(self, seconds: float, now: float) -> None:
+    def _detect_sudden_queue(self, seconds: float, now: float) -> None:
         """A queue that has formed suddenly shows its whole length only with its last answer."""
-        if seconds <= self._base.late * self._slack:
-            if self._late >= TOO_MANY and self._phase != "restart":
+        if seconds <= self._base.late_threshold * self._slack:
+            if self._late >= OVERLOAD_COUNT and self._phase != "restart":
                 self._stalled = True
-                self._begin(self.value)
+                self._begin_round(self.value)
             self._late = 0
             return
         if not self._late:
             self._before_late, self._late_since = self.value, now
         self._late += 1
-        if self._late >= TOO_MANY and (self._stalled or now - self._late_since > self._base.mean / 2):
+        if self._late >= OVERLOAD_COUNT and (self._stalled or now - self._late_since > self._base.mean / 2):
             served = int(self._before_late * self._base.mean / seconds)
             if self._phase != "restart" or max(1, served) < self.value:
-                self._phase, self._step = "restart", MOST_STEP
-                self._begin(served)
+                self._phase, self._step = "restart", MAX_STEP
+                self._begin_round(served)
 
     def _back_off(self) -> None:
-        self._step = max(-MOST_STEP, min(-LEAST_STEP, 2 * self._step))
-        self._wait = min(MOST_HELD, 2 * self.value)
-        self._begin(int(self.value * (1 + self._step)))
+        self._step = max(-MAX_STEP, min(-MIN_STEP, 2 * self._step))
+        self._rounds_to_wait = min(MAX_HOLD_ROUNDS, 2 * self.value)
+        self._begin_round(int(self.value * (1 + self._step)))
 
-    def _end_round(self, most: int) -> None:
+    def _end_round(self, ceiling: int) -> None:
         if self._phase in ("restart", "drain"):
-            self._phase, self._base, self._late, self._wait = "climb", self._seen, 0, 0
+            self._phase, self._base, self._late, self._rounds_to_wait = "climb", self._current, 0, 0
         self._stalled = False
         self._measure_jitter()
-        self._step, self._wait = max(LEAST_STEP, self._step), max(0, self._wait - 1)
+        self._step, self._rounds_to_wait = max(MIN_STEP, self._step), max(0, self._rounds_to_wait - 1)
         limit, slack = self.value, self._slack
-        served = limit * min(1.0, slack * self._base.mean / self._seen.mean)
+        served = limit * min(1.0, slack * self._base.mean / self._current.mean)
         if self._base_is_stale():
-            self._phase, self._step, limit = "drain", 2 * LEAST_STEP, int(DRAINED * served / slack)
-        elif self._phase == "climb" and self._seen.above(self._base, QUEUED * slack):
+            self._phase, self._step, limit = "drain", 2 * MIN_STEP, int(DRAIN_SHARE * served / slack)
+        elif self._phase == "climb" and self._current.is_slower_than(self._base, QUEUE_FACTOR * slack):
             limit = math.ceil(served - 0.2)
-            self._phase, self._wait = "hold", min(MOST_HELD if self._seen.precise else 2, 2 * limit - 1)
-        elif not self._wait:
-            limit, self._step = math.ceil(limit * (1 + self._step)), min(MOST_STEP, 1.2 * self._step)
-        self._begin(min(limit, most))
+            self._phase, self._rounds_to_wait = (
+                "hold",
+                min(MAX_HOLD_ROUNDS if self._current.precise else 2, 2 * limit - 1),
+            )
+        elif not self._rounds_to_wait:
+            limit, self._step = math.ceil(limit * (1 + self._step)), min(MAX_STEP, 1.2 * self._step)
+        self._begin_round(min(limit, ceiling))
 
     def _base_is_stale(self) -> bool:
-        if self._phase == "hold" and (not self._wait or self._seen.above(self._base, CHANGED * self._slack)):
+        if self._phase == "hold" and (
+            not self._rounds_to_wait or self._current.is_slower_than(self._base, REMEASURE_FACTOR * self._slack)
+        ):
             return True
-        return self._base.above(self._seen, CHANGED * self._slack)
+        return self._base.is_slower_than(self._current, REMEASURE_FACTOR * self._slack)
 
     def _measure_jitter(self) -> None:
-        before, self._held = self._held, self._seen.mean if self._phase == "hold" else 0.0
-        if before and self._held:
-            self._jitter += 0.15 * (min(MOST_SLACK, abs(self._held / before - 1)) - self._jitter)
+        before, self._hold_latency = self._hold_latency, self._current.mean if self._phase == "hold" else 0.0
+        if before and self._hold_latency:
+            self._jitter += 0.15 * (min(MAX_SLACK, abs(self._hold_latency / before - 1)) - self._jitter)
 
     @property
     def _slack(self) -> float:
         """If the latency varies under one limit, only a longer queue can be distinguished from noise."""
-        return 1 + min(MOST_SLACK, 6 * max(0.0, self._jitter - USUAL_JITTER))
+        return 1 + min(MAX_SLACK, 6 * max(0.0, self._jitter - USUAL_JITTER))
 
-    def _begin(self, limit: int) -> None:
+    def _begin_round(self, limit: int) -> None:
         self.round, self.value = self.round + 1, max(1, limit)
-        self._seen, self._errors = Latencies(), 0
+        self._current, self._errors = Latencies(), 0

@@ -1,4 +1,4 @@
-"""Gives clients of the API the permits and turns that tasks use.
+"""Gives clients of the API the concurrency permits and rate tokens that tasks use.
 
 A client does not renew its permit each second, as a shard does. All nodes do that for it until the permit expires. So
 the permit survives the death of any node.
@@ -15,16 +15,16 @@ from node.api.request import NameParam, OwningTenant
 from node.api.route import delete, put
 from node.api.signature import From
 from node.calls import Call, handles
-from node.clock import boottime
+from node.clock import read_boottime
 from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
 from node.execution.plugin_context import Unlimited
-from node.execution.shared_rate import SharedRate, no_limit, rate_name
-from node.problems import Refused, refuse
-from node.service import Host
-from node.services.resources.permits import CLIENT, SharedPermits
-from node.spec.model import Section
+from node.execution.shared_rate import SharedRate, explain_missing_limit, qualify_rate_key
+from node.problems import Refused, build_refusal
+from node.service import ServiceHost
+from node.services.resources.permits import CLIENT_PREFIX, SharedPermits
+from node.spec.model import RequestBody
 
-WAIT = 3.0
+MAX_WAIT = 3.0
 """Seconds for which a request waits. Its client must not time out meanwhile."""
 
 
@@ -36,7 +36,7 @@ class RecordPermit(Call[None], name="permit.record"):
     ttl: float
 
 
-class AllocationBody(Section):
+class AllocationBody(RequestBody):
     """`ttl`: how long to hold the permit. Seconds, or text such as "10m"."""
 
     ttl: Annotated[float, msgspec.Meta(ge=1, le=86_400)] = 60.0
@@ -50,7 +50,7 @@ def _identify_permit(key: NameParam, holder: NameParam, tenant: OwningTenant) ->
         holder: Your name for the permit.
 
     """
-    return Allocation(key=rate_name(tenant, key), holder=holder, expires_in=0)
+    return Allocation(key=qualify_rate_key(tenant, key), holder=holder, expires_in=0)
 
 
 NamedPermit = Annotated[Allocation, From(_identify_permit)]
@@ -60,7 +60,7 @@ _PATH = "/v1/resources/{key}/permits/{holder}"
 class Allocations:
     tag = "resources"
 
-    def __init__(self, host: Host, permits: SharedPermits) -> None:
+    def __init__(self, host: ServiceHost, permits: SharedPermits) -> None:
         self._host, self._permits = host, permits
         self._until: dict[tuple[str, str], float] = {}
         """(key, holder) -> when the permit expires."""
@@ -73,48 +73,48 @@ class Allocations:
         ask again within three seconds, you keep your place in the queue. If you hold the permit already, it is renewed.
         """
         key, holder = permit.key, permit.holder
-        limited, rated = await self._limits(key)
-        renews = limited and self._until.get((key, holder), 0) > boottime()
-        shared = SharedRate(self._host.rpc.call_here, key, Unlimited())
+        limited, rated = await self._require_limits(key)
+        renews = limited and self._until.get((key, holder), 0) > read_boottime()
+        shared = SharedRate(self._host.rpc.call_local, key, Unlimited())
         try:
-            async with asyncio.timeout(WAIT):
+            async with asyncio.timeout(MAX_WAIT):
                 if limited:
-                    await shared.claim(CLIENT + holder)
+                    await shared.claim_permit(CLIENT_PREFIX + holder)
                 if rated and not renews:
                     await shared.take()
         except TimeoutError:
             detail = f"{key} is at its limit; ask again, or see its use with `collect resources`"
-            raise shared.refusal or refuse(409, "busy", detail, retry_after=1.0) from None
+            raise shared.refusal or build_refusal(409, "busy", detail, retry_after=1.0) from None
         if not limited:
             return permit
-        await self._tell_all(key, holder, body.ttl)
+        await self._broadcast_expiry(key, holder, body.ttl)
         return msgspec.structs.replace(permit, expires_in=body.ttl)
 
     @delete(_PATH, role="operator", scope="tenant", problems=(404,))
     async def release_permit(self, permit: NamedPermit) -> Allocation:
         """Give a permit back, or give up a place in the queue."""
-        await self._limits(permit.key)
-        await self._tell_all(permit.key, permit.holder, 0)
-        await self._tell_keeper(permit.key, permit.holder, "release")
+        await self._require_limits(permit.key)
+        await self._broadcast_expiry(permit.key, permit.holder, 0)
+        await self._notify_coordinator(permit.key, permit.holder, "release")
         return permit
 
     @handles
     async def _record_permit(self, call: RecordPermit) -> None:
-        self._until[call.key, call.holder] = boottime() + call.ttl
+        self._until[call.key, call.holder] = read_boottime() + call.ttl
 
-    async def renew(self) -> None:
-        self._until = {names: until for names, until in self._until.items() if until > boottime()}
-        await asyncio.gather(*(self._tell_keeper(*names, "renew") for names in self._until))
+    async def renew_all(self) -> None:
+        self._until = {names: until for names, until in self._until.items() if until > read_boottime()}
+        await asyncio.gather(*(self._notify_coordinator(*names, "renew") for names in self._until))
 
-    async def _limits(self, key: str) -> tuple[bool, bool]:
+    async def _require_limits(self, key: str) -> tuple[bool, bool]:
         if not any(limits := await self._permits.read_limits(ReadTargetLimits(key))):
-            raise refuse(404, "not-found", no_limit(key))
+            raise build_refusal(404, "not-found", explain_missing_limit(key))
         return limits
 
-    async def _tell_all(self, key: str, holder: str, ttl: float) -> None:
-        nodes = self._host.core.ownership.live()
+    async def _broadcast_expiry(self, key: str, holder: str, ttl: float) -> None:
+        nodes = self._host.core.ownership.get_live_nodes()
         await self._host.rpc.call_all(nodes, RecordPermit(key, holder, ttl))
 
-    async def _tell_keeper(self, key: str, holder: str, action: str) -> None:
+    async def _notify_coordinator(self, key: str, holder: str, action: str) -> None:
         with contextlib.suppress(Refused):  # renewals are repeated, and permits expire anyway
-            await self._permits.request_permit(RequestPermit(key, CLIENT + holder, action))
+            await self._permits.request_permit(RequestPermit(key, CLIENT_PREFIX + holder, action))

@@ -2,9 +2,9 @@
 
 from collect_node.schema.spec import Count, Volume
 from node.config.setting import Setting
-from node.config.values import LEAST_MEMORY
-from node.execution.watchdog import Kind, Scope
-from node.service import Host
+from node.config.values import MIN_WORKER_MEMORY
+from node.execution.watchdog import MemoryScope, ScopeKind
+from node.service import ServiceHost
 
 CONCURRENCY: Setting[int | None] = Setting(
     "limits.concurrency",
@@ -17,9 +17,9 @@ NODE_CONCURRENCY: Setting[int | None] = Setting(
 )
 
 
-def _enough(memory: int) -> None:
-    if memory < LEAST_MEMORY:
-        raise ValueError(f'must be at least {LEAST_MEMORY >> 20} MiB, such as "2GiB"')
+def _check_min_memory(memory: int) -> None:
+    if memory < MIN_WORKER_MEMORY:
+        raise ValueError(f'must be at least {MIN_WORKER_MEMORY >> 20} MiB, such as "2GiB"')
 
 
 MEMORY: Setting[int | None] = Setting(
@@ -27,33 +27,33 @@ MEMORY: Setting[int | None] = Setting(
     Volume,
     None,
     "The most memory that a worker may use. It cannot exceed `resources.worker_memory` of a node.",
-    check=_enough,
+    check=_check_min_memory,
 )
 
 
-def _memory(kind: Kind, about: str) -> Setting[int | None]:
-    return Setting(Scope(kind, "*").setting, Volume, None, f"The most memory {about}.", check=_enough)
+def _declare_memory_setting(kind: ScopeKind, about: str) -> Setting[int | None]:
+    return Setting(MemoryScope(kind, "*").setting, Volume, None, f"The most memory {about}.", check=_check_min_memory)
 
 
-SHARED_MEMORY: dict[Kind, Setting[int | None]] = {
-    "node": _memory("node", "for all workers of the node with this name"),
-    "tenant": _memory("tenant", "on each node for all tasks of this tenant"),
-    "task": _memory("task", "on each node for the task with this name"),
-    "target": _memory("target", "on each node for all tasks with this `rate_key`"),
+SHARED_MEMORY: dict[ScopeKind, Setting[int | None]] = {
+    "node": _declare_memory_setting("node", "for all workers of the node with this name"),
+    "tenant": _declare_memory_setting("tenant", "on each node for all tasks of this tenant"),
+    "task": _declare_memory_setting("task", "on each node for the task with this name"),
+    "target": _declare_memory_setting("target", "on each node for all tasks with this `rate_key`"),
 }
 LIMITS = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, *SHARED_MEMORY.values())
 
 
-def apply_limits(host: Host) -> None:
+def apply_limits(host: ServiceHost) -> None:
     core, settings, node = host.core, host.settings, host.config.node
-    most = settings.get(NODE_CONCURRENCY, node.name) or settings.get(CONCURRENCY)
-    own = core.config.concurrency if "collect" in node.roles else 0
-    core.executor.concurrency = min(most or own, own)
+    mesh_limit = settings.get(NODE_CONCURRENCY, node.name) or settings.get(CONCURRENCY)
+    node_limit = core.config.concurrency if "collect" in node.roles else 0
+    core.executor.concurrency = min(mesh_limit or node_limit, node_limit)
     memory = host.config.resources.worker_memory
-    host.memory.of_worker = min(settings.get(MEMORY) or memory, memory)
+    host.memory.worker_limit = min(settings.get(MEMORY) or memory, memory)
     host.memory.limits = {
-        Scope(kind, name.removeprefix("default:")): limit
+        MemoryScope(kind, name.removeprefix("default:")): limit
         for kind, setting in SHARED_MEMORY.items()
-        for name, limit in settings.all(setting).items()
+        for name, limit in settings.get_all(setting).items()
         if kind != "node" or name == node.name
     }

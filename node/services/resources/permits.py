@@ -1,8 +1,8 @@
-"""Limits the requests that all tasks on all nodes have open at a target.
+"""Limits the concurrent requests that all tasks on all nodes have open at a target.
 
-The node that gives the turns of a key also gives its permits, under the same lock, first come first served. A shard
-renews its permit while its request is open. So the permit of a dead shard expires, and a node that takes over learns of
-the open requests before it gives the first permit.
+The node that grants the rate tokens of a key also grants its permits, under the same lock, first come first served. A
+shard renews its permit while its request is open. So the permit of a dead shard expires, and a node that takes over
+learns of the open requests before it grants the first permit.
 """
 
 import asyncio
@@ -13,14 +13,14 @@ import msgspec
 
 from collect_node.schema.spec import Count
 from node.calls import handles
-from node.clock import boottime
+from node.clock import read_boottime
 from node.config.setting import Setting
 from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
-from node.execution.shared_rate import RENEWAL
-from node.problems import refuse
-from node.service import Host
+from node.execution.shared_rate import RENEWAL_INTERVAL
+from node.problems import build_refusal
+from node.service import ServiceHost
 from node.services.resources.adaptive_limit import AdaptiveLimit
-from node.services.resources.rates import AHEAD, RATES, TTL, SharedRates
+from node.services.resources.rates import GRANT_AHEAD, LOCK_TTL, RATES, SharedRates
 
 
 class Concurrency(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -34,7 +34,7 @@ TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
     None,
     "Requests that all tasks with this `rate_key` may have open at once, such as `{max = 16, adaptive = true}`.",
 )
-CLIENT = "@"
+CLIENT_PREFIX = "@"
 """The id prefix of a permit held by an API client."""
 
 
@@ -48,10 +48,10 @@ class _Claim:
 
     until: float = 0.0
     round: int = -1
-    given: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    granted: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
 
 
-class Permits:
+class PermitQueue:
     """The permits of one key, by request id. `opens`: no permit is given before this time."""
 
     def __init__(self, opens: float = 0.0) -> None:
@@ -62,20 +62,20 @@ class Permits:
 
     @property
     def holders(self) -> list[str]:
-        return [request[1:] for request in self.open if request[0] == CLIENT]
+        return [request[1:] for request in self.open if request[0] == CLIENT_PREFIX]
 
-    def limit(self, setting: Concurrency) -> int:
+    def compute_limit(self, setting: Concurrency) -> int:
         """Clients report no latency. If they could use up an adaptive limit, it would never grow again."""
         return min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
 
-    def claim(self, request: str, now: float) -> asyncio.Event:
+    def claim_permit(self, request: str, now: float) -> asyncio.Event:
         """Queue the request, or keep its place. The event is set when it has a permit."""
         claim = self.open.get(request) or self.waiting.setdefault(request, _Claim())
-        claim.until = now + TTL
-        return claim.given
+        claim.until = now + LOCK_TTL
+        return claim.granted
 
-    def renew(self, request: str, now: float) -> None:
-        self.open.setdefault(request, _Claim()).until = now + TTL
+    def renew_permit(self, request: str, now: float) -> None:
+        self.open.setdefault(request, _Claim()).until = now + LOCK_TTL
 
     def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float) -> None:
         """`outcome`: the request's duration in seconds, and whether the target was overloaded."""
@@ -83,68 +83,70 @@ class Permits:
         claim = self.open.pop(request, None)
         if setting.adaptive and outcome and claim:
             # An unused limit must not grow.
-            most = setting.max if self.waiting else min(self._adaptive.value, setting.max)
-            self._adaptive.observe(outcome[0], overloaded=outcome[1], began=claim.round, most=most, now=now)
+            ceiling = setting.max if self.waiting else min(self._adaptive.value, setting.max)
+            self._adaptive.record_response(
+                outcome[0], overloaded=outcome[1], began=claim.round, ceiling=ceiling, now=now
+            )
 
-    def expire(self, now: float) -> None:
+    def drop_expired(self, now: float) -> None:
         for claims in (self.open, self.waiting):
             for request in [request for request, claim in claims.items() if claim.until <= now]:
                 del claims[request]
 
-    def admit(self, setting: Concurrency, now: float) -> None:
+    def grant_waiting(self, setting: Concurrency, now: float) -> None:
         self.open = {request: claim for request, claim in self.open.items() if claim.until > now}
-        while self.waiting and now >= self._opens and len(self.open) < self.limit(setting):
+        while self.waiting and now >= self._opens and len(self.open) < self.compute_limit(setting):
             request = next(iter(self.waiting))
             if (claim := self.waiting.pop(request)).until > now:
                 self.open[request], claim.round = claim, self._adaptive.round
-                claim.given.set()
+                claim.granted.set()
 
 
 class SharedPermits:
-    def __init__(self, host: Host, rates: SharedRates) -> None:
+    def __init__(self, host: ServiceHost, rates: SharedRates) -> None:
         self._host, self._rates = host, rates
-        self.permits: dict[str, Permits] = {}
+        self.permits: dict[str, PermitQueue] = {}
 
-    def tick(self, now: float) -> None:
+    def drop_unused(self, now: float) -> None:
         for key, permits in list(self.permits.items()):
-            permits.expire(now)
-            if not (permits.open or permits.waiting or (self.setting(key) and self._rates.keeps(key))):
+            permits.drop_expired(now)
+            if not (permits.open or permits.waiting or (self.get_setting(key) and self._rates.is_coordinator(key))):
                 del self.permits[key]
 
-    def setting(self, key: str) -> Concurrency | None:
+    def get_setting(self, key: str) -> Concurrency | None:
         return self._host.settings.get(TARGET_CONCURRENCY, key)
 
     @handles
     async def read_limits(self, call: ReadTargetLimits) -> tuple[bool, bool]:
         """Return whether the key has a concurrency limit, and whether it has a rate."""
-        return self.setting(call.key) is not None, self._host.settings.get(RATES, call.key) is not None
+        return self.get_setting(call.key) is not None, self._host.settings.get(RATES, call.key) is not None
 
     @handles
     async def request_permit(self, call: RequestPermit) -> bool:
         """Claim, renew or release a permit for a shard or a client of this node."""
-        return await self._rates.call_keeper(call.key, GivePermit(*msgspec.structs.astuple(call)))
+        return await self._rates.call_coordinator(call.key, GivePermit(*msgspec.structs.astuple(call)))
 
     @handles
     async def give_permit(self, call: GivePermit) -> bool:
         """Return False if the caller must claim again. Raises Refused 503 without the lock."""
-        key, request, now = call.key, call.request, boottime()
-        if (setting := self.setting(key)) is None:
+        key, request, now = call.key, call.request, read_boottime()
+        if (setting := self.get_setting(key)) is None:
             return True
         if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
             alone = len(self._host.core.ownership.members) == 1
-            self.permits[key] = Permits(now if alone else now + 2 * RENEWAL)
-        permits, lock, given = self.permits[key], self._rates.hold(key, now), None
+            self.permits[key] = PermitQueue(now if alone else now + 2 * RENEWAL_INTERVAL)
+        permits, lock, given = self.permits[key], self._rates.ensure_lock(key, now), None
         match call.action:
             case "claim":
-                given = permits.claim(request, now)
+                given = permits.claim_permit(request, now)
             case "renew":
-                permits.renew(request, now)
+                permits.renew_permit(request, now)
             case _:
                 permits.release(request, setting, call.outcome, now)
         if lock.until <= now:
-            raise refuse(503, "no-turn", lock.trouble)
-        permits.admit(setting, now)
+            raise build_refusal(503, "no-turn", lock.trouble)
+        permits.grant_waiting(setting, now)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(AHEAD / 2):
+            async with asyncio.timeout(GRANT_AHEAD / 2):
                 return given is None or await given.wait()
         return False

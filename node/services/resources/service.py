@@ -5,29 +5,29 @@ from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Source
 from node.calls import find_handlers
-from node.clock import boottime
-from node.execution.shared_rate import RENEWAL, rate_name
-from node.problems import refuse
-from node.service import Host, Metric, Service
+from node.clock import read_boottime
+from node.execution.shared_rate import RENEWAL_INTERVAL, qualify_rate_key
+from node.problems import build_refusal
+from node.service import Metric, Service, ServiceHost
 from node.services.resources.allocations import Allocations
 from node.services.resources.limits import LIMITS, apply_limits
 from node.services.resources.permits import TARGET_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
-from node.services.resources.status import Status
+from node.services.resources.status import ResourceStatus
 from node.spec.effective import decode_spec
 
 
-class Resources(Service):
+class ResourceService(Service):
     settings = (*LIMITS, RATES, TARGET_CONCURRENCY)
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         for prefix in ("limits.", "memory."):
-            host.settings.listen(prefix, lambda: apply_limits(host))
+            host.settings.add_listener(prefix, lambda: apply_limits(host))
         self._rates = SharedRates(host)
         self._permits = SharedPermits(host, self._rates)
         self._allocations = Allocations(host, self._permits)
-        status = Status(host, self._rates, self._permits)
+        status = ResourceStatus(host, self._rates, self._permits)
         self.route_owners = (self._allocations, status)
         self.calls = find_handlers(self._rates, self._permits, self._allocations, status)
         self.checks = (self._check_rate_keys,)
@@ -35,27 +35,27 @@ class Resources(Service):
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
         for spec in (decode_spec(raw) for raw in specs if b'"rate_key"' in raw):
             if key := spec.limits.rate_key:
-                if self._permits.setting(name := rate_name(tenant, key)) is None:
-                    self._rates.rate(name, spec.limits.rate)
+                if self._permits.get_setting(name := qualify_rate_key(tenant, key)) is None:
+                    self._rates.get_rate(name, spec.limits.rate)
                 source = spec.source["plugin"]
                 if not (self.host.registry.find_source(source) or Source).limits_own_rate:
                     detail = f"limits.rate_key {key!r}: the source {source} does not count its requests"
-                    raise refuse(422, "invalid", f"{detail}; use limits.rate instead")
+                    raise build_refusal(422, "invalid", f"{detail}; use limits.rate instead")
 
-    async def metrics(self) -> Iterable[Metric]:
+    async def collect_metrics(self) -> Iterable[Metric]:
         about = "Requests that this node has allowed for a rate_key."
         limit = "Requests that this node allows at once for a rate_key."
         return [
-            Metric("collect_rate_turns_total", "counter", about, turns.given, {"key": key})
-            for key, turns in self._rates.turns.items()
+            Metric("collect_rate_turns_total", "counter", about, schedule.granted, {"key": key})
+            for key, schedule in self._rates.schedules.items()
         ] + [
-            Metric("collect_target_allowed_requests", "gauge", limit, permits.limit(setting), {"key": key})
+            Metric("collect_target_allowed_requests", "gauge", limit, permits.compute_limit(setting), {"key": key})
             for key, permits in self._permits.permits.items()
-            if (setting := self._permits.setting(key))
+            if (setting := self._permits.get_setting(key))
         ]
 
     async def run(self) -> None:
         while True:
-            self._rates.tick(boottime())
-            self._permits.tick(boottime())
-            await asyncio.gather(self._allocations.renew(), asyncio.sleep(RENEWAL))
+            self._rates.measure_rates(read_boottime())
+            self._permits.drop_unused(read_boottime())
+            await asyncio.gather(self._allocations.renew_all(), asyncio.sleep(RENEWAL_INTERVAL))

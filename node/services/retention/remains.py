@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from collect_node.plugin import Erasure
 from state.entries import RunFacts, TaskFacts
-from state.facts import Ended, Live
+from state.facts import EndedShard, ShardProgress
 
 _SHARDS, _CURSOR, _ERRORS = "the shard bounds and positions", "the cursor", "the error messages and examples"
 
@@ -30,7 +30,9 @@ def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:
 
 
 def _search_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
-    shards: list[Live | Ended] = [shard for progress in run.live.values() for shard in progress.shards.values()]
+    shards: list[ShardProgress | EndedShard] = [
+        shard for progress in run.live.values() for shard in progress.shards.values()
+    ]
     shards += run.ended.values()
     positions = [shard.position for shard in shards] + [letter.position for letter in run.letters.values()]
     positions += [[shard.start, shard.end] for plan in run.plans.values() for shard in plan.shards]

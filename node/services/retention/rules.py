@@ -9,11 +9,11 @@ from collect_node.schema.spec import Seconds
 from node.config.setting import Setting
 from node.core.scheduling.state import KEEP_RUNS
 
-SHORTEST = 3600.0
+MIN_RECORD_RETENTION = 3600.0
 """The minimum for `records`, in seconds. Less is most likely a wrong unit, and would empty the sink."""
 
 
-class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class RetentionRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Anything left unset is kept. `tasks` and `runs` count from their end, `records` from the time in their `field`.
 
     `audit`: audit entries made with the tenant's tokens. `plan`: only report what the rule would delete.
@@ -28,19 +28,19 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     audit: Seconds | None = None
 
 
-def _check(rule: Rule) -> None:
+def _check_rule(rule: RetentionRule) -> None:
     if (rule.records is None) == bool(rule.field):
         raise ValueError('needs both records and field, such as {records = "90d", field = "created_at"}')
     if 0 in (rule.tasks, rule.runs, rule.dead_letters, rule.records, rule.audit):
         raise ValueError("0 would delete everything at once; to keep something for ever, leave it out")
-    if rule.records is not None and rule.records < SHORTEST:
+    if rule.records is not None and rule.records < MIN_RECORD_RETENTION:
         raise ValueError(
             'records must be at least "1h"; "6m" means minutes and 90 means seconds, so give days, such as "180d"'
         )
 
 
-RULES: Setting[Rule | None] = Setting(
-    "retention.*", Rule, None, "How long the data of TENANT or of TENANT:TASK is kept.", check=_check
+RULES: Setting[RetentionRule | None] = Setting(
+    "retention.*", RetentionRule, None, "How long the data of TENANT or of TENANT:TASK is kept.", check=_check_rule
 )
 RUNS = Setting(
     "tasks.keep_runs",
@@ -50,7 +50,7 @@ RUNS = Setting(
 )
 
 
-def rule_of(rules: Mapping[str, Rule | None], tenant: str, name: str | None) -> Rule | None:
+def find_rule(rules: Mapping[str, RetentionRule | None], tenant: str, name: str | None) -> RetentionRule | None:
     """A task's own rule replaces its tenant's rule."""
     own = (f"{tenant}:{name}", f"{tenant}:{name.partition('.')[0]}") if name else ()
     return next((rules[key] for key in (*own, tenant) if key in rules), None)

@@ -12,22 +12,22 @@ from collect_node.schema.tasks import DeletionReport
 from node.api.context import record_change
 from node.api.request import TenantFilter
 from node.api.route import post
-from node.service import Host, Metric, Service
+from node.service import Metric, Service, ServiceHost
 from node.services.retention.rules import RULES, RUNS
-from node.services.retention.sweep import Order, Sweeps
-from node.spec.model import Section
-from state.storage.archive import Rotten
+from node.services.retention.sweep import Sweeper, SweepRequest
+from node.spec.model import RequestBody
+from state.storage.archive import CorruptData
 
 log = get_logger(__name__)
 
-EVERY = 3600.0
+SWEEP_INTERVAL = 3600.0
 """Seconds between two sweeps. A rule for records reads all files of a sink each time."""
 
 
 Text = Annotated[str, Meta(min_length=1, max_length=1000)]
 
 
-class RetentionBody(Section):
+class RetentionBody(RequestBody):
     """`task`: a name, an id or a pattern; absent: all tasks. `plan`: only count."""
 
     task: Text | None = None
@@ -41,26 +41,26 @@ class ErasureBody(RetentionBody, kw_only=True):
     values: Annotated[list[Text], Meta(min_length=1, max_length=1000)]
 
 
-class Retention(Service):
+class RetentionService(Service):
     tag = "retention"
     settings = (RULES, RUNS)
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self._sweeps = Sweeps(host)
+        self._sweeps = Sweeper(host)
         self.calls = self._sweeps.calls
         self._failed = False
-        host.settings.listen(RUNS.key, self._keep_runs)
+        host.settings.add_listener(RUNS.key, self._apply_run_limit)
 
-    def _keep_runs(self) -> None:
-        self.host.core.table.keep_runs = self.host.settings.get(RUNS)
+    def _apply_run_limit(self) -> None:
+        self.host.core.scheduler.keep_runs = self.host.settings.get(RUNS)
 
     @post("/v1/retention", role="admin", scope="tenant", body_required=True)
     async def apply_retention(
         self, request: web.Request, tenant: TenantFilter, body: RetentionBody
     ) -> list[DeletionReport]:
         """Apply the retention rules now. The answer comes when that is done."""
-        return await self._sweep_mesh(request, Order(tenant=tenant, task=body.task, plan=body.plan))
+        return await self._sweep_mesh(request, SweepRequest(tenant=tenant, task=body.task, plan=body.plan))
 
     @post("/v1/erasures", role="admin", scope="tenant")
     async def erase_records(
@@ -70,11 +70,11 @@ class Retention(Service):
 
         The answer comes when that is done. The audit log records the field and the counts, never the values.
         """
-        order = Order(tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values))
+        order = SweepRequest(tenant=tenant, task=body.task, plan=body.plan, field=body.field, values=tuple(body.values))
         return await self._sweep_mesh(request, order)
 
-    async def _sweep_mesh(self, request: web.Request, order: Order) -> list[DeletionReport]:
-        reports = await self._sweeps.everywhere(order)
+    async def _sweep_mesh(self, request: web.Request, order: SweepRequest) -> list[DeletionReport]:
+        reports = await self._sweeps.sweep_mesh(order)
         applied = [report for report in reports if not report.plan]
         counts = {kind: sum(getattr(report, kind) for report in applied) for kind in self._sweeps.deleted}
         record_change(request, None, {"field": order.field, "plan": order.plan, **counts})
@@ -83,24 +83,30 @@ class Retention(Service):
     async def run(self) -> None:
         core = self.host.core
         while True:
-            await asyncio.sleep(EVERY)
-            slots = [slot for slot in core.replicator.ledgers if core.steward_of(slot) == core.me]
+            await asyncio.sleep(SWEEP_INTERVAL)
+            slots = [slot for slot in core.replicator.ledgers if core.find_steward(slot) == core.me]
             try:
-                found = await self._sweeps.audit([core.me], Order())
-                found += [one async for one in self._sweeps.here(slots, Order()) if one.problem]
-                problems = [f"{one.task or one.tenant}: {one.problem}" for one in found if one.problem]
-                self.host.driver.compactor.renew_log()
-            except (Rotten, OSError) as error:
+                deletions = await self._sweeps.expire_audit_logs([core.me], SweepRequest())
+                deletions += [
+                    deletion async for deletion in self._sweeps.sweep_slots(slots, SweepRequest()) if deletion.problem
+                ]
+                problems = [
+                    f"{deletion.task or deletion.tenant}: {deletion.problem}"
+                    for deletion in deletions
+                    if deletion.problem
+                ]
+                self.host.driver.compactor.rotate_log()
+            except (CorruptData, OSError) as error:
                 problems = [str(error)]
             if problems:
                 log.warning("retention could not delete everything", problems=problems[:5])
             self._failed = bool(problems)
 
-    def warnings(self) -> Iterable[str]:
+    def list_warnings(self) -> Iterable[str]:
         if self._failed:
             yield "some data is kept longer than its rule allows; `collect retention` says why"
 
-    async def metrics(self) -> Iterable[Metric]:
+    async def collect_metrics(self) -> Iterable[Metric]:
         about = "What retention and erasures have deleted."
         deleted = self._sweeps.deleted.items()
         return [Metric("collect_deleted_total", "counter", about, count, {"kind": kind}) for kind, count in deleted]

@@ -9,42 +9,42 @@ from aiohttp import web
 from msgspec import Meta
 
 from collect_node.schema.cluster import NodeRevision, SettingList, SettingRevision, SettingValue
-from gossip.member import State
+from gossip.member import MemberState
 from node.api.context import Caller, record_change
 from node.api.request import IfMatch
 from node.api.response import Reply
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
 from node.calls import Call, handles
-from node.problems import invalid
-from node.service import Host
+from node.problems import build_validation_error
+from node.service import ServiceHost
 from node.services.settings.view import SettingsView
-from node.spec.model import Section
-from node.spec.problems import Problems
+from node.spec.model import RequestBody
+from node.spec.problems import SpecProblems
 
 T = TypeVar("T")
 
-Lasts = Annotated[
+Expiry = Annotated[
     float,
     Meta(ge=1, le=365 * 86_400, description='Undo the change after this time: seconds, or text such as "10m".'),
 ]
 
 
-class SettingBody(Section):
+class SettingBody(RequestBody):
     """The new value of one key."""
 
     value: Any
-    expires: Lasts | None = None
+    expires: Expiry | None = None
 
 
-class SettingsBody(Section):
+class SettingsBody(RequestBody):
     """`changes`: key -> new value. Null unsets a key."""
 
     changes: dict[str, Any]
-    expires: Lasts | None = None
+    expires: Expiry | None = None
 
 
-class RollbackBody(Section):
+class RollbackBody(RequestBody):
     """The revision whose values to restore. 0 means the defaults."""
 
     revision: Annotated[int, Meta(ge=0)]
@@ -77,13 +77,13 @@ class SettingRoutes:
 
     tag = "settings"
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         self._host, self._settings = host, host.settings
 
     @get("/v1/config", role="viewer")
     async def list_settings(self, caller: Caller) -> Reply[SettingList]:
         """List all settings, and the revision that each node applies."""
-        nodes, values = await self._list_node_revisions(), self._open_view(caller).values()
+        nodes, values = await self._list_node_revisions(), self._open_view(caller).list_values()
         return self._add_etag(SettingList(revision=self._settings.revision, settings=values, nodes=nodes))
 
     @get("/v1/config/history", role="viewer")
@@ -94,23 +94,23 @@ class SettingRoutes:
             key: List only the revisions that changed this key.
 
         """
-        return self._add_etag(self._open_view(caller).history(key))
+        return self._add_etag(self._open_view(caller).list_history(key))
 
     @get("/v1/config/{key}", role="viewer", problems=(404,))
     async def read_setting(self, key: str, caller: Caller) -> Reply[SettingValue]:
         """Get one setting."""
-        return self._add_etag(self._open_view(caller).value(key))
+        return self._add_etag(self._open_view(caller).get_value(key))
 
     @put("/v1/config/{key}", role="admin", problems=(404, 412, 503))
     async def set_setting(self, key: str, body: SettingBody, change: Change) -> Reply[SettingRevision]:
         """Change a setting on all nodes."""
-        setting = self._open_view(change.caller).value(key)
+        setting = self._open_view(change.caller).get_value(key)
         return await self._apply_change(change, {setting.key: body.value}, body.expires)
 
     @delete("/v1/config/{key}", role="admin", problems=(404, 412, 422, 503))
     async def unset_setting(self, key: str, change: Change) -> Reply[SettingRevision]:
         """Reset a setting to its default."""
-        return await self._apply_change(change, {self._open_view(change.caller).value(key).key: None})
+        return await self._apply_change(change, {self._open_view(change.caller).get_value(key).key: None})
 
     @patch("/v1/config", role="admin", problems=(412, 503))
     async def change_settings(self, body: SettingsBody, change: Change) -> Reply[SettingRevision]:
@@ -123,7 +123,7 @@ class SettingRoutes:
 
         A rollback is a new revision. It does not restore temporary changes.
         """
-        return await self._apply_change(change, self._settings.back_to(body.revision))
+        return await self._apply_change(change, self._settings.plan_rollback(body.revision))
 
     def _open_view(self, caller: Caller) -> SettingsView:
         return SettingsView(self._host, admin=caller.role == "admin")
@@ -135,24 +135,24 @@ class SettingRoutes:
         self, change: ChangeRequest, values: Mapping[str, Any], lasts: float | None = None
     ) -> Reply[SettingRevision]:
         who, expected = change.caller.name, change.if_revision
-        revision = self._settings.plan(values, who=who, lasts=lasts, if_revision=expected)
+        revision = self._settings.plan_update(values, who=who, lasts=lasts, if_revision=expected)
         await self._check_on_other_nodes(values)
         if not change.plan:
             revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
-            edits = SettingsView(self._host, admin=False).revision(revision).changes
+            edits = SettingsView(self._host, admin=False).describe_revision(revision).changes
             before, after = (
                 {edit.key: edit.before for edit in edits},
                 {edit.key: edit.after for edit in edits},
             )
             record_change(change.request, before, after)
-        return self._add_etag(self._open_view(change.caller).revision(revision))
+        return self._add_etag(self._open_view(change.caller).describe_revision(revision))
 
     async def _list_node_revisions(self) -> list[NodeRevision]:
         answers = await self._host.ask_live_nodes(ReadAppliedRevision())
         _, own_digest = await self._report_revision(ReadAppliedRevision())
         nodes = []
         for member in self._host.core.ownership.members.values():
-            if member.state is not State.LEFT:
+            if member.state is not MemberState.LEFT:
                 revision, digest = answers.get(member.id) or (None, None)
                 nodes.append(NodeRevision(name=member.meta.name, revision=revision, in_step=digest == own_digest))
         return sorted(nodes, key=lambda node: node.name)
@@ -166,17 +166,17 @@ class SettingRoutes:
 
     async def _check_on_other_nodes(self, changes: Mapping[str, Any]) -> None:
         """Raise Refused 422 if another live node cannot use a value. It may have another version, or other plugins."""
-        core, problems = self._host.core, Problems()
-        names = {node: core.ownership.members[node].meta.name for node in core.ownership.live() - {core.me}}
+        core, problems = self._host.core, SpecProblems()
+        names = {node: core.ownership.members[node].meta.name for node in core.ownership.get_live_nodes() - {core.me}}
         answers = await self._host.rpc.call_all(names, CheckSettings(msgspec.json.encode(changes)))
         for node, mistakes in answers.items():
             for pointer, message in mistakes or ():
                 problems.add(pointer, f"node {names[node]} says: {message}")
         if problems.items:
-            raise invalid(problems.items, "the change")
+            raise build_validation_error(problems.items, "the change")
 
     @handles
     async def _check_values(self, call: CheckSettings) -> list[tuple[str, str]]:
         settings, changes = self._settings, msgspec.json.decode(call.json)
-        known = {key: value for key, value in changes.items() if settings.setting_of(key)}
-        return [(item.pointer, item.message) for item in settings.mistakes(known).items]
+        known = {key: value for key, value in changes.items() if settings.find_setting(key)}
+        return [(item.pointer, item.message) for item in settings.validate_changes(known).items]

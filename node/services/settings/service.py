@@ -10,12 +10,12 @@ from structlog import get_logger
 from node.calls import find_handlers, handles
 from node.config.setting import Setting
 from node.execution.plugin_calls import ReadPluginSetting
-from node.security.revisions import Revision, conflicts
-from node.service import Host, Metric, Service
+from node.security.revisions import Revision, find_conflicts
+from node.service import Metric, Service, ServiceHost
 from node.services.settings.routes import SettingRoutes
 from node.services.settings.view import SettingsView
 
-EVERY = 0.25
+POLL_INTERVAL = 0.25
 """Seconds between two checks for revisions that have arrived or ended."""
 PLUGINS: Setting[Any] = Setting(
     "plugins.*",
@@ -31,7 +31,7 @@ log = get_logger(__name__)
 class SettingService(Service):
     settings = (PLUGINS,)
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.route_owners = (SettingRoutes(host),)
         self.calls = find_handlers(self, *self.route_owners)
@@ -40,11 +40,11 @@ class SettingService(Service):
     async def _read_plugin_setting(self, call: ReadPluginSetting) -> bytes:
         return msgspec.json.encode(self.host.settings.get(PLUGINS, call.name))
 
-    async def metrics(self) -> Iterable[Metric]:
+    async def collect_metrics(self) -> Iterable[Metric]:
         about = "The revision of the settings that this node applies."
         return (Metric("collect_settings_revision", "gauge", about, self.host.settings.revision),)
 
-    def warnings(self) -> Iterable[str]:
+    def list_warnings(self) -> Iterable[str]:
         for key in self.host.settings.rejected:
             yield f"this node cannot use the value of the setting {key}; change it with `collect config set`"
 
@@ -52,12 +52,12 @@ class SettingService(Service):
         settings = self.host.settings
         while True:
             before = settings.applied
-            await asyncio.sleep(EVERY)
+            await asyncio.sleep(POLL_INTERVAL)
             settings.refresh()
             if settings.applied is not before:
-                self._tell(before, settings.applied)
+                self._publish_changes(before, settings.applied)
 
-    def _tell(self, before: Sequence[Revision], after: Sequence[Revision]) -> None:
+    def _publish_changes(self, before: Sequence[Revision], after: Sequence[Revision]) -> None:
         """Publish the changes. Like a membership change, each is an event on every node."""
         known, events = {revision.stamp for revision in before}, self.host.events
         for revision in after:
@@ -66,8 +66,8 @@ class SettingService(Service):
                     "settings",
                     {"revision": revision.number, "who": revision.who, "keys": list(revision.edits)},
                 )
-        for conflict in conflicts(after):
+        for conflict in find_conflicts(after):
             if not known.issuperset((conflict.lost.stamp, conflict.won.stamp)):
-                told = SettingsView(self.host, admin=False).conflict(conflict)
-                log.warning("two nodes changed a setting concurrently", **told)
-                events.publish("settings-conflict", told)
+                details = SettingsView(self.host, admin=False).describe_conflict(conflict)
+                log.warning("two nodes changed a setting concurrently", **details)
+                events.publish("settings-conflict", details)

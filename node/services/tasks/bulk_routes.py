@@ -18,34 +18,34 @@ from node.api.context import Caller
 from node.api.request import BODY_TIMEOUT, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
-from node.problems import Refused, count_errors, problem, refuse
+from node.problems import Refused, build_problem, build_refusal, summarize_problems
 from node.services.tasks.submit import Durability, Force, TaskSubmits
-from node.spec.check import Checked
+from node.spec.check import CheckedSpec
 from node.spec.problems import InvalidSpec
 
-GROUP = 500
+GROUP_SIZE = 500
 """Lines: the unit in which the mesh packs and places a bulk submit."""
-MAX_BATCH = 16 * 1024 * 1024
+MAX_BATCH_BYTES = 16 * 1024 * 1024
 """Maximum bytes in a body. Send more tasks in further requests."""
 MAX_LINES = 100_000
 """Maximum lines in a body. The answer reports on each line."""
-MAX_LINE = 256 * 1024
+MAX_LINE_BYTES = 256 * 1024
 """Maximum bytes in one line."""
 BATCH_TIMEOUT = 300.0
 """Seconds allowed for the whole body to arrive, not counting the time that the mesh spends on it."""
-TURN = 50
+LINES_PER_YIELD = 50
 """Lines that are checked in one turn of the loop: about 2 ms."""
 LONG_LINE = 2048
 """Bytes above which a line gets a turn of its own, because the effort of a check grows with the size."""
-IN_FLIGHT = 8
+MAX_GROUPS_IN_FLIGHT = 8
 """Groups that are being made durable while the next are checked; more would only hold memory."""
-TOGETHER = 64
+MAX_CONCURRENT_SUBMITS = 64
 """Concurrent submits within a group. Each named task is a separate submit, and all wait for the same disk."""
-PASSING = frozenset({429, 503, 507})
+TRANSIENT_STATUSES = frozenset({429, 503, 507})
 """Statuses that concern the whole mesh, not one task. They fail the request, which can be sent again."""
 
 
-class Batch:
+class BulkSubmit:
     """The lines of one request, and the outcome of each."""
 
     def __init__(
@@ -61,36 +61,36 @@ class Batch:
         self._refused: Refused | None = None
         self._pending: set[asyncio.Task[None]] = set()
 
-    async def add(self, lines: list[bytes]) -> None:
+    async def add_lines(self, lines: list[bytes]) -> None:
         """Check one group and hand it over; waits only when too many groups are under way."""
         start = len(self._ids)
         self._ids.extend([None] * len(lines))
-        checked: list[tuple[int, Checked]] = []
+        checked: list[tuple[int, CheckedSpec]] = []
         for index, line in enumerate(lines, start):
-            if index % TURN == 0 or len(line) > LONG_LINE:
+            if index % LINES_PER_YIELD == 0 or len(line) > LONG_LINE:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
             if line.strip():
                 try:
                     checked.append((index, self._checker.check_line(line)))
                 except InvalidSpec as error:
-                    self._reject(index, _invalid(error))
+                    self._reject_line(index, _build_invalid_problem(error))
                     await asyncio.sleep(0)  # an invalid line may take as long as TURN good ones
         for suffix, specs in split_group(checked):
-            key = f"{self._key}/{start // GROUP}{suffix}"
-            self._pending.add(asyncio.create_task(self._submit(specs, key)))
-            while len(self._pending) >= TOGETHER:
-                await self._settle(asyncio.FIRST_COMPLETED)
-        while len(self._pending) > IN_FLIGHT:
-            await self._settle(asyncio.FIRST_COMPLETED)
+            key = f"{self._key}/{start // GROUP_SIZE}{suffix}"
+            self._pending.add(asyncio.create_task(self._submit_group(specs, key)))
+            while len(self._pending) >= MAX_CONCURRENT_SUBMITS:
+                await self._await_pending(asyncio.FIRST_COMPLETED)
+        while len(self._pending) > MAX_GROUPS_IN_FLIGHT:
+            await self._await_pending(asyncio.FIRST_COMPLETED)
 
-    async def answer(self) -> BulkSubmitResult:
+    async def collect_results(self) -> BulkSubmitResult:
         """The outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
         while self._pending:
-            await self._settle(asyncio.ALL_COMPLETED)
+            await self._await_pending(asyncio.ALL_COMPLETED)
         accepted = len(self._ids) - self._ids.count(None)
         if self._refused is not None:
-            told = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
-            raise Refused(told, retry_after=self._refused.retry_after)
+            details = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
+            raise Refused(details, retry_after=self._refused.retry_after)
         return BulkSubmitResult(
             accepted=accepted,
             ids=self._ids,
@@ -98,50 +98,50 @@ class Batch:
             durability=min(self._achieved, default=0),
         )
 
-    async def abandon(self) -> None:
+    async def finish_pending(self) -> None:
         """Let the running submits end. Their tasks stay, and a repeated request finds them."""
         await asyncio.gather(*self._pending, return_exceptions=True)
 
-    async def _settle(self, when: str) -> None:
+    async def _await_pending(self, when: str) -> None:
         done, self._pending = await asyncio.wait(self._pending, return_when=when)
         for task in done:
             task.result()
 
-    async def _submit(self, specs: list[tuple[int, Checked]], key: str) -> None:
+    async def _submit_group(self, specs: list[tuple[int, CheckedSpec]], key: str) -> None:
         try:
-            submitted = await self._tasks.submit(
+            submitted = await self._tasks.submit_tasks(
                 [spec for _, spec in specs],
                 key=key,
                 durability=self._durability,
                 force=self._force,
             )
         except Refused as refused:
-            if refused.problem.status in PASSING:
+            if refused.problem.status in TRANSIENT_STATUSES:
                 self._refused = refused
             else:
                 for index, _ in specs:
-                    self._reject(index, refused.problem)
+                    self._reject_line(index, refused.problem)
             return
         self._achieved.append(submitted.durability)
         for (index, _), task in zip(specs, submitted.ids, strict=True):
             self._ids[index] = task
 
-    def _reject(self, index: int, told: Problem) -> None:
-        self._rejected.append(RejectedLine(line=index + 1, problem=told))
+    def _reject_line(self, index: int, details: Problem) -> None:
+        self._rejected.append(RejectedLine(line=index + 1, problem=details))
 
 
-def split_group(checked: Iterable[tuple[int, Checked]]) -> list[tuple[str, list[tuple[int, Checked]]]]:
+def split_group(checked: Iterable[tuple[int, CheckedSpec]]) -> list[tuple[str, list[tuple[int, CheckedSpec]]]]:
     """The submits of one group, each with a suffix for its key: one per tenant, and one for each named task."""
-    parts: defaultdict[str, list[tuple[int, Checked]]] = defaultdict(list)
+    parts: defaultdict[str, list[tuple[int, CheckedSpec]]] = defaultdict(list)
     for index, spec in checked:
         part = "" if spec.name is None else f"/{index}"
         parts[f"/{spec.tenant}{part}"].append((index, spec))
     return list(parts.items())
 
 
-def _invalid(error: InvalidSpec) -> Problem:
-    detail = count_errors(error.items, "the task")
-    return problem(422, "invalid", detail, errors=error.items, title="Invalid request")
+def _build_invalid_problem(error: InvalidSpec) -> Problem:
+    detail = summarize_problems(error.items, "the task")
+    return build_problem(422, "invalid", detail, errors=error.items, title="Invalid request")
 
 
 class BulkSubmits:
@@ -172,15 +172,15 @@ class BulkSubmits:
         The answer is 200, with an id for each accepted line and a problem for each refused one.
         """
         if request.content_type != NDJSON:
-            raise refuse(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
-        batch = Batch(self._submits, key, durability=durability, force=force, own=caller.tenant)
+            raise build_refusal(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
+        batch = BulkSubmit(self._submits, key, durability=durability, force=force, own=caller.tenant)
         try:
             async with contextlib.aclosing(read_groups(request)) as groups:
                 async for lines in groups:
-                    await batch.add(lines)
-            return Reply(await batch.answer(), {"Idempotency-Key": key})
+                    await batch.add_lines(lines)
+            return Reply(await batch.collect_results(), {"Idempotency-Key": key})
         finally:
-            await batch.abandon()
+            await batch.finish_pending()
 
 
 async def read_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
@@ -188,28 +188,28 @@ async def read_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]
     lines: list[bytes] = []
     rest, size, count = b"", 0, 0
     now, left = asyncio.get_running_loop().time, BATCH_TIMEOUT
-    with request.app[CONNECTIONS].body() as held:
+    with request.app[CONNECTIONS].track_body() as reservation:
         while True:
             since = now()
-            if not (chunk := await _next_chunk(request, left)):
+            if not (chunk := await _read_chunk(request, left)):
                 break
             left -= now() - since
             size += len(chunk)
             *whole, rest = (rest + chunk).split(b"\n")
             count += len(whole)
             _check_size(size, count, rest)
-            held.grow(size)
+            reservation.grow_to(size)
             lines += whole
-            while len(lines) >= GROUP:
-                yield lines[:GROUP]
-                del lines[:GROUP]
+            while len(lines) >= GROUP_SIZE:
+                yield lines[:GROUP_SIZE]
+                del lines[:GROUP_SIZE]
         if rest:
             lines.append(rest)
         if lines:
             yield lines
 
 
-async def _next_chunk(request: web.Request, left: float) -> bytes:
+async def _read_chunk(request: web.Request, left: float) -> bytes:
     """b"" at the end of the body. `left`: seconds that the sender still has."""
     wait = max(0.0, min(BODY_TIMEOUT, left))
     try:
@@ -217,15 +217,15 @@ async def _next_chunk(request: web.Request, left: float) -> bytes:
             return await request.content.readany()
     except TimeoutError:
         late = f"nothing within {wait:.3g} s" if wait < left else f"not all of it within {BATCH_TIMEOUT:.3g} s"
-        raise refuse(408, "slow-body", f"the body arrives too slowly: {late}") from None
+        raise build_refusal(408, "slow-body", f"the body arrives too slowly: {late}") from None
 
 
 def _check_size(size: int, count: int, rest: bytes) -> None:
-    if size > MAX_BATCH or count > MAX_LINES:
-        raise refuse(
+    if size > MAX_BATCH_BYTES or count > MAX_LINES:
+        raise build_refusal(
             413,
             "too-large",
-            f"a batch is at most {MAX_BATCH} bytes and {MAX_LINES} lines; send more requests",
+            f"a batch is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests",
         )
-    if len(rest) > MAX_LINE:
-        raise refuse(413, "too-large", f"a line is at most {MAX_LINE} bytes")
+    if len(rest) > MAX_LINE_BYTES:
+        raise build_refusal(413, "too-large", f"a line is at most {MAX_LINE_BYTES} bytes")

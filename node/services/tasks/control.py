@@ -26,29 +26,32 @@ from node.api.request import (
     RetryBody,
     RunBody,
     decode_task,
-    given,
+    extract_given_fields,
     read_body,
-    read_table,
+    read_typed_body,
 )
 from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Call, handles
-from node.clock import wall_ms
+from node.calls import (
+    Call,
+    handles,
+)
+from node.clock import read_wall_ms
 from node.core import user_facts
-from node.core.scheduling.run_start import cursor_of
+from node.core.scheduling.run_start import find_cursor
 from node.core.task_view import TaskReader
-from node.problems import Refused, bad_parameter, refuse
+from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.listing import QueryFilter, TaskFilter, TaskLists
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, name_run
-from node.services.tasks.submit import TaskSubmits, refused_if_invalid
+from node.services.tasks.submit import TaskSubmits, refuse_if_invalid
 from node.spec import credentials
 from node.spec.effective import decode_spec
-from node.spec.model import Section
+from node.spec.model import RequestBody
 from plugins.option_renames import to_current_spelling
 from plugins.registry import Registry
-from sharding.ids import parse
+from sharding.ids import parse_task_id
 from state import merge
 from state.commands import (
     COMMAND_TYPES,
@@ -66,9 +69,9 @@ from state.commands import (
     StartRun,
 )
 
-MAX_REPLAY = 512 << 10
+MAX_REPLAY_BYTES = 512 << 10
 """Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
-ANEW = (
+STARTS_OVER_WARNING = (
     "source, sinks, transforms, mode, incremental or the range's field have changed: the next run starts over, without "
     "cursor and coverage, and what it publishes replaces everything collected before (upsert keeps it)"
 )
@@ -121,13 +124,13 @@ class ControlTask(Call[Task], name="control"):
     if_match: int | None = None
 
 
-class StateBody(Section):
+class StateBody(RequestBody):
     """`cursor`: a value of the incremental field, or a position of the source."""
 
     cursor: Any
 
 
-class NormalBody(Section):
+class NormalBody(RequestBody):
     """`run`: its id; by default the last unusual run. `undo`: remove the mark."""
 
     run: str | None = None
@@ -148,7 +151,7 @@ def _read_change(request: web.Request, task: PathTask, key: IdempotencyKey, if_m
 
 
 Change = Annotated[_Change, From(_read_change)]
-_ACTION_BODIES: dict[str, type[Section]] = {"run": RunBody, "retry": RetryBody}
+_ACTION_BODIES: dict[str, type[RequestBody]] = {"run": RunBody, "retry": RetryBody}
 _CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 412, 503, 507)}
 _CHANGE_WITH_BODY: dict[str, Any] = {**_CHANGE, "problems": (404, 409, 412, 422, 503, 507)}
 """For a route that reads its body itself."""
@@ -189,7 +192,9 @@ class TaskControls:
         Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything.
         """
         if not (select_all or any(selection._replace(tenant=request.query.get("tenant")))):
-            raise bad_parameter("all", "no filter is given; all=true means all tasks", allowed=list(TaskFilter._fields))
+            raise build_parameter_error(
+                "all", "no filter is given; all=true means all tasks", allowed=list(TaskFilter._fields)
+            )
         return await self._change_matching(request, action, selection, key)
 
     @post(
@@ -210,7 +215,7 @@ class TaskControls:
     async def replace_task(self, change: Change, caller: Caller) -> Reply[Task]:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
-        with refused_if_invalid():
+        with refuse_if_invalid():
             spec = self._submits.build_checker(caller.tenant).check_object(task_file)
         await self._submits.run_service_checks([spec])
         reply = await self._apply_change(change, "replace", ControlOptions(spec=spec.data))
@@ -220,8 +225,8 @@ class TaskControls:
     @patch("/v1/tasks/{id}", body=PatchBody, body_required=True, **_CHANGE_WITH_BODY)
     async def change_task(self, change: Change) -> Reply[Task]:
         """Change priority, limits or retry. Fields that the body omits keep their values."""
-        body, table = await read_table(change.request, PatchBody)
-        return await self._apply_change(change, "patch", ControlOptions(**given(body, table)))
+        body, table = await read_typed_body(change.request, PatchBody)
+        return await self._apply_change(change, "patch", ControlOptions(**extract_given_fields(body, table)))
 
     @delete("/v1/tasks/{id}", **_CHANGE)
     async def delete_task(self, change: Change) -> Reply[Task]:
@@ -282,7 +287,7 @@ class TaskControls:
 
 
 async def _read_options(request: web.Request, action: str) -> ControlOptions:
-    body, _ = await read_table(request, _ACTION_BODIES.get(action, Nothing))
+    body, _ = await read_typed_body(request, _ACTION_BODIES.get(action, Nothing))
     return ControlOptions(**msgspec.structs.asdict(body))
 
 
@@ -300,44 +305,44 @@ class TaskChanger:
     async def change_task(self, call: ControlTask) -> Task:
         store = self._store
         store.health.check_intake()
-        if (task_id := parse(call.id)) is not None:
-            store.driver.compactor.unarchive(task_id.slot, task_id.batch)
+        if (task_id := parse_task_id(call.id)) is not None:
+            store.driver.compactor.restore_batch(task_id.slot, task_id.batch)
         reader = store.open_even_if_deleted(call.id)
         for kind in _COMMAND_KINDS.get(call.action, (call.action,)):
-            if user_facts.already_requested(reader.entry, kind, call.key, [reader.id.place]):
-                return reader.task()
+            if user_facts.is_duplicate_command(reader.group, kind, call.key, [reader.id.group_index]):
+                return reader.describe_task()
         reader = store.open_task(call.id)
         if call.if_match not in (None, reader.desired.revision):
             detail = f"the task is at revision {reader.desired.revision}, If-Match names {call.if_match}"
-            raise refuse(412, "revision", f"{detail}; read it again and repeat the change")
-        commands, before = self._list_commands(reader, call), reader.task()
+            raise build_refusal(412, "revision", f"{detail}; read it again and repeat the change")
+        commands, before = self._list_commands(reader, call), reader.describe_task()
         facts = store.build_facts(reader.id, commands, call.key)
         if call.action == "discard":
-            ids = merge.listed_letter_ids(reader.facts)
-            facts = user_facts.erase_letters(
+            ids = merge.collect_letter_ids(reader.facts)
+            facts = user_facts.build_erase_facts(
                 reader.id, reader.facts, ids, writer=store.core.writer, key=uuid.uuid4().hex
             )
         if facts:
             await store.write_facts(reader.id.slot, facts)
-        task = before if call.action == "delete" else TaskReader(store.core, reader.id, wall_ms()).task()
+        task = before if call.action == "delete" else TaskReader(store.core, reader.id, read_wall_ms()).describe_task()
         if call.action == "replace":
             if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
-                task.warnings.append(ANEW)
-            task.warnings += credentials.warnings(decode_spec(call.arguments.spec))
+                task.warnings.append(STARTS_OVER_WARNING)
+            task.warnings += credentials.list_credential_warnings(decode_spec(call.arguments.spec))
         return task
 
     def _list_commands(self, reader: TaskReader, call: ControlTask) -> list[Command]:
         """List the commands that carry out the action. Raises Refused if the task's state does not allow it."""
-        options, state, run_key = call.arguments, reader.state()[0], f"{reader.id}|{call.key}"
+        options, state, run_key = call.arguments, reader.get_state()[0], f"{reader.id}|{call.key}"
         commands: list[Command]
         match call.action:
             case "cancel" if state == "cancelled":
                 commands = []
             case "pause" | "cancel" if state in TERMINAL:
-                raise refuse(409, "over", f"the task is {state}; there is nothing to {call.action}")
+                raise build_refusal(409, "over", f"the task is {state}; there is nothing to {call.action}")
             case "resume" if state in TERMINAL and not reader.desired.paused:
                 remedy = "`collect retry` runs it again"
-                raise refuse(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
+                raise build_refusal(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
             case "resume":  # in any other state too: the pause may not have arrived here yet
                 commands = [Resume(), *_restart_if_corrected(reader, run_key)]
             case "pause" | "cancel" | "delete":
@@ -359,13 +364,13 @@ class TaskChanger:
             case "discard":
                 commands = []
             case _:
-                raise refuse(400, "action", f"unknown action {call.action!r}")
+                raise build_refusal(400, "action", f"unknown action {call.action!r}")
         return commands
 
 
 def _start_run(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
-    if (state := reader.state()[0]) in ("running", "pending"):
-        raise refuse(409, "running", f"the task is {state}; run it again when this run has ended")
+    if (state := reader.get_state()[0]) in ("running", "pending"):
+        raise build_refusal(409, "running", f"the task is {state}; run it again when this run has ended")
     run = name_run("run", reader, run_key)
     if not options.full_refresh:
         return [StartRun(run, accept_sink=options.accept_sink)]
@@ -381,8 +386,8 @@ def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> lis
     names = ("strategy", "attempts", "delay", "max_delay")
     policy = {name: value for name in names if (value := getattr(options, name)) is not None}
     commands: list[Command] = [ChangeRetryPolicy(policy)] if policy else []
-    state = reader.state()[0]
-    runs = [run for run in reader.runs() if run.state in ("failed", "cancelled", "partial")]
+    state = reader.get_state()[0]
+    runs = [run for run in reader.list_runs() if run.state in ("failed", "cancelled", "partial")]
     if state in ("failed", "cancelled", "scheduled", "partial") and (runs or state == "cancelled"):
         origin = runs[-1].id if runs and runs[-1].state != "partial" else ""
         for request in reader.desired.requests:
@@ -390,13 +395,13 @@ def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> lis
                 return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
         return [*commands, RetryRun(name_run("retry", reader, run_key), origin)]
     if not policy:
-        raise refuse(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
+        raise build_refusal(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
     return commands
 
 
 def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[str, Any]]:
     """Choose the dead letters to replay: the given ones that are still listed, possibly edited, or those that match."""
-    listed = reader.dead_letters()
+    listed = reader.list_dead_letters()
     if options.letters:
         ids = {letter.id for letter in listed}
         letters = [
@@ -410,11 +415,11 @@ def _choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[st
             if (not codes or letter.code in codes) and (not ids or letter.id in ids)
         ]
     if not letters:
-        raise refuse(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
-    if (size := len(msgspec.json.encode(letters))) > MAX_REPLAY:
-        limit = f"at most {MAX_REPLAY >> 10} KiB of records can be replayed at once, these are {size >> 10}"
+        raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
+    if (size := len(msgspec.json.encode(letters))) > MAX_REPLAY_BYTES:
+        limit = f"at most {MAX_REPLAY_BYTES >> 10} KiB of records can be replayed at once, these are {size >> 10}"
         remedy = "write them to a file with `collect errors`, and replay it with `collect retry --file`"
-        raise refuse(413, "too-many-letters", f"{limit}; {remedy}")
+        raise build_refusal(413, "too-many-letters", f"{limit}; {remedy}")
     return letters
 
 
@@ -429,11 +434,11 @@ def _patch_spec(options: ControlOptions) -> Iterator[Command]:
 
 def _replace_spec(reader: TaskReader, canonical: bytes, registry: Registry) -> list[Command]:
     spec, before = decode_spec(canonical), reader.effective.spec
-    if spec.name != reader.entry.name or spec.tenant != reader.entry.tenant:
-        raise refuse(409, "identity", "a task keeps its name and tenant; submit another task instead")
+    if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
+        raise build_refusal(409, "identity", "a task keeps its name and tenant; submit another task instead")
     if spec == reader.effective.current:
         return []
-    starts_over = identity(spec, registry) != identity(before, registry)
+    starts_over = extract_identity(spec, registry) != extract_identity(before, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     return [ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)]
 
@@ -444,7 +449,7 @@ def _restart_if_corrected(reader: TaskReader, run_key: str) -> list[Command]:
     A run keeps the spec with which it began, so resuming it would only repeat the fault. A retry continues from the
     same positions if the change allows that.
     """
-    request = reader.work.next_request() if reader.desired.quarantine else None
+    request = reader.live_task.find_next_request() if reader.desired.quarantine else None
     if request is None or request.kind == "letters":
         return []
     if not any(known.kind == "replace" and known.at_ms > request.at_ms for known in reader.facts.commands):
@@ -454,26 +459,26 @@ def _restart_if_corrected(reader: TaskReader, run_key: str) -> list[Command]:
 
 def _mark_run(reader: TaskReader, verdict: str, run: str | None) -> Command:
     """Mark a run as normal, or as unusual again. By default the last eligible run."""
-    unusual = [name for name, past in reader.work.past.recent.items() if past.anomalies]
+    unusual = [name for name, past in reader.live_task.past.recent.items() if past.anomalies]
     runs = unusual if verdict == "normal" else sorted(reader.desired.normal)
     if runs and run in (None, *runs):
         return (MarkNormal if verdict == "normal" else MarkUnusual)(run or runs[-1])
     which = f"run {run[:64]!r} is not" if run else "no recent run is"
     state = "unusual" if verdict == "normal" else "marked as normal"
-    raise refuse(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
+    raise build_refusal(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
 
 
-def identity(spec: TaskSpec, registry: Registry) -> Any:
-    """The parts of a spec that determine its result. Changing any of them starts a new generation."""
-    source = _weighty("collector", spec.source, registry)
-    transforms = [_weighty("transform", table, registry) for table in spec.transform]
+def extract_identity(spec: TaskSpec, registry: Registry) -> Any:
+    """Return the parts of a spec that determine its result. Changing any of them starts a new generation."""
+    source = _drop_operational_options("collector", spec.source, registry)
+    transforms = [_drop_operational_options("transform", table, registry) for table in spec.transform]
     covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
     return (source, spec.sink, transforms, spec.mode, spec.incremental, covers, spec.isolated)
 
 
-def _weighty(kind: str, table: PluginTable, registry: Registry) -> PluginTable:
-    """The options of a plugin, without those that do not affect the result."""
-    plugin = registry.find(kind, table["plugin"])
+def _drop_operational_options(kind: str, table: PluginTable, registry: Registry) -> PluginTable:
+    """Return the options of a plugin, without those that do not affect the result."""
+    plugin = registry.find_plugin(kind, table["plugin"])
     if plugin is None:
         return table
     options, _ = to_current_spelling(plugin.Options, table)
@@ -487,20 +492,20 @@ def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Regi
     compares = source.tracks_changes and source.modes == {"full"}  # as a crawl does
     if (spec.mode == "full" and not compares) or not source.replayable:
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
-        raise refuse(409, "no-state", f"the task has no state that you can change: {why}")
+        raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
     _require_idle(reader)
     canonical = msgspec.json.encode(spec, order="deterministic")
     if encoded_cursor is None:
         return ReplaceSpec(canonical, generation=1)
     if len(encoded_cursor) > MAX_CURSOR_BYTES:
-        raise refuse(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
+        raise build_refusal(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
     cursor = msgspec.json.decode(encoded_cursor)
     if spec.incremental is not None:
         return ReplaceSpec(
-            canonical, cursor=_normalize_cursor(cursor_of(reader.work, reader.effective.generation), cursor)
+            canonical, cursor=_normalize_cursor(find_cursor(reader.live_task, reader.effective.generation), cursor)
         )
     if not source.resumes_last_run:
-        raise refuse(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
+        raise build_refusal(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return ReplaceSpec(canonical, cursor=cursor)
 
 
@@ -512,7 +517,7 @@ def _start_over(reader: TaskReader, registry: Registry) -> ReplaceSpec:
     spec, generation = reader.effective.current, reader.effective.generation
     if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
         detail = "the source gives each record only once, so the task cannot collect everything again"
-        raise refuse(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
+        raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
     _require_idle(reader)
     seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
     step = max([generation, *seen]) + 1 - generation
@@ -520,8 +525,10 @@ def _start_over(reader: TaskReader, registry: Registry) -> ReplaceSpec:
 
 
 def _require_idle(reader: TaskReader) -> None:
-    if reader.work.run is not None or any(run.started_at and run.state not in TERMINAL for run in reader.runs()):
-        raise refuse(409, "running", "the task is in the middle of a run; wait until the run has ended")
+    if reader.live_task.run is not None or any(
+        run.started_at and run.state not in TERMINAL for run in reader.list_runs()
+    ):
+        raise build_refusal(409, "running", "the task is in the middle of a run; wait until the run has ended")
 
 
 def _normalize_cursor(before: Any, cursor: Any) -> Any:
@@ -531,5 +538,7 @@ def _normalize_cursor(before: Any, cursor: Any) -> Any:
     old, new = ordering.to_sort_key(before), ordering.to_sort_key(cursor)
     if new is None or (old is not None and old[0] != new[0]):
         example = "" if old is None else f", such as {ordering.unwrap_cursor(before)!r}"
-        raise refuse(409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}")
+        raise build_refusal(
+            409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
+        )
     return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor

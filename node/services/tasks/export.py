@@ -1,4 +1,4 @@
-"""Streams the published rows of a task as bytes. A node that has the sink's folder reads them in pieces."""
+"""Streams the published rows of a task as bytes. A node that has the sink's folder reads them in chunks."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 
@@ -8,12 +8,12 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.data import ExportPiece
 from collect_node.schema.access import TenantPolicy
 from gossip.identity import NodeId
-from node.api.response import BYTES, stream_answer
+from node.api.response import BYTES, respond_stream
 from node.api.route import get
 from node.calls import Call, handles
 from node.execution.roots import FolderRoots
-from node.execution.sandbox import roots_for
-from node.problems import refuse
+from node.execution.sandbox import build_tenant_roots
+from node.problems import build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from node.services.tasks.read import ReadPlacement, TaskPlacement
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
@@ -43,17 +43,17 @@ class TaskExports:
     async def read_export(self, request: web.Request, task: PathTask) -> web.StreamResponse:
         """Download the published rows as one file, in the format of the sink."""
         placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
-        return await stream_answer(request, stream_export(self._registry, placement, self._fetch_piece), BYTES)
+        return await respond_stream(request, stream_export(self._registry, placement, self._fetch_piece), BYTES)
 
     async def _fetch_piece(self, node: NodeId, call: ReadExportPiece) -> ExportPiece:
         try:
-            return await self._rpc.call(node, call, timeout=CALL_TIMEOUT)
+            return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
         except NoAnswer as error:
-            raise refuse(503, "no-answer", str(error)) from None
+            raise build_refusal(503, "no-answer", str(error)) from None
 
 
 class Exporter:
-    """Serves pieces of what is published below this node's roots."""
+    """Serves chunks of the files that are published below this node's roots."""
 
     def __init__(
         self,
@@ -67,11 +67,11 @@ class Exporter:
     async def read_piece(self, call: ReadExportPiece) -> ExportPiece:
         roots, tenant = self._roots, call.tenant
         if tenant:
-            roots = roots_for(tenant, self._policy_of(tenant) or TenantPolicy(), roots)
+            roots = build_tenant_roots(tenant, self._policy_of(tenant) or TenantPolicy(), roots)
         try:
-            return self._registry.sink(call.plugin).export(roots, call.path, call.at, call.seen)
+            return self._registry.get_sink(call.plugin).export(roots, call.path, call.at, call.seen)
         except Permanent as error:
-            raise refuse(409, error.code, str(error)) from None
+            raise build_refusal(409, error.code, str(error)) from None
 
 
 async def stream_export(
@@ -84,12 +84,14 @@ async def stream_export(
     sink = next((sink for sink in sinks if registry.locate_output(sink)), None)
     if sink is None or "://" in sink["path"]:
         where = "where the sink put it" if sink is None else f"at {sink['path']}"
-        raise refuse(409, "not-a-file", f"no sink of this task writes files below a root; read its result {where}")
+        raise build_refusal(
+            409, "not-a-file", f"no sink of this task writes files below a root; read its result {where}"
+        )
     if (output := registry.locate_output(sink)) and output.export_obstacle:
-        raise refuse(409, "not-one-file", output.export_obstacle)
+        raise build_refusal(409, "not-one-file", output.export_obstacle)
     node = next((node.id for node in placement.nodes if node.eligible), None)
     if node is None:
-        raise refuse(503, "no-node", "no live node can reach the folder of this task")
+        raise build_refusal(503, "no-node", "no live node can reach the folder of this task")
     tenant = placement.task.tenant if placement.task.spec.get("isolated") else None
     piece = ExportPiece(b"", next=(0, 0))
     while piece.next is not None:

@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.schema.tasks import Task
-from node.spec.check import Checked
+from node.spec.check import CheckedSpec
 
-MOST = 64
+MAX_GROUP_SIZE = 64
 """Maximum members of a group. Their answers must fit into one message."""
 _MEMBER_KEY = re.compile(r"(group-[0-9a-f]{32})-([0-9]{1,2})")
 
 
-class Terms(NamedTuple):
+class SubmitTerms(NamedTuple):
     """What all tasks of a submit share. `roots`: (name, fingerprint)."""
 
     tenant: str
@@ -46,35 +46,35 @@ class _Group(NamedTuple):
     written: asyncio.Task[StoredTasks]
 
 
-def may_join(checked: Checked) -> bool:
+def can_join_group(checked: CheckedSpec) -> bool:
     """A batch stays in memory until all its tasks have ended. So a task that runs forever gets its own batch."""
     return checked.name is None and checked.spec.schedule is None and checked.spec.mode == "full"
 
 
-def member_of(key: str) -> tuple[str, int] | None:
-    """The key of the group and the place in it. None for a key that a client has made."""
-    found = _MEMBER_KEY.fullmatch(key)
-    return None if found is None else (found[1], int(found[2]))
+def parse_member_key(key: str) -> tuple[str, int] | None:
+    """Return the key of the group and the index in it, or None for a key that a client has made."""
+    match = _MEMBER_KEY.fullmatch(key)
+    return None if match is None else (match[1], int(match[2]))
 
 
 class GroupCommit:
     """`write(terms, key, specs)`: creates the batch, and returns all its tasks."""
 
-    def __init__(self, write: Callable[[Terms, str, list[bytes]], Coroutine[Any, Any, StoredTasks]]) -> None:
+    def __init__(self, write: Callable[[SubmitTerms, str, list[bytes]], Coroutine[Any, Any, StoredTasks]]) -> None:
         self._write = write
-        self._open: dict[Terms, _Group] = {}
+        self._open: dict[SubmitTerms, _Group] = {}
 
-    async def join(self, terms: Terms, spec: bytes) -> tuple[str, StoredTasks]:
-        """The key of this task and its part of the answer. A refusal of the batch is raised to all members."""
+    async def join_group(self, terms: SubmitTerms, spec: bytes) -> tuple[str, StoredTasks]:
+        """Return the key of this task and its part of the response. A refusal of the batch is raised to all members."""
         group = self._open.get(terms)
-        if group is None or len(group.specs) == MOST:
+        if group is None or len(group.specs) == MAX_GROUP_SIZE:
             key, specs = f"group-{uuid.uuid4().hex}", list[bytes]()
-            group = self._open[terms] = _Group(key, specs, asyncio.create_task(self._close(terms, key, specs)))
-        place = len(group.specs)
+            group = self._open[terms] = _Group(key, specs, asyncio.create_task(self._write_group(terms, key, specs)))
+        index = len(group.specs)
         group.specs.append(spec)
         answer = await asyncio.shield(group.written)
-        return f"{group.key}-{place}", StoredTasks(answer.created, answer.level, [answer.tasks[place]])
+        return f"{group.key}-{index}", StoredTasks(answer.created, answer.level, [answer.tasks[index]])
 
-    async def _close(self, terms: Terms, key: str, specs: list[bytes]) -> StoredTasks:
+    async def _write_group(self, terms: SubmitTerms, key: str, specs: list[bytes]) -> StoredTasks:
         self._open.pop(terms, None)
         return await self._write(terms, key, specs)

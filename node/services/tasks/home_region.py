@@ -22,22 +22,24 @@ from node.calls import Call, handles
 from node.core.machine import Core
 from node.problems import Refused
 from node.runtime.calls import Rpc
-from node.services.tasks.replicas import Replicas
-from node.spec.check import Checked
-from node.spec.rules import PAUSE_NEEDS
+from node.services.tasks.replicas import (
+    Replicas,
+)
+from node.spec.check import CheckedSpec
+from node.spec.rules import MIN_PAUSE_REPLICAS
 from plugins.net import NetworkRules
 
-Target = tuple[str, int]
+HostPort = tuple[str, int]
 """Host and port."""
 
-WITHIN = 1.0
+CONNECT_TIMEOUT = 1.0
 """Seconds; a target that takes longer is not near."""
-MEASURED_EVERY = 300.0
+MEASURE_INTERVAL = 300.0
 """Seconds after which a target still in use is measured again. Routes seldom change."""
 MAX_TARGETS = 512
-CLEARLY = 0.8
+NEARER_SHARE = 0.8
 """Another region is nearer when it needs less than this share of this region's time,"""
-GAIN = 0.005
+MIN_GAIN = 0.005
 """and at least this many seconds less."""
 
 
@@ -54,25 +56,25 @@ class LatencyProbe:
 
     @handles
     async def _measure_latency(self, call: MeasureLatency) -> float | None:
-        return await self.seconds(call.host, call.port)
+        return await self.measure_connect(call.host, call.port)
 
-    async def seconds(self, host: str, port: int) -> float | None:
-        """The duration of one TCP connect; None if it fails, times out or is not allowed."""
+    async def measure_connect(self, host: str, port: int) -> float | None:
+        """Time one TCP connect. Returns None if it fails, times out or is not allowed."""
         with contextlib.suppress(OSError, ValueError):
-            async with asyncio.timeout(WITHIN):
-                return await self._measure(host, port)
+            async with asyncio.timeout(CONNECT_TIMEOUT):
+                return await self._time_connect(host, port)
         return None
 
-    async def _measure(self, host: str, port: int) -> float | None:
+    async def _time_connect(self, host: str, port: int) -> float | None:
         """The name is looked up before the clock starts."""
         loop = asyncio.get_running_loop()
         for _, _, _, _, (address, *_) in await loop.getaddrinfo(host, port):
-            if self._rules.refusal(str(address)) is None:
+            if self._rules.find_block_reason(str(address)) is None:
                 began = time.monotonic()
                 _, writer = await asyncio.open_connection(str(address), port)
-                found = time.monotonic() - began
+                elapsed = time.monotonic() - began
                 writer.close()
-                return found
+                return elapsed
         return None
 
 
@@ -81,15 +83,15 @@ class NearestRegions:
 
     def __init__(self, core: Core, rpc: Rpc) -> None:
         self._core, self._rpc = core, rpc
-        self._known: dict[Target, tuple[str, float]] = {}
+        self._known: dict[HostPort, tuple[str, float]] = {}
         """The region, and until when it is valid. The oldest entries come first."""
-        self._due: asyncio.Queue[Target] = asyncio.Queue()
+        self._due: asyncio.Queue[HostPort] = asyncio.Queue()
 
-    def region(self, target: Target) -> str:
+    def get_region(self, target: HostPort) -> str:
         """The nearest region, or this node's if the target is not measured yet. Queues a measurement when due."""
         region, until = self._known.get(target, (self._core.config.region, float("-inf")))
         if until <= self._core.now:
-            self._keep(target, region)
+            self._cache_region(target, region)
             self._due.put_nowait(target)
         return region
 
@@ -97,35 +99,35 @@ class NearestRegions:
         while True:
             target = await self._due.get()
             if target in self._known:  # newer targets may have displaced it
-                self._keep(target, await self._measure(target))
+                self._cache_region(target, await self._measure_regions(target))
 
-    def _keep(self, target: Target, region: str) -> None:
+    def _cache_region(self, target: HostPort, region: str) -> None:
         self._known.pop(target, None)
-        self._known[target] = region, self._core.now + MEASURED_EVERY
+        self._known[target] = region, self._core.now + MEASURE_INTERVAL
         if len(self._known) > MAX_TARGETS:
             del self._known[next(iter(self._known))]
 
-    async def _measure(self, target: Target) -> str:
+    async def _measure_regions(self, target: HostPort) -> str:
         """One ready node of each region is asked, all at once."""
         ownership, own = self._core.ownership, self._core.config.region
-        asked = {own: self._core.me}
-        for node in sorted(ownership.live()):
-            if ownership.ready(node):
-                asked.setdefault(ownership.members[node].meta.region, node)
-        answers = await self._rpc.call_all(asked.values(), MeasureLatency(*target))
-        return nearest(own, {region: answers[node] for region, node in asked.items()})
+        probes = {own: self._core.me}
+        for node in sorted(ownership.get_live_nodes()):
+            if ownership.is_ready(node):
+                probes.setdefault(ownership.members[node].meta.region, node)
+        answers = await self._rpc.call_all(probes.values(), MeasureLatency(*target))
+        return choose_nearest(own, {region: answers[node] for region, node in probes.items()})
 
 
 class HomeRegions:
     def __init__(self, core: Core, replicas: Replicas, nearest: NearestRegions) -> None:
         self.core, self._replicas, self._nearest = core, replicas, nearest
 
-    async def home(self, specs: Sequence[Checked], *, tied: bool = False) -> str:
+    async def choose_region(self, specs: Sequence[CheckedSpec], *, tied: bool = False) -> str:
         """`tied`: the tasks need folders of this machine."""
         own = self.core.config.region
-        if pin := pinned(specs):
+        if pin := get_pinned_region(specs):
             return pin
-        elsewhere = self._replicas.routes.elsewhere()
+        elsewhere = self._replicas.routes.list_other_regions()
         if not elsewhere:
             return own
         name, tenant = specs[0].name, specs[0].tenant
@@ -136,29 +138,29 @@ class HomeRegions:
                         return region
                 elif (task := await self._replicas.find_named(name, tenant)) is not None:
                     return task.region
-        target = None if tied else target_of(specs)
-        found = own if target is None else self._nearest.region(target)
-        return found if self._may_vote(found, specs) else own
+        target = None if tied else find_common_target(specs)
+        nearest_region = own if target is None else self._nearest.get_region(target)
+        return nearest_region if self._has_enough_voters(nearest_region, specs) else own
 
-    def _may_vote(self, region: str, specs: Sequence[Checked]) -> bool:
-        """Whether the region has the replicas that its tasks with `on_partition = "pause"` need."""
+    def _has_enough_voters(self, region: str, specs: Sequence[CheckedSpec]) -> bool:
+        """Check whether the region has the replicas that its tasks with `on_partition = "pause"` need."""
         pauses = any(checked.spec.on_partition == "pause" for checked in specs)
-        return not pauses or self.core.voters_in(region) >= PAUSE_NEEDS
+        return not pauses or self.core.count_voters(region) >= MIN_PAUSE_REPLICAS
 
 
-def pinned(specs: Sequence[Checked]) -> str | None:
-    """The region that all specs name; None if they name none, or several."""
+def get_pinned_region(specs: Sequence[CheckedSpec]) -> str | None:
+    """Return the region that all specs name; None if they name none, or several."""
     named = {checked.spec.placement.region for checked in specs}
     return named.pop() if len(named) == 1 else None
 
 
-def target_of(specs: Sequence[Checked]) -> Target | None:
-    """The host and port that all specs collect from; None if they name none, or several."""
-    found = {_target(checked.spec.source.get("url")) for checked in specs}
-    return found.pop() if len(found) == 1 else None
+def find_common_target(specs: Sequence[CheckedSpec]) -> HostPort | None:
+    """Return the host and port that all specs collect from; None if they name none, or several."""
+    targets = {_parse_target(checked.spec.source.get("url")) for checked in specs}
+    return targets.pop() if len(targets) == 1 else None
 
 
-def _target(url: object) -> Target | None:
+def _parse_target(url: object) -> HostPort | None:
     with contextlib.suppress(ValueError):
         parsed = URL(url) if isinstance(url, str) else URL()
         if parsed.host and parsed.port:
@@ -166,13 +168,13 @@ def _target(url: object) -> Target | None:
     return None
 
 
-def nearest(own: str, seconds: Mapping[str, float | None]) -> str:
-    """The fastest region, if it is clearly faster than `own`; otherwise `own`."""
+def choose_nearest(own: str, seconds: Mapping[str, float | None]) -> str:
+    """Return the fastest region, if it is clearly faster than `own`; otherwise `own`."""
     known = sorted((time, region) for region, time in seconds.items() if time is not None)
     if not known:
         return own
     best, region = known[0]
-    mine = seconds.get(own)
-    if mine is None or (best < CLEARLY * mine and mine - best >= GAIN):
+    own_seconds = seconds.get(own)
+    if own_seconds is None or (best < NEARER_SHARE * own_seconds and own_seconds - best >= MIN_GAIN):
         return region
     return own

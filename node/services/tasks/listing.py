@@ -15,31 +15,51 @@ from pyroaring import BitMap
 from collect_node.schema.tasks import TASK_STATES, TERMINAL, FailureGroup, FailureSummary, Task, TaskPage
 from gossip.identity import NodeId
 from node.api.context import Caller
-from node.api.request import PageSize, TenantFilter
-from node.api.response import JSON, NDJSON, json_answer, list_answer, wants_lines
+from node.api.request import (
+    PageSize,
+    TenantFilter,
+)
+from node.api.response import (
+    JSON,
+    NDJSON,
+    respond_json,
+    respond_list,
+    wants_ndjson,
+)
 from node.api.route import get
 from node.api.signature import From, Param
-from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
-from node.clock import wall_ms
+from node.calls import (
+    ListSortedTasks,
+    R,
+    SortedTasks,
+    TaskSearch,
+    handles,
+)
+from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader
-from node.error_summary import common_part
-from node.problems import Refused, bad_parameter, refuse
+from node.error_summary import normalize_error
+from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.compaction import Compactor
-from node.service import Host
-from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, ListTasks, Replicas
-from sharding.ids import TaskId, parse
-from sharding.slots import shown
-from state.entries import Batch
+from node.service import ServiceHost
+from node.services.tasks.replicas import (
+    CALL_TIMEOUT,
+    FindIdsByPrefix,
+    ListTasks,
+    Replicas,
+)
+from sharding.ids import TaskId, parse_task_id
+from sharding.slots import format_slot
+from state.entries import TaskGroup
 from state.ledger import Ledger
-from state.storage.archive import Row
+from state.storage.archive import ArchiveRow
 
-MOST_SORTED = 2000
+MAX_SORTED_TASKS = 2000
 """Maximum tasks that one node reads for sorting: about a third of a second's work."""
-MOST_LOOKED = 5000
+MAX_EXAMINED_TASKS = 5000
 """Maximum tasks that one node examines to find them. Most may not match."""
-TURN = 200
+ITEMS_PER_YIELD = 200
 """Tasks or batches in one turn of the loop, 8 ms at most."""
 MAX_FAILURES = 1000
 """How many of the tasks that failed last are grouped by cause."""
@@ -98,7 +118,7 @@ def _read_filter(
     _check_states("state", states, TASK_STATES)
     _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
     if name and len(name) > MAX_NAME_PATTERN:
-        raise bad_parameter("name", f"is longer than {MAX_NAME_PATTERN} characters")
+        raise build_parameter_error("name", f"is longer than {MAX_NAME_PATTERN} characters")
     return TaskFilter(states, tenant, name, last_run)
 
 
@@ -108,13 +128,15 @@ QueryFilter = Annotated[TaskFilter, From(_read_filter)]
 def _check_states(parameter: str, states: Iterable[str], known: Sequence[str]) -> None:
     for state in states:
         if state not in known:
-            raise bad_parameter(parameter, f"unknown state {state[:64]!r}", value=state[:64], allowed=list(known))
+            raise build_parameter_error(
+                parameter, f"unknown state {state[:64]!r}", value=state[:64], allowed=list(known)
+            )
 
 
 class TaskLists:
     tag = "tasks"
 
-    def __init__(self, host: Host, replicas: Replicas) -> None:
+    def __init__(self, host: ServiceHost, replicas: Replicas) -> None:
         self._core, self._rpc, self._replicas = host.core, host.rpc, replicas
 
     @get(
@@ -135,10 +157,10 @@ class TaskLists:
         elif sort in SORT_ORDERS:
             page = await self._fetch_sorted_page(selection, sort, limit=limit, cursor=cursor or "0")
         else:
-            raise bad_parameter("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
-        if not wants_lines(request):
-            return json_answer(page)
-        answer = list_answer(request, page.items)
+            raise build_parameter_error("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
+        if not wants_ndjson(request):
+            return respond_json(page)
+        answer = respond_list(request, page.items)
         if page.next:
             answer.headers["X-Collect-Next"] = page.next
         return answer
@@ -152,19 +174,19 @@ class TaskLists:
         page = await self._fetch_sorted_page(TaskFilter(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
         by_cause: dict[str, list[Task]] = {}
         for task in page.items:
-            by_cause.setdefault(common_part(_get_cause(task)), []).append(task)
+            by_cause.setdefault(normalize_error(_get_cause(task)), []).append(task)
         ranked = sorted(by_cause.items(), key=lambda group: len(group[1]), reverse=True)
         groups = [_group_failures(cause, tasks) for cause, tasks in ranked]
         return FailureSummary(groups=groups, more=bool(page.next or page.unsorted))
 
     async def fetch_page(self, selection: TaskFilter, *, limit: int, cursor: str | None = None) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
-        after = parse(cursor) if cursor else None
+        after = parse_task_id(cursor) if cursor else None
         if cursor and after is None:
             raise _refuse_cursor()
         call = ListTasks(slots=[], limit=limit, after=after, **selection._asdict())
         answers, missing = await self._search_mesh(call, first_slot=after.slot if after else 0)
-        tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse(task.id) or ())
+        tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
         return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
 
@@ -188,22 +210,22 @@ class TaskLists:
     async def _search_mesh(self, search: TaskSearch[R], *, first_slot: int = 0) -> tuple[list[R], list[str]]:
         """Return the nodes' answers for the slots from `first_slot` on, and the slots for which no node answered."""
         self._replicas.require_caught_up()
-        by_node, missing = self._replicas.routes.by_node()
+        by_node, missing = self._replicas.routes.group_slots_by_node()
 
         async def search_node(node: NodeId, slots: list[int]) -> R:
             call = msgspec.structs.replace(search, slots=[slot for slot in slots if slot >= first_slot])
             with contextlib.suppress(NoAnswer):
-                return await self._rpc.call(node, call, timeout=CALL_TIMEOUT)
-            held_here = [slot for slot in slots if self._core.replicates(slot)]
+                return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+            held_here = [slot for slot in slots if self._core.is_holder(slot)]
             missing.extend(set(slots).difference(held_here))
-            return await self._rpc.call_here(msgspec.structs.replace(search, slots=held_here))
+            return await self._rpc.call_local(msgspec.structs.replace(search, slots=held_here))
 
         answers = await asyncio.gather(*(search_node(node, slots) for node, slots in sorted(by_node.items())))
-        return answers, [shown(slot, self._core.config.region) for slot in sorted(missing)]
+        return answers, [format_slot(slot, self._core.config.region) for slot in sorted(missing)]
 
 
 def _refuse_cursor() -> Refused:
-    return refuse(400, "cursor", "this cursor was not made by this mesh")
+    return build_refusal(400, "cursor", "this cursor was not made by this mesh")
 
 
 def sort_tasks(tasks: list[Task], order: str) -> list[Task]:
@@ -236,49 +258,56 @@ class SlotSearch:
 
     @handles
     async def list_by_id(self, call: ListTasks) -> list[Task]:
-        tasks, _ = await _take_tasks(self._matching(call, call.after or (-1, "", -1)), call.limit + 1, math.inf)
+        tasks, _ = await _take_tasks(self._iter_matching(call, call.after or (-1, "", -1)), call.limit + 1, math.inf)
         return tasks
 
     @handles
     async def _list_sorted(self, call: ListSortedTasks) -> SortedTasks:
-        tasks, more = await _take_tasks(self._matching(call, (-1, "", -1)), MOST_SORTED, MOST_LOOKED)
+        tasks, more = await _take_tasks(self._iter_matching(call, (-1, "", -1)), MAX_SORTED_TASKS, MAX_EXAMINED_TASKS)
         return SortedTasks(sort_tasks(tasks, call.sort)[: call.limit + 1], more)
 
-    def _matching(self, search: TaskSearch[Any], after: tuple[int, str, int]) -> Iterable[Task | None]:
-        """Yields None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
+    def _iter_matching(self, search: TaskSearch[Any], after: tuple[int, str, int]) -> Iterable[Task | None]:
+        """Yield None for each batch or non-matching task examined. Batches archived meanwhile are read from there."""
         states, tenant, name, last_run = frozenset(search.state), search.tenant, search.name, search.last_run
         for slot in sorted(search.slots):
             if slot < after[0]:
                 continue
-            for batch, outline in self._batches(slot):
+            for batch, outline in self._list_batches(slot):
                 yield None
-                found, row = self.core.replicator.ledger(slot), outline
-                if row is None and batch not in found.batches:
-                    row = next((one for one in self.compactor.batches.outlines(slot) if one.batch == batch), None)
+                ledger, row = self.core.replicator.ensure_ledger(slot), outline
+                if row is None and batch not in ledger.batches:
+                    row = next(
+                        (
+                            candidate
+                            for candidate in self.compactor.batches.list_row_headers(slot)
+                            if candidate.batch == batch
+                        ),
+                        None,
+                    )
                     if row is None:
                         continue
-                about = row or found.batches[batch]
-                if (tenant and about.tenant != tenant) or (name and not _is_called(about.name or "", name)):
+                about = row or ledger.batches[batch]
+                if (tenant and about.tenant != tenant) or (name and not _matches_name(about.name or "", name)):
                     continue
                 if row is not None and states and not states.intersection(row.states):
                     continue
-                if row is not None and (archived := self.compactor.read(slot, batch)) is not None:
-                    found = archived
-                if batch in found.batches:
-                    yield from self._in_batch(found, batch, states, after, last_run)
+                if row is not None and (archived := self.compactor.read_archived(slot, batch)) is not None:
+                    ledger = archived
+                if batch in ledger.batches:
+                    yield from self._iter_batch_tasks(ledger, batch, states, after, last_run)
 
-    def _batches(self, slot: int) -> list[tuple[str, Row | None]]:
-        """The slot's batches by name; an archived batch comes with the outline of its row."""
+    def _list_batches(self, slot: int) -> list[tuple[str, ArchiveRow | None]]:
+        """List the slot's batches by name. An archived batch comes with the outline of its row."""
         archived = self.compactor.batches
-        rows = archived.outlines(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
-        found: dict[str, Row | None] = {row.batch: row for row in rows}
+        rows = archived.list_row_headers(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
+        batches: dict[str, ArchiveRow | None] = {row.batch: row for row in rows}
         ledger = self.core.replicator.ledgers.get(slot)
         for batch, entry in ledger.batches.items() if ledger is not None else ():
-            if entry.parts or batch not in found:
-                found[batch] = None
-        return sorted(found.items())
+            if entry.parts or batch not in batches:
+                batches[batch] = None
+        return sorted(batches.items())
 
-    def _in_batch(
+    def _iter_batch_tasks(
         self,
         ledger: Ledger,
         batch: str,
@@ -288,52 +317,54 @@ class SlotSearch:
     ) -> Iterable[Task | None]:
         slot = ledger.slot
         entry = ledger.batches[batch]
-        candidates = self._candidates(slot, batch, entry, states)
+        candidates = self._select_candidates(slot, batch, entry, states)
         if last_run:
             candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
         for index in candidates:
             if (slot, batch, index) <= after:
                 continue
-            if batch not in ledger.batches and (archived := self.compactor.read(slot, batch)) is not None:
+            if batch not in ledger.batches and (archived := self.compactor.read_archived(slot, batch)) is not None:
                 ledger = archived
             if batch not in ledger.batches:
                 return
-            reader = TaskReader(self.core, TaskId(slot, batch, index), wall_ms(), ledger)
+            reader = TaskReader(self.core, TaskId(slot, batch, index), read_wall_ms(), ledger)
             wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
-            wanted = wanted and (not last_run or reader.last_run_state() == last_run)
-            yield reader.task() if wanted else None
+            wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
+            yield reader.describe_task() if wanted else None
 
-    def _candidates(self, slot: int, batch: str, entry: Batch, states: frozenset[str]) -> BitMap:
+    def _select_candidates(self, slot: int, batch: str, entry: TaskGroup, states: frozenset[str]) -> BitMap:
         """The tasks that may be in one of the states. Tasks that have only a spec and an end are judged together,
         without reading each.
         """
         if not states:
             return BitMap(entry.present)
-        live = self.core.table.tasks
+        live = self.core.scheduler.tasks
         plain = entry.present - BitMap(entry.tasks)
         left = plain - entry.done
-        found = entry.present & BitMap(entry.tasks)
+        candidates = entry.present & BitMap(entry.tasks)
         if not states.isdisjoint(("pending", "scheduled")):
-            found |= left
+            candidates |= left
         elif live or "running" in states:
-            leased = BitMap().union(*[BitMap(group.leased) for group in self.core.table.bulk.get((slot, batch), ())])
-            found |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
+            leased = BitMap().union(
+                *[BitMap(group.leased) for group in self.core.scheduler.bulk.get((slot, batch), ())]
+            )
+            candidates |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
         for outcome in entry.outcomes:
             if outcome.group.state in states:
-                found |= outcome.bits & plain
-        return found
+                candidates |= outcome.bits & plain
+        return candidates
 
     @handles
     async def _find_ids_by_prefix(self, call: FindIdsByPrefix) -> list[str]:
         prefix, tenant = call.prefix, call.tenant
         found = []
         for slot in call.slots:
-            stem = f"{shown(slot)}-"
+            stem = f"{format_slot(slot)}-"
             if not (stem.startswith(prefix) or prefix.startswith(stem)):
                 continue
-            for batch, _ in self._batches(slot):
+            for batch, _ in self._list_batches(slot):
                 if (stem + batch).startswith(prefix) or prefix.startswith(stem + batch):
-                    ledger = self.compactor.read(slot, batch) or self.core.replicator.ledger(slot)
+                    ledger = self.compactor.read_archived(slot, batch) or self.core.replicator.ensure_ledger(slot)
                     if tenant and ledger.batches[batch].tenant != tenant:
                         continue
                     ids = (f"{stem}{batch}{index:03x}" for index in ledger.batches[batch].present)
@@ -345,7 +376,7 @@ async def _take_tasks(examined: Iterable[Task | None], max_tasks: int, max_exami
     """Take the matching tasks until a limit is reached. Return them, and whether a limit stopped the search."""
     tasks = []
     for count, task in enumerate(examined, 1):
-        if count % TURN == 0:
+        if count % ITEMS_PER_YIELD == 0:
             await asyncio.sleep(0)  # yield to other work
         if task is not None:
             tasks.append(task)
@@ -356,9 +387,9 @@ async def _take_tasks(examined: Iterable[Task | None], max_tasks: int, max_exami
 
 def _has_state(reader: TaskReader, states: frozenset[str]) -> bool:
     """Check the state filter. "failed" also selects scheduled tasks whose last run failed."""
-    return reader.state()[0] in states or ("failed" in states and reader.counted_state() == FAILING)
+    return reader.get_state()[0] in states or ("failed" in states and reader.get_counted_state() == FAILING)
 
 
-def _is_called(name: str, pattern: str) -> bool:
+def _matches_name(name: str, pattern: str) -> bool:
     """A pattern also finds the tasks NAME.SINK by NAME."""
     return fnmatchcase(name, pattern) or fnmatchcase(name.partition(".")[0], pattern)

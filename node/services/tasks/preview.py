@@ -13,33 +13,40 @@ from gossip.identity import NodeId
 from node.api.context import Caller, record_change
 from node.api.request import decode_task, read_body
 from node.api.route import post
-from node.calls import Call, handles
-from node.core.scheduling.eligibility import refusals
-from node.core.scheduling.task import needs_of
-from node.execution.trial import WITHIN, Sample, trial_job
-from node.problems import refuse
+from node.calls import (
+    Call,
+    handles,
+)
+from node.core.scheduling.eligibility import explain_ineligible
+from node.core.scheduling.task import derive_requirements
+from node.execution.trial import TRIAL_TIMEOUT, Sample, build_trial_job
+from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
-from node.service import Host
-from node.services.tasks.control import ANEW, identity
+from node.service import ServiceHost
+from node.services.tasks.control import STARTS_OVER_WARNING, extract_identity
 from node.services.tasks.read import ReadCoverage
-from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
-from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, name_taken, needs_no_run, without_range
-from node.spec.check import Checked
-from node.spec.effective import lower_bound, wanted_ranges
-from node.spec.problems import differences
-from node.spec.schedule import first_start
-from node.spec.sinks import destinations
+from node.services.tasks.replicas import (
+    ReadTask,
+    Replicas,
+    TaskRef,
+)
+from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, build_name_taken_error, needs_no_run, strip_range
+from node.spec.check import CheckedSpec
+from node.spec.effective import compute_lower_bound, find_ranges_to_collect
+from node.spec.problems import diff_specs
+from node.spec.schedule import find_first_start
+from node.spec.sinks import describe_destinations
 
-AT_ONCE = 2
+MAX_CONCURRENT_TRIALS = 2
 """Maximum concurrent trials per tenant on one node."""
-STUCK = 2 * WITHIN
+KILL_TIMEOUT = 2 * TRIAL_TIMEOUT
 """Seconds after which the worker is killed."""
 
 
 class SubmitPlans:
     tag = "tasks"
 
-    def __init__(self, host: Host, replicas: Replicas, submits: TaskSubmits) -> None:
+    def __init__(self, host: ServiceHost, replicas: Replicas, submits: TaskSubmits) -> None:
         self._host, self._replicas, self._submits = host, replicas, submits
 
     @post("/v1/tasks/plan", problems=(404, 409, 422, 429, 503), **TASK_FILE)
@@ -51,66 +58,65 @@ class SubmitPlans:
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         await self._submits.admit_tasks(specs)
         await self._check_name(specs[0])
-        return [await self._plan(checked, force=force) for checked in specs]
+        return [await self._plan_task(checked, force=force) for checked in specs]
 
-    async def _check_name(self, checked: Checked) -> None:
-        """Raises Refused if a task with `sinks` has the name of a task without, or the reverse."""
+    async def _check_name(self, checked: CheckedSpec) -> None:
+        """Raise Refused if a task with `sinks` has the name of a task without, or the reverse."""
         name, several, _ = (checked.name or "").partition(".")
         if name:
             find = self._replicas.find_named if several else self._replicas.find_sink_tasks
             if await find(name, checked.tenant):
-                raise name_taken(name, several=bool(several))
+                raise build_name_taken_error(name, several=bool(several))
 
-    async def _plan(self, checked: Checked, *, force: bool) -> SubmitPlan:
-        spec, folders = checked.spec, self._submits.build_checker().plugins_for(checked.spec).context.folders
+    async def _plan_task(self, checked: CheckedSpec, *, force: bool) -> SubmitPlan:
+        spec, folders = checked.spec, self._submits.build_checker().get_plugin_checker(checked.spec).context.folders
         plan = SubmitPlan(
             name=checked.name,
             tenant=checked.tenant,
-            sinks=destinations(spec, folders),
-            warnings=[*self._submits.roots.warnings(spec), *checked.hints],
+            sinks=describe_destinations(spec, folders),
+            warnings=[*self._submits.roots.list_warnings(spec), *checked.hints],
         )
-        known = await self._known(checked)
+        existing = await self._find_existing(checked)
         collected = None
-        if known is not None:
+        if existing is not None:
             if not force:
-                collected = await self._replicas.read_about(TaskRef(known.id), ReadCoverage)
-            self._compare(plan, known, spec, force=force)
+                collected = await self._replicas.read_about(TaskRef(existing.id), ReadCoverage)
+            self._compare_with_existing(plan, existing, spec, force=force)
         elif spec.schedule is not None:
-            plan.runs_at = _text(first_start(spec, dt.datetime.now(dt.UTC)))
+            plan.runs_at = _format_time(find_first_start(spec, dt.datetime.now(dt.UTC)))
         if plan.does in ("create", "run"):
             _add_extent(plan, spec, collected)
         return plan
 
-    async def _known(self, checked: Checked) -> Task | None:
-        """The task that has this name."""
+    async def _find_existing(self, checked: CheckedSpec) -> Task | None:
         if checked.name is None:
             return None
         task = await self._replicas.find_named(checked.name, checked.tenant)
         return None if task is None else await self._replicas.read(task.slot, ReadTask(str(task)))
 
-    def _compare(self, plan: SubmitPlan, known: Task, spec: TaskSpec, *, force: bool) -> None:
-        before = msgspec.convert(known.spec, TaskSpec)
-        plan.task = known.id
-        plan.changes = differences(known.spec, {**msgspec.to_builtins(spec), "priority": spec.priority})
-        if without_range(before) != without_range(spec):
+    def _compare_with_existing(self, plan: SubmitPlan, existing: Task, spec: TaskSpec, *, force: bool) -> None:
+        before = msgspec.convert(existing.spec, TaskSpec)
+        plan.task = existing.id
+        plan.changes = diff_specs(existing.spec, {**msgspec.to_builtins(spec), "priority": spec.priority})
+        if strip_range(before) != strip_range(spec):
             plan.does = "refuse"
-            if identity(before, self._host.registry) != identity(spec, self._host.registry):
-                plan.warnings.append(ANEW)
+            if extract_identity(before, self._host.registry) != extract_identity(spec, self._host.registry):
+                plan.warnings.append(STARTS_OVER_WARNING)
                 plan.anew = True
         else:
-            plan.does = "nothing" if needs_no_run(spec, known.state, force=force) else "run"
+            plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
 
 
 def _add_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None) -> None:
-    """What the run would collect."""
+    """Add the ranges or the cursor from which the run would collect."""
     if spec.range is not None:
         covered = [] if collected is None else [(low, high) for low, high in collected.covered]
-        plan.ranges = wanted_ranges(spec, covered, force=False)
+        plan.ranges = find_ranges_to_collect(spec, covered, force=False)
     elif spec.incremental is not None:
-        plan.since = lower_bound(spec, None if collected is None else collected.cursor)[0]
+        plan.since = compute_lower_bound(spec, None if collected is None else collected.cursor)[0]
 
 
-def _text(at: dt.datetime) -> str:
+def _format_time(at: dt.datetime) -> str:
     return at.isoformat().replace("+00:00", "Z")
 
 
@@ -123,7 +129,7 @@ class RunTrial(Call[Sample], name="try"):
 class Trials:
     tag = "tasks"
 
-    def __init__(self, host: Host, submits: TaskSubmits) -> None:
+    def __init__(self, host: ServiceHost, submits: TaskSubmits) -> None:
         self._host, self._submits = host, submits
         self._running = Counter[str]()
 
@@ -138,42 +144,46 @@ class Trials:
         first, quotas = specs[0], self._host.quotas
         record_change(request, None, {"source": first.spec.source})
         await self._submits.admit_tasks(specs)
-        quotas.reserve(first.tenant, 0)
+        quotas.reserve_tasks(first.tenant, 0)
         quotas.charge_rate(first.tenant, 1)
         try:
-            sample = await self._host.rpc.call(self._node_for(first), RunTrial(first.data), timeout=2 * STUCK + 5)
+            sample = await self._host.rpc.call_node(
+                self._choose_node(first), RunTrial(first.data), timeout=2 * KILL_TIMEOUT + 5
+            )
         except NoAnswer as silence:
-            raise refuse(503, "unanswered", f"{silence}; try again") from None
-        folders = self._submits.build_checker().plugins_for(first.spec).context.folders
-        sample.sinks = [line for checked in specs for line in destinations(checked.spec, folders)]
+            raise build_refusal(503, "unanswered", f"{silence}; try again") from None
+        folders = self._submits.build_checker().get_plugin_checker(first.spec).context.folders
+        sample.sinks = [line for checked in specs for line in describe_destinations(checked.spec, folders)]
         hints = dict.fromkeys(hint for checked in specs for hint in checked.hints)
         sample.note = "\n".join(filter(None, [sample.note, *hints]))
         return sample
 
-    def _node_for(self, checked: Checked) -> NodeId:
-        """This node if it could run the task, or else another."""
+    def _choose_node(self, checked: CheckedSpec) -> NodeId:
+        """Choose this node if it could run the task, or else another."""
         core, reasons = self._host.core, []
-        needs = needs_of(checked.spec, self._submits.roots.used_by([checked]), core.me)
-        for node in sorted(core.ownership.live(), key=lambda node: (node != core.me, node)):
-            if (facts := core.steward.leasing.facts.get(node)) is not None:
-                if not (against := refusals(node, facts, needs, core.config.region)):
+        needs = derive_requirements(checked.spec, self._submits.roots.find_used_roots([checked]), core.me)
+        for node in sorted(core.ownership.get_live_nodes(), key=lambda node: (node != core.me, node)):
+            if (facts := core.steward.leasing.node_facts.get(node)) is not None:
+                if not (objections := explain_ineligible(node, facts, needs, core.config.region)):
                     return node
-                reasons.append(f"{facts.name} {against[0]}")
-        raise refuse(409, "no-node", f"no node can run this task now: {'; '.join(reasons[:5])}")
+                reasons.append(f"{facts.name} {objections[0]}")
+        raise build_refusal(409, "no-node", f"no node can run this task now: {'; '.join(reasons[:5])}")
 
     @handles
     async def _run_trial(self, call: RunTrial) -> Sample:
-        job = trial_job(call.spec, uuid.uuid4().hex)
-        if self._running[job.tenant] >= AT_ONCE:
-            detail = f"{AT_ONCE} tasks of the tenant {job.tenant} are being tried; wait until they have ended"
-            raise refuse(429, "busy", detail, retry_after=5)
+        job = build_trial_job(call.spec, uuid.uuid4().hex)
+        if self._running[job.tenant] >= MAX_CONCURRENT_TRIALS:
+            detail = (
+                f"{MAX_CONCURRENT_TRIALS} tasks of the tenant {job.tenant} are being tried; wait until they have ended"
+            )
+            raise build_refusal(429, "busy", detail, retry_after=5)
         self._running[job.tenant] += 1
         try:
-            report = await self._host.run_in_worker(job, STUCK)
+            report = await self._host.run_in_worker(job, KILL_TIMEOUT)
         finally:
             self._running -= Counter([job.tenant])
         if report.state == "stopped":
-            raise refuse(503, "interrupted", f"{report.error or 'the trial was interrupted'}; try again")
+            raise build_refusal(503, "interrupted", f"{report.error or 'the trial was interrupted'}; try again")
         if report.state != "done":
-            raise refuse(422, "source-failed", report.error)
+            raise build_refusal(422, "source-failed", report.error)
         return msgspec.convert(report.notes, Sample)

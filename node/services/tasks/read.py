@@ -26,23 +26,27 @@ from node.api.response import (
     ENCODER,
     JSON,
     NDJSON,
-    json_answer,
-    list_answer,
-    stream_answer,
-    task_answer,
-    wants_lines,
+    respond_json,
+    respond_list,
+    respond_stream,
+    respond_task,
+    wants_ndjson,
 )
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, R, handles
-from node.error_summary import causes, describe_dead_letters
-from node.problems import refuse
-from node.service import Host
+from node.calls import (
+    Call,
+    R,
+    handles,
+)
+from node.error_summary import describe_dead_letters, summarize_errors
+from node.problems import build_refusal
+from node.service import ServiceHost
 from node.services.tasks.listing import PageCursor
 from node.services.tasks.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
-from node.services.tasks.timeline import timeline
+from node.services.tasks.timeline import build_timeline
 
 NO_STEWARD = "its slot has no steward now: its replicas are gone or not ready; it continues when one is back"
 
@@ -117,18 +121,18 @@ class ReadPlacement(TaskCall[TaskPlacement], name="needs"):
 class TaskReads:
     tag = "tasks"
 
-    def __init__(self, host: Host, replicas: Replicas, store: TaskStore, roots: TaskRoots) -> None:
+    def __init__(self, host: ServiceHost, replicas: Replicas, store: TaskStore, roots: TaskRoots) -> None:
         self._host, self._replicas, self._store, self._roots = host, replicas, store, roots
 
     @get("/v1/tasks/{id}", answers={200: Task}, **READ_TASK)
     async def read_task(self, task: PathTask) -> web.Response:
         """Read one task. Its revision is the ETag."""
-        return task_answer(await self.fetch_task(task))
+        return respond_task(await self.fetch_task(task))
 
     async def fetch_task(self, ref: TaskRef) -> Task:
         """Read a task from a replica, and add this node's warnings about it."""
         task = await self._replicas.read_about(ref, ReadTask)
-        task.warnings += self._roots.warnings(msgspec.convert(task.spec, TaskSpec))
+        task.warnings += self._roots.list_warnings(msgspec.convert(task.spec, TaskSpec))
         return task
 
     @get("/v1/tasks/{id}/runs", answer_media=(JSON, NDJSON), **READ_TASK)
@@ -151,7 +155,7 @@ class TaskReads:
         page = await self._replicas.read_about(
             task, lambda task_id: ReadShards(task_id, run, (offset, offset + limit), by_state)
         )
-        answer = list_answer(request, page.items)
+        answer = respond_list(request, page.items)
         if len(page.items) == limit:
             next_url = request.rel_url.update_query(run=page.items[0].run, offset=offset + limit)
             answer.headers["Link"] = f'<{next_url}>; rel="next"'
@@ -177,10 +181,10 @@ class TaskReads:
         self, request: web.Request, task: PathTask, limit: PageSize | None = None, cursor: PageCursor = None
     ) -> web.StreamResponse:
         """List one page of the records that were set aside. As NDJSON without a limit, list all from the cursor on."""
-        if wants_lines(request) and limit is None:
-            return await stream_answer(request, self._stream_letters(task, cursor), NDJSON)
+        if wants_ndjson(request) and limit is None:
+            return await respond_stream(request, self._stream_letters(task, cursor), NDJSON)
         page = await self._fetch_letters(task, cursor, limit or MAX_LIMIT)
-        return list_answer(request, page.items) if wants_lines(request) else json_answer(page)
+        return respond_list(request, page.items) if wants_ndjson(request) else respond_json(page)
 
     async def _fetch_letters(self, task: TaskRef, cursor: str | None, limit: int) -> DeadLetterPage:
         return await self._replicas.read_about(task, lambda task_id: ReadDeadLetters(task_id, cursor, limit))
@@ -198,7 +202,7 @@ class TaskReads:
         placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
         explanation = explain_task(placement)
         if explanation.state not in TERMINAL:
-            explanation.reasons[:0] = self._host.quotas.delays(placement.task.tenant)
+            explanation.reasons[:0] = self._host.quotas.explain_delays(placement.task.tenant)
         return explanation
 
     # ---- on a replica of the slot
@@ -206,41 +210,41 @@ class TaskReads:
     @handles
     async def _check_tenant(self, call: CheckTenant) -> None:
         """Refuse a task of another tenant with the same message as a missing task."""
-        if self._store.open_even_if_deleted(call.id).entry.tenant != call.tenant:
-            raise refuse(404, "not-found", f"there is no task {call.id}")
+        if self._store.open_even_if_deleted(call.id).group.tenant != call.tenant:
+            raise build_refusal(404, "not-found", f"there is no task {call.id}")
 
     @handles
     async def _answer_task(self, call: ReadTask) -> Task:
-        return self._store.open_task(call.id).task()
+        return self._store.open_task(call.id).describe_task()
 
     @handles
     async def _answer_runs(self, call: ReadRuns) -> list[Run]:
         reader = self._store.open_task(call.id)
-        return [reader.with_anomalies(run) for run in reader.runs()]
+        return [reader.attach_anomalies(run) for run in reader.list_runs()]
 
     @handles
     async def _answer_shards(self, call: ReadShards) -> ShardPage:
         reader = self._store.open_task(call.id)
         if call.run and not reader.has_run(call.run):
             detail = f"task {call.id} has no run {call.run!r}; `collect show {call.id} --runs` lists them"
-            raise refuse(404, "not-found", detail)
-        return ShardPage(reader.shards(call.run, slice(*call.page), by_state=call.by_state))
+            raise build_refusal(404, "not-found", detail)
+        return ShardPage(reader.list_shards(call.run, slice(*call.page), by_state=call.by_state))
 
     @handles
     async def _answer_coverage(self, call: ReadCoverage) -> Coverage:
-        return self._store.open_task(call.id).coverage()
+        return self._store.open_task(call.id).compute_coverage()
 
     @handles
     async def _answer_timeline(self, call: ReadTimeline) -> list[LogEntry]:
-        return timeline(self._store.open_task(call.id))
+        return build_timeline(self._store.open_task(call.id))
 
     @handles
     async def _answer_errors(self, call: ReadErrors) -> list[ErrorEntry]:
-        return self._store.open_task(call.id).errors()
+        return self._store.open_task(call.id).list_errors()
 
     @handles
     async def _answer_dead_letters(self, call: ReadDeadLetters) -> DeadLetterPage:
-        letters = self._store.open_task(call.id).dead_letters()
+        letters = self._store.open_task(call.id).list_dead_letters()
         remaining = [letter for letter in letters if f"{letter.run}|{letter.id}" > (call.after or "")]
         page = remaining[: call.limit]
         return DeadLetterPage(items=page, next=f"{page[-1].run}|{page[-1].id}" if len(remaining) > call.limit else None)
@@ -249,21 +253,21 @@ class TaskReads:
     async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:
         reader, leasing = self._store.open_task(call.id), self._host.core.steward.leasing
         nodes = [
-            NodeEligibility(node, leasing.facts[node].name, not reasons, reasons)
-            for node, reasons in leasing.refusals(reader.work.needs).items()
+            NodeEligibility(node, leasing.node_facts[node].name, not reasons, reasons)
+            for node, reasons in leasing.explain_nodes(reader.live_task.needs).items()
         ]
         running = [
             ActiveShard(shard.id, shard.node, shard.state)
-            for shard in reader.shards(None, slice(10), by_state=True)
+            for shard in reader.list_shards(None, slice(10), by_state=True)
             if shard.state in ("leased", "running")
         ]
-        return TaskPlacement(reader.task(), nodes, reader.errors(), running)
+        return TaskPlacement(reader.describe_task(), nodes, reader.list_errors(), running)
 
 
 def explain_task(placement: TaskPlacement) -> TaskExplanation:
     """List the reasons why a task does or does not progress, the most important first."""
     task, errors = placement.task, placement.errors
-    other_causes = causes(error for error in errors if error.reason not in (task.reason or ""))
+    other_causes = summarize_errors(error for error in errors if error.reason not in (task.reason or ""))
     reasons = [*_explain_state(task), *other_causes[:3]]
     names: dict[str | None, str] = {node.id: node.name for node in placement.nodes}
     for shard in placement.running:
@@ -278,7 +282,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
         reasons.append(f"it has {describe_dead_letters(task.dead_letters, _format_ref(task))}")
     return TaskExplanation(
         task=task.id, state=task.state, reasons=reasons + task.warnings, nodes=msgspec.to_builtins(placement.nodes),
-        errors=causes(errors),
+        errors=summarize_errors(errors),
     )  # fmt: skip
 
 

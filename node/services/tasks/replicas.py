@@ -15,11 +15,11 @@ from node.api.request import PathId, TenantFilter
 from node.api.signature import From
 from node.calls import Call, R, TaskSearch
 from node.core.machine import Core
-from node.problems import Refused, refuse
-from node.runtime.calls import NoAnswer, Routes, Rpc, at_once
+from node.problems import Refused, build_refusal
+from node.runtime.calls import NoAnswer, Rpc, SlotRouter, run_concurrently
 from node.runtime.health import NodeHealth
-from sharding.ids import TaskId, batch_name, parse
-from sharding.slots import region_of, shown, slot_in, slot_of, task_digest
+from sharding.ids import TaskId, derive_batch_name, parse_task_id
+from sharding.slots import digest_to_slot, format_slot, get_region, hash_task_name, make_slot
 
 CALL_TIMEOUT = 3.0
 """Seconds that a replica has to answer before the next one is asked."""
@@ -83,15 +83,17 @@ class Replicas:
 
     def __init__(self, core: Core, rpc: Rpc, health: NodeHealth) -> None:
         self._core, self._rpc, self._health = core, rpc, health
-        self.routes = Routes(core)
+        self.routes = SlotRouter(core)
 
     async def read(self, slot: int, call: Call[R], *, home_only: bool = False) -> R:
         """Ask the first replica, then all others at once. `home_only`: a copy in this region cannot answer the call."""
-        nodes = self.routes.replicas(slot, near=not home_only)
+        nodes = self.routes.list_replicas(slot, near=not home_only)
         timeout = READ_TIMEOUT if self._core.me in nodes else CALL_TIMEOUT
         misses: list[NoAnswer | Refused] = []
         for group in (nodes[:1], nodes[1:]):
-            async with at_once(*(self._rpc.call(node, call, timeout=timeout) for node in group)) as answers:
+            async with run_concurrently(
+                *(self._rpc.call_node(node, call, timeout=timeout) for node in group)
+            ) as answers:
                 for answer in answers:
                     try:
                         return await answer
@@ -101,13 +103,13 @@ class Replicas:
 
     async def write(self, slot: int, call: Call[R]) -> R:
         """Ask one replica after the other. This node comes first if it is one."""
-        nodes, me = self.routes.replicas(slot), self._core.me
-        if me in self._core.ownership.placement.owners(slot):
+        nodes, me = self.routes.list_replicas(slot), self._core.me
+        if me in self._core.ownership.placement.get_replicas(slot):
             nodes = [me, *(node for node in nodes if node != me)]
         misses: list[NoAnswer | Refused] = []
         for node in nodes:
             try:
-                return await self._rpc.call(node, call, timeout=CALL_TIMEOUT)
+                return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
             except (NoAnswer, Refused) as error:
                 _record_miss(misses, error)
         raise self._explain_misses(slot, misses)
@@ -116,20 +118,20 @@ class Replicas:
         """Build the refusal for a call that no replica has carried out."""
         self.require_caught_up()
         not_found = [miss for miss in misses if isinstance(miss, Refused)]
-        if not_found and self.routes.region_is_dead(slot):
-            detail = f"no node of region {region_of(slot)} can be reached, and its copy has no such task"
+        if not_found and self.routes.is_region_dead(slot):
+            detail = f"no node of region {get_region(slot)} can be reached, and its copy has no such task"
         elif not_found and len(not_found) == len(misses):
             return not_found[-1]
         else:
             which = "not every" if not_found else "no"
-            detail = f"{which} live replica of slot {shown(slot, self._core.config.region)} answered"
-        return refuse(503, "no-replica", detail, retry_after=1.0)
+            detail = f"{which} live replica of slot {format_slot(slot, self._core.config.region)} answered"
+        return build_refusal(503, "no-replica", detail, retry_after=1.0)
 
     def require_caught_up(self) -> None:
         """Raise Refused 503 if this node has just started: a task that it does not know may still exist."""
-        if not self._health.answers:
+        if not self._health.is_authoritative:
             detail = "this node is comparing its state with its peers; ask another one"
-            raise refuse(503, "comparing", detail, retry_after=1.0)
+            raise build_refusal(503, "comparing", detail, retry_after=1.0)
 
     async def read_about(self, ref: TaskRef, build_call: Callable[[str], Call[R]], *, home_only: bool = False) -> R:
         """Find the task, and ask a replica about it. `build_call` gets the task's id."""
@@ -138,7 +140,7 @@ class Replicas:
 
     async def find_id(self, ref: TaskRef) -> TaskId:
         """Find the id of a task. Raises Refused 404, or 409 if `ref` stands for several tasks."""
-        if (task := parse(ref.text)) is not None:
+        if (task := parse_task_id(ref.text)) is not None:
             if ref.tenant:
                 await self.read(task.slot, CheckTenant(str(task), ref.tenant))
             return task
@@ -147,17 +149,17 @@ class Replicas:
         if sinks := await self.find_sink_tasks(ref.text, ref.tenant or "default"):
             message = f"task {ref.text} has several sinks; name one of its tasks"
             errors = [ProblemItem(pointer="", message=message, allowed=list(sinks))]
-            raise refuse(409, "several-sinks", message, errors=errors)
+            raise build_refusal(409, "several-sinks", message, errors=errors)
         return await self._find_by_prefix(*ref)
 
     async def find_named(self, name: str, tenant: str) -> TaskId | None:
         """Find the task with this name. All regions are asked at once, because each is far away. This node's region
         takes precedence. Raises Refused if no region has the task and at least one could not answer.
         """
-        digest = task_digest(tenant, name)
-        tasks = [TaskId(slot, batch_name(digest), 0) for slot in self._list_slots(digest)]
+        digest = hash_task_name(tenant, name)
+        tasks = [TaskId(slot, derive_batch_name(digest), 0) for slot in self._list_slots(digest)]
         refusal: Refused | None = None
-        async with at_once(*(self.read(task.slot, ReadTask(str(task))) for task in tasks)) as answers:
+        async with run_concurrently(*(self.read(task.slot, ReadTask(str(task))) for task in tasks)) as answers:
             for task, answer in zip(tasks, answers, strict=True):
                 try:
                     await answer
@@ -172,7 +174,7 @@ class Replicas:
 
     async def find_sink_tasks(self, name: str, tenant: str) -> dict[str, str]:
         """Find the tasks that were made for the `sinks` of this one: name -> region. They share its slot."""
-        slots = self._list_slots(task_digest(tenant, name))
+        slots = self._list_slots(hash_task_name(tenant, name))
         answers = await asyncio.gather(
             *(self.read(slot, ListTasks(slots=[slot], tenant=tenant, name=name, limit=MAX_SINKS)) for slot in slots)
         )
@@ -181,25 +183,27 @@ class Replicas:
 
     def _list_slots(self, digest: bytes) -> list[int]:
         """List the slot of a name in each region, beginning with this node's region."""
-        slot = slot_of(digest, self._core.config.slots)
-        return [slot_in(region, slot) for region in (self._core.config.region, *self.routes.elsewhere())]
+        slot = digest_to_slot(digest, self._core.config.slots)
+        return [make_slot(region, slot) for region in (self._core.config.region, *self.routes.list_other_regions())]
 
     async def _find_by_prefix(self, prefix: str, tenant: str | None) -> TaskId:
-        if not any(prefix.startswith(f"{region}-") for region in self.routes.regions()):
-            raise refuse(404, "not-found", f"there is no task {prefix!r}; give an id, the beginning of one, or a name")
-        by_node, _ = self.routes.by_node()
+        if not any(prefix.startswith(f"{region}-") for region in self.routes.list_regions()):
+            raise build_refusal(
+                404, "not-found", f"there is no task {prefix!r}; give an id, the beginning of one, or a name"
+            )
+        by_node, _ = self.routes.group_slots_by_node()
         call = FindIdsByPrefix(prefix, [slot for slots in by_node.values() for slot in slots], tenant)
-        answers = await self._rpc.call_all(self._core.ownership.live(), call)
+        answers = await self._rpc.call_all(self._core.ownership.get_live_nodes(), call)
         ids = sorted({task for answer in answers.values() for task in answer or ()})
         if not ids:
-            raise refuse(404, "not-found", f"{prefix!r} is the beginning of no task")
+            raise build_refusal(404, "not-found", f"{prefix!r} is the beginning of no task")
         if len(ids) > 1:
-            raise refuse(
+            raise build_refusal(
                 409,
                 "ambiguous",
                 f"{prefix!r} is the beginning of more than one task ({', '.join(ids[:3])} …)",
             )
-        task = parse(ids[0])
+        task = parse_task_id(ids[0])
         assert task is not None
         return task
 

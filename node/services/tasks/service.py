@@ -8,8 +8,8 @@ from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from node.calls import find_handlers
 from node.config.setting import Setting
 from node.core.scheduling.results import RunCounters
-from node.problems import refuse
-from node.service import Host, Metric, Service
+from node.problems import build_refusal
+from node.service import Metric, Service, ServiceHost
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.control import TaskChanger, TaskControls
 from node.services.tasks.dead_letters import LetterWrites
@@ -22,7 +22,7 @@ from node.services.tasks.replicas import Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore
 from node.services.tasks.submit import TaskCreator, TaskSubmits
-from node.services.tasks.transfer import Histories
+from node.services.tasks.transfer import HistoryTransfer
 
 RETRY = Setting("tasks.retry", Retry, Retry(), "The table `[retry]` of all tasks that change none of its defaults.")
 REFUSE = Setting("tasks.refuse", str, "", "Refuse submits, and give this text as the reason. Existing tasks continue.")
@@ -35,10 +35,10 @@ RECORDS = {
 }
 
 
-class Tasks(Service):
+class TaskService(Service):
     settings = (RETRY, REFUSE)
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         replicas, store = Replicas(host.core, host.rpc, host.health), TaskStore(host)
         roots = TaskRoots(host.core, host.registry, host.health)
@@ -54,39 +54,39 @@ class Tasks(Service):
             Trials(host, self.submits),
             TaskControls(replicas, self.submits, self.lists),
             TaskExports(host.registry, host.rpc, replicas),
-            Histories(host, replicas, self.submits),
+            HistoryTransfer(host, replicas, self.submits),
         )
         self.calls = find_handlers(
             *self.route_owners,
             TaskCreator(store),
             TaskChanger(store, host.registry),
             SlotSearch(host.core, host.driver.compactor),
-            Exporter(host.registry, host.roots, host.quotas.policy_of),
+            Exporter(host.registry, host.roots, host.quotas.get_policy),
             LetterWrites(host, store),
             LatencyProbe(host.rules),
         )
-        self.checks = (self._check_open,)
-        host.settings.listen(RETRY.key, self._apply_retry)
+        self.checks = (self._check_accepting,)
+        host.settings.add_listener(RETRY.key, self._apply_retry)
 
     def _apply_retry(self) -> None:
-        self.host.core.table.default_retry = self.host.settings.get(RETRY)
+        self.host.core.scheduler.default_retry = self.host.settings.get(RETRY)
 
-    async def _check_open(self, _tenant: str, _specs: Sequence[bytes]) -> None:
+    async def _check_accepting(self, _tenant: str, _specs: Sequence[bytes]) -> None:
         if reason := self.host.settings.get(REFUSE):
             remedy = f"an admin ends that with `collect config unset {REFUSE.key}`"
-            raise refuse(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}", retry_after=10)
+            raise build_refusal(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}", retry_after=10)
 
     async def run(self) -> None:
         await self._nearest.run()
 
-    async def metrics(self) -> Iterable[Metric]:
+    async def collect_metrics(self) -> Iterable[Metric]:
         """Report the tasks that this node schedules, so the sum over all nodes is the total for the mesh."""
-        return metrics_of(await self.host.counts.read_for_users(), self.host.run_counters)
+        return collect_run_metrics(await self.host.counts.read_for_users(), self.host.run_counters)
 
 
-def metrics_of(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
+def collect_run_metrics(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
     """`tasks`: (tenant, state) -> count. Zeros are reported too: an alert would miss a series that starts at 1."""
-    for tenant in _tenants(tasks, counters):
+    for tenant in _rank_tenants(tasks, counters):
         labels = {"tenant": tenant}
         for state in TASK_STATES:
             count = tasks[tenant, state]
@@ -101,9 +101,9 @@ def metrics_of(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterat
         yield Metric("collect_read_bytes_total", "counter", "Bytes read from sources.", size, labels)
 
 
-def _tenants(tasks: Counter[tuple[str, str]], counters: RunCounters) -> list[str]:
-    """The tenants, those with the most tasks first."""
-    sizes = Counter(dict.fromkeys(["default", *counters.tenants()], 0))
+def _rank_tenants(tasks: Counter[tuple[str, str]], counters: RunCounters) -> list[str]:
+    """List the tenants, those with the most tasks first."""
+    sizes = Counter(dict.fromkeys(["default", *counters.collect_tenants()], 0))
     for (tenant, _), count in tasks.items():
         sizes[tenant] += count
     return [tenant for tenant, _ in sizes.most_common()]

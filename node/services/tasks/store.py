@@ -1,62 +1,64 @@
 """Reads and writes the tasks in the slots that this node holds. A write returns once enough disks have it."""
 
-from node.clock import wall_ms
+from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
-from node.core.user_facts import FactOf
-from node.problems import Refused, problem, refuse
-from node.service import Host
-from sharding.ids import TaskId, parse
-from state.commands import Command
+from node.core.user_facts import FactWrite
+from node.problems import Refused, build_problem, build_refusal
+from node.service import ServiceHost
+from sharding.ids import TaskId, parse_task_id
+from state.commands import (
+    Command,
+)
 
 
 class TaskStore:
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         self.core, self.driver, self.health = host.core, host.driver, host.health
 
     def open_task(self, task_id: str) -> TaskReader:
         """Open a task for reading. Raises Refused 404 if it is not here, or was deleted."""
         reader = self.open_even_if_deleted(task_id)
         if reader.desired.deleted:
-            raise refuse(404, "not-found", f"task {task_id} was deleted")
+            raise build_refusal(404, "not-found", f"task {task_id} was deleted")
         return reader
 
     def open_even_if_deleted(self, task_id: str) -> TaskReader:
         """Open a task for reading. Raises Refused 404 if it is not here."""
-        task = parse(task_id)
+        task = parse_task_id(task_id)
         if task is None:
-            raise refuse(404, "not-found", f"{task_id!r} is not a task id")
-        archived = self.driver.compactor.read(task.slot, task.batch)
+            raise build_refusal(404, "not-found", f"{task_id!r} is not a task id")
+        archived = self.driver.compactor.read_archived(task.slot, task.batch)
         try:
-            return TaskReader(self.core, task, wall_ms(), archived)
+            return TaskReader(self.core, task, read_wall_ms(), archived)
         except KeyError:
-            raise refuse(404, "not-found", f"there is no task {task_id}") from None
+            raise build_refusal(404, "not-found", f"there is no task {task_id}") from None
 
-    def build_facts(self, task: TaskId, commands: list[Command], key: str) -> list[FactOf]:
+    def build_facts(self, task: TaskId, commands: list[Command], key: str) -> list[FactWrite]:
         """Build the facts for the commands of one request. `key`: its Idempotency-Key."""
-        ledger, writer = self.core.replicator.ledger(task.slot), self.core.writer
+        ledger, writer = self.core.replicator.ensure_ledger(task.slot), self.core.writer
         return [
             user_facts.build_command_fact(
-                ledger, task.batch, [task.place], command, writer=writer, key=key, now_ms=wall_ms()
+                ledger, task.batch, [task.group_index], command, writer=writer, key=key, now_ms=read_wall_ms()
             )
             for command in commands
         ]
 
-    async def write_facts(self, slot: int, facts: list[FactOf], *, durability: int | None = None) -> int:
+    async def write_facts(self, slot: int, facts: list[FactWrite], *, durability: int | None = None) -> int:
         """Return the number of disks that have the facts. Raises Refused if that is less than `durability`."""
-        return require_disks(await self.driver.write(slot, facts, disks=durability or 2), durability)
+        return require_disks(await self.driver.write_facts(slot, facts, disks=durability or 2), durability)
 
 
 def require_disks(level: int, durability: int | None) -> int:
     """Return `level`, the number of disks that have a task. Raises Refused if it is 0, or less than `durability`."""
     if level == 0:
-        raise refuse(507, "disk", "this node could not write its log; nothing was acknowledged", retry_after=5.0)
+        raise build_refusal(507, "disk", "this node could not write its log; nothing was acknowledged", retry_after=5.0)
     if durability and level < durability:
         detail = (
             f"only {level} of {durability} disks have the task yet. It was accepted and runs. Repeat the request with "
             "the same Idempotency-Key to wait for the other disks, or delete the task"
         )
-        raise Refused(problem(503, "durability", detail, state_changed=True), retry_after=1.0)
+        raise Refused(build_problem(503, "durability", detail, state_changed=True), retry_after=1.0)
     return level
 
 
@@ -64,4 +66,6 @@ def name_run(kind: str, reader: TaskReader, key: str) -> str:
     """Name a new run so that it sorts after all runs of the task that this node knows."""
     known = {*reader.facts.runs, *(request.run for request in reader.desired.requests)}
     revision = reader.desired.revision + 1
-    return user_facts.run_name(kind, reader.entry.tenant, key, now_ms=wall_ms(), revision=revision, known=known)
+    return user_facts.derive_run_id(
+        kind, reader.group.tenant, key, now_ms=read_wall_ms(), revision=revision, known=known
+    )

@@ -11,30 +11,48 @@ from aiohttp import web
 from collect_node.schema.spec import TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
 from node.api.context import Caller
-from node.api.request import GivenKey, decode_task, read_body
-from node.api.response import JSON, TOML, json_answer, task_answer
+from node.api.request import (
+    GivenKey,
+    decode_task,
+    read_body,
+)
+from node.api.response import (
+    JSON,
+    TOML,
+    respond_json,
+    respond_task,
+)
 from node.api.route import post
 from node.api.signature import Param
-from node.calls import Call, SubmitTaskFile, handles
-from node.clock import wall_ms
+from node.calls import (
+    Call,
+    SubmitTaskFile,
+    handles,
+)
+from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
-from node.core.user_facts import FactOf, Origin, Submission
-from node.problems import Refused, invalid, refuse
-from node.runtime.quotas import over_quota
-from node.service import Host
-from node.services.tasks.group_commit import GroupCommit, StoredTasks, Terms, may_join, member_of
+from node.core.user_facts import FactWrite, Submission, SubmitOrigin
+from node.problems import Refused, build_refusal, build_validation_error
+from node.runtime.quotas import build_quota_error
+from node.service import ServiceHost
+from node.services.tasks.group_commit import GroupCommit, StoredTasks, SubmitTerms, can_join_group, parse_member_key
 from node.services.tasks.home_region import HomeRegions
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, name_run, require_disks
-from node.spec.check import Checked, Precedent, SpecChecker
-from node.spec.effective import decode_spec, remember
-from node.spec.problems import InvalidSpec, differences, shown
-from sharding.ids import TaskId, batch_name
-from sharding.slots import task_digest
-from state.commands import Command, ReplaceSpec, StartRun, Undelete
-from state.entries import Batch
+from node.spec.check import CheckedSpec, SpecCache, SpecChecker
+from node.spec.effective import cache_checked_spec, decode_spec
+from node.spec.problems import InvalidSpec, diff_specs, redact_value
+from sharding.ids import TaskId, derive_batch_name
+from sharding.slots import hash_task_name
+from state.commands import (
+    Command,
+    ReplaceSpec,
+    StartRun,
+    Undelete,
+)
+from state.entries import TaskGroup
 
 Durability = Annotated[
     Literal[1, 2] | None,
@@ -89,21 +107,21 @@ class Submitted(msgspec.Struct, kw_only=True):
 
 
 @contextlib.contextmanager
-def refused_if_invalid() -> Iterator[None]:
+def refuse_if_invalid() -> Iterator[None]:
     """Turn an InvalidSpec into a refusal that names all errors of the task."""
     try:
         yield
     except InvalidSpec as error:
-        raise invalid(error.items) from None
+        raise build_validation_error(error.items) from None
 
 
 class TaskSubmits:
     tag = "tasks"
 
-    def __init__(self, host: Host, replicas: Replicas, home_regions: HomeRegions, roots: TaskRoots) -> None:
+    def __init__(self, host: ServiceHost, replicas: Replicas, home_regions: HomeRegions, roots: TaskRoots) -> None:
         self._host, self._replicas, self._home_regions, self.roots = host, replicas, home_regions, roots
         self._groups = GroupCommit(self._write_group)
-        self._precedent: Precedent | None = None
+        self._precedent: SpecCache | None = None
         """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
 
     @post(
@@ -127,50 +145,50 @@ class TaskSubmits:
         one task per sink. Either all of them are created, or none.
         """
         specs, has_sinks = await self._check_body(request, await read_body(request), caller.tenant)
-        submitted = await self.submit(specs, key=key, durability=durability, force=force)
+        submitted = await self.submit_tasks(specs, key=key, durability=durability, force=force)
         status = 201 if submitted.created else 200
         headers = {"Idempotency-Key": submitted.key, "X-Collect-Durability": str(submitted.durability)}
         if has_sinks:
-            return json_answer(submitted.tasks, status=status, headers=headers)
+            return respond_json(submitted.tasks, status=status, headers=headers)
         (task,) = submitted.tasks
-        return task_answer(task, status=status, headers={**headers, "Location": f"/v1/tasks/{task.id}"})
+        return respond_task(task, status=status, headers={**headers, "Location": f"/v1/tasks/{task.id}"})
 
     @handles
     async def _submit_task_file(self, call: SubmitTaskFile) -> list[str]:
         specs = await self.check_task_file(call.task)
-        return (await self.submit(specs, key=call.key, durability=None)).ids
+        return (await self.submit_tasks(specs, key=call.key, durability=None)).ids
 
     def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
         """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
         host = self._host
-        return SpecChecker(host.registry, host.health.spec_context, tenants=host.quotas.tenants, own=own_tenant)
+        return SpecChecker(host.registry, host.health.build_spec_context, tenants=host.quotas.tenants, own=own_tenant)
 
-    async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[Checked]:
+    async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[CheckedSpec]:
         """Check a decoded task file, and return its tasks. Raises Refused 422."""
-        with refused_if_invalid():
-            return await self.build_checker(own_tenant).check_file_in_turns(task_file)
+        with refuse_if_invalid():
+            return await self.build_checker(own_tenant).check_file_async(task_file)
 
     async def _check_body(
         self, request: web.Request, body: bytes, own_tenant: str | None
-    ) -> tuple[list[Checked], bool]:
+    ) -> tuple[list[CheckedSpec], bool]:
         """Return the tasks of a submit, and whether it has `sinks`."""
         checker, is_json = self.build_checker(own_tenant), request.content_type != TOML
-        if is_json and self._precedent and (checked := checker.check_like(self._precedent, body)):
+        if is_json and self._precedent and (checked := checker.check_cached(self._precedent, body)):
             return [checked], False
         task_file = decode_task(request, body)
-        with refused_if_invalid():
-            specs = await checker.check_file_in_turns(task_file)
+        with refuse_if_invalid():
+            specs = await checker.check_file_async(task_file)
         if is_json:
-            self._precedent = checker.lasting_precedent(body, specs[0]) or self._precedent
+            self._precedent = checker.build_lasting_cache(body, specs[0]) or self._precedent
         return specs, "sinks" in task_file
 
-    async def admit_tasks(self, specs: Sequence[Checked]) -> list[bytes]:
+    async def admit_tasks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
         """Return the canonical specs of one tenant. Raises Refused if a quota or a service does not admit them."""
-        if (exhausted := self._host.quotas.exhausted(specs[0].tenant)) is not None:
-            raise over_quota(exhausted)
+        if (exhausted := self._host.quotas.find_exhausted(specs[0].tenant)) is not None:
+            raise build_quota_error(exhausted)
         return await self.run_service_checks(specs)
 
-    async def run_service_checks(self, specs: Sequence[Checked]) -> list[bytes]:
+    async def run_service_checks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
         """Do as `admit_tasks`, but let a tenant at its quota pass: it may still change its tasks."""
         canonical = [checked.data for checked in specs]
         for service in self._host.services:
@@ -178,40 +196,42 @@ class TaskSubmits:
                 await check(specs[0].tenant, canonical)
         return canonical
 
-    async def submit(
-        self, specs: Sequence[Checked], *, key: str | None, durability: int | None, force: bool = False
+    async def submit_tasks(
+        self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool = False
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
         GROUP_LINES without a name. `key`: None if the client has sent none.
         """
         tenant, canonical = specs[0].tenant, await self.admit_tasks(specs)
         if len(specs) == 1:
-            remember(canonical[0], specs[0].spec)
-        roots = self.roots.used_by(specs)
-        region = await self._home_regions.home(specs, tied=self.roots.tied(roots))
+            cache_checked_spec(canonical[0], specs[0].spec)
+        roots = self.roots.find_used_roots(specs)
+        region = await self._home_regions.choose_region(specs, tied=self.roots.has_local_root(roots))
         if durability is None and self._host.config.state.durability == 1:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
-        terms = Terms(tenant, region, tuple(roots.items()), durability, force)
-        if key is None and len(specs) == 1 and may_join(specs[0]):
-            self._host.quotas.reserve(tenant, 1)
-            key, answer = await self._groups.join(terms, canonical[0])
+        terms = SubmitTerms(tenant, region, tuple(roots.items()), durability, force)
+        if key is None and len(specs) == 1 and can_join_group(specs[0]):
+            self._host.quotas.reserve_tasks(tenant, 1)
+            key, answer = await self._groups.join_group(terms, canonical[0])
             return self._build_result(key, answer, specs)
         key = key or uuid.uuid4().hex
         if specs[0].name is not None:
             groups = [group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)]
-        elif (member := member_of(key)) and (known := await self._find_member(terms, *member, canonical[0])):
+        elif (member := parse_member_key(key)) and (known := await self._find_member(terms, *member, canonical[0])):
             return self._build_result(key, known, specs)
         else:
             groups = self._place_groups(terms, key, canonical)
         answer = await self._write_groups(terms, key, groups, reserved=await self._reserve_quota(tenant, groups))
         return self._build_result(key, answer, specs, [task for group in groups for task in group.ids])
 
-    def _place_groups(self, terms: Terms, key: str, specs: list[bytes], name: str | None = None) -> list[Submission]:
+    def _place_groups(
+        self, terms: SubmitTerms, key: str, specs: list[bytes], name: str | None = None
+    ) -> list[Submission]:
         slots = self._host.core.config.slots
-        return user_facts.group(specs, tenant=terms.tenant, key=key, region=terms.region, name=name, slots=slots)
+        return user_facts.split_submit(specs, tenant=terms.tenant, key=key, region=terms.region, name=name, slots=slots)
 
     async def _write_groups(
-        self, terms: Terms, key: str, groups: list[Submission], *, reserved: int, each: bool = False
+        self, terms: SubmitTerms, key: str, groups: list[Submission], *, reserved: int, each: bool = False
     ) -> StoredTasks:
         """Have a replica create the tasks. The quotas get `reserved` tasks back if none was created."""
         call = CreateTasks(
@@ -221,17 +241,17 @@ class TaskSubmits:
         try:
             answer = await self._replicas.write(groups[0].slot, call)
         except Refused as refused:
-            self._host.quotas.release(terms.tenant, 0 if refused.problem.state_changed else reserved)
+            self._host.quotas.release_tasks(terms.tenant, 0 if refused.problem.state_changed else reserved)
             raise
         if not answer.created:
-            self._host.quotas.release(terms.tenant, reserved)
+            self._host.quotas.release_tasks(terms.tenant, reserved)
         return answer
 
-    async def _write_group(self, terms: Terms, key: str, specs: list[bytes]) -> StoredTasks:
+    async def _write_group(self, terms: SubmitTerms, key: str, specs: list[bytes]) -> StoredTasks:
         groups = self._place_groups(terms, key, specs)
         return await self._write_groups(terms, key, groups, reserved=len(specs), each=True)
 
-    async def _find_member(self, terms: Terms, key: str, index: int, spec: bytes) -> StoredTasks | None:
+    async def _find_member(self, terms: SubmitTerms, key: str, index: int, spec: bytes) -> StoredTasks | None:
         """Find a resent member of the group with this key. Return None if no replica knows it."""
         (group,) = self._place_groups(terms, key, [spec])
         task = TaskId(group.slot, group.batch, index)
@@ -243,11 +263,11 @@ class TaskSubmits:
         return None
 
     def _build_result(
-        self, key: str, answer: StoredTasks, specs: Sequence[Checked], ids: list[str] | None = None
+        self, key: str, answer: StoredTasks, specs: Sequence[CheckedSpec], ids: list[str] | None = None
     ) -> Submitted:
         tasks = answer.tasks
         for task, checked in zip(tasks, specs, strict=False):
-            task.warnings += [*self.roots.warnings(checked.spec), *checked.hints]
+            task.warnings += [*self.roots.list_warnings(checked.spec), *checked.hints]
         return Submitted(
             key=key, ids=ids or [tasks[0].id], created=answer.created, durability=answer.level, tasks=tasks
         )
@@ -256,7 +276,7 @@ class TaskSubmits:
         """Count the tasks against the quotas, and return their number. A resent request is not counted again."""
         count = sum(len(group.ids) for group in groups)
         try:
-            self._host.quotas.reserve(tenant, count)
+            self._host.quotas.reserve_tasks(tenant, count)
         except Refused:
             with contextlib.suppress(Refused):
                 for group in groups:
@@ -275,10 +295,10 @@ class TaskCreator:
     @handles
     async def create_tasks(self, call: CreateTasks) -> StoredTasks:
         self._store.health.check_intake()
-        slot, facts, new, revived = call.submissions[0].slot, list[FactOf](), list[Submission](), False
+        slot, facts, new, revived = call.submissions[0].slot, list[FactWrite](), list[Submission](), False
         for submission in call.submissions:
-            self._store.driver.compactor.unarchive(slot, submission.batch)
-            ledger = self._core.replicator.ledger(slot)
+            self._store.driver.compactor.restore_batch(slot, submission.batch)
+            ledger = self._core.replicator.ensure_ledger(slot)
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.parts:
                 commands = self._resubmit(entry, submission, call)
@@ -287,13 +307,15 @@ class TaskCreator:
             else:
                 new.append(submission)
                 self._check_name(submission, call.tenant)
-                origin = Origin(
+                origin = SubmitOrigin(
                     node=call.origin,
                     writer=self._core.writer,
                     roots=call.roots,
                     slots=self._core.config.slots,
                 )
-                facts += user_facts.submit_facts(submission, origin, tenant=call.tenant, key=call.key, now_ms=wall_ms())
+                facts += user_facts.build_submit_facts(
+                    submission, origin, tenant=call.tenant, key=call.key, now_ms=read_wall_ms()
+                )
         if facts:
             level = await self._store.write_facts(slot, facts, durability=call.durability)
         else:
@@ -303,15 +325,15 @@ class TaskCreator:
             if entry is not None and entry.content != submission.content:
                 raise _refuse_conflict(submission)
         ids = [task for group in call.submissions if len(group.ids) == 1 or call.each for task in group.ids]
-        tasks = [self._store.open_even_if_deleted(task).task() for task in ids]
+        tasks = [self._store.open_even_if_deleted(task).describe_task() for task in ids]
         return StoredTasks(revived or bool(new), level, tasks)
 
     @handles
     async def _find_group_member(self, call: FindGroupMember) -> StoredTasks:
         reader = self._store.open_even_if_deleted(call.id)
-        if reader.raw != call.spec:
-            raise _key_reused()
-        task = reader.task()
+        if reader.raw_spec != call.spec:
+            raise _build_key_reused_error()
+        task = reader.describe_task()
         level = await self._count_disks(reader.id.slot, [call.id], call.durability)
         return StoredTasks(created=False, level=level, tasks=[task])
 
@@ -325,7 +347,7 @@ class TaskCreator:
     async def _count_disks(self, slot: int, ids: list[str], durability: int | None) -> int:
         """Count the disks that have these known tasks. Their first request may still wait for its disks."""
         await self._store.write_facts(slot, [])
-        peers = [] if durability == 1 else self._core.replicator.peers(slot)
+        peers = [] if durability == 1 else self._core.replicator.list_peers(slot)
         answers = await self._store.driver.rpc.call_all(peers, ConfirmStored(slot, ids))
         return require_disks(1 + any(answers.values()), durability)
 
@@ -335,35 +357,35 @@ class TaskCreator:
             return
         slot, (name, several, _) = submission.slot, submission.name.partition(".")
         if several:
-            self._store.driver.compactor.unarchive(slot, batch_name(task_digest(tenant, name)))
+            self._store.driver.compactor.restore_batch(slot, derive_batch_name(hash_task_name(tenant, name)))
         prefix = f"{name}."
-        for batch, entry in self._core.replicator.ledger(slot).batches.items():
+        for batch, entry in self._core.replicator.ensure_ledger(slot).batches.items():
             taken = entry.name == name if several else (entry.name or "").startswith(prefix)
-            if taken and entry.tenant == tenant and not self._reader(slot, batch).desired.deleted:
-                raise name_taken(name, several=bool(several))
+            if taken and entry.tenant == tenant and not self._open_first_task(slot, batch).desired.deleted:
+                raise build_name_taken_error(name, several=bool(several))
 
-    def _reader(self, slot: int, batch: str) -> TaskReader:
-        return TaskReader(self._core, TaskId(slot, batch, 0), wall_ms())
+    def _open_first_task(self, slot: int, batch: str) -> TaskReader:
+        return TaskReader(self._core, TaskId(slot, batch, 0), read_wall_ms())
 
-    def _resubmit(self, entry: Batch, submission: Submission, call: CreateTasks) -> list[Command]:
+    def _resubmit(self, entry: TaskGroup, submission: Submission, call: CreateTasks) -> list[Command]:
         """List the commands for a batch that exists: the request is a repeat, or a named task is submitted again."""
         key, force = call.key, call.force
         if submission.name is None:
             if entry.content != submission.content:
                 raise _refuse_conflict(submission)
             return []
-        reader = self._reader(submission.slot, submission.batch)
-        repeated = entry.key == key or user_facts.already_requested(entry, "run", key, [0])
+        reader = self._open_first_task(submission.slot, submission.batch)
+        repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
         submitted, deleted = decode_spec(submission.specs[0]), reader.desired.deleted
-        if not deleted and without_range(spec) != without_range(submitted):
-            raise _differs(submission, spec, submitted)
+        if not deleted and strip_range(spec) != strip_range(submitted):
+            raise _build_other_spec_error(submission, spec, submitted)
         if repeated and deleted:
             # The request was delayed: a node that was frozen still answers what it had received.
             detail = f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
-            raise refuse(409, "deleted", f"{detail}; to create it again, use another key")
+            raise build_refusal(409, "deleted", f"{detail}; to create it again, use another key")
         anew = spec.mode == "incremental" and not deleted and force
-        if repeated or (not deleted and needs_no_run(spec, reader.state()[0], force=force)):
+        if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], force=force)):
             return []
         commands: list[Command] = []
         if deleted:
@@ -379,20 +401,20 @@ def _refuse_conflict(submission: Submission) -> Refused:
     other while it waits for the second disk. If it learns of it later, the task's `warnings` say so.
     """
     if submission.name is None:
-        return _key_reused()
+        return _build_key_reused_error()
     detail = f"task {submission.name} was submitted with another spec at the same time; read it, and change it with PUT"
-    return refuse(409, "other-spec", detail)
+    return build_refusal(409, "other-spec", detail)
 
 
-def _key_reused() -> Refused:
-    return refuse(409, "key-reused", "this Idempotency-Key was used for another request; use a new key")
+def _build_key_reused_error() -> Refused:
+    return build_refusal(409, "key-reused", "this Idempotency-Key was used for another request; use a new key")
 
 
-def name_taken(name: str, *, several: bool) -> Refused:
+def build_name_taken_error(name: str, *, several: bool) -> Refused:
     """`several`: the new task has `sinks`, and the existing one does not."""
     detail = f"task {name} exists, with {'one sink' if several else 'several sinks'}"
     remedy = f"use another name, or `collect delete {name}` first, which keeps its rows"
-    return refuse(409, "name-taken", f"{detail}; {remedy}")
+    return build_refusal(409, "name-taken", f"{detail}; {remedy}")
 
 
 def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
@@ -400,26 +422,26 @@ def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
     return spec.mode == "incremental" and not force and state not in TERMINAL
 
 
-def without_range(spec: TaskSpec) -> dict[str, Any]:
-    """The spec for comparison: the same name with another range is the same task."""
+def strip_range(spec: TaskSpec) -> dict[str, Any]:
+    """Return the spec for comparison: the same name with another range is the same task."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
     if spec.range is not None:
         fields["range"] = spec.range.field
     return fields
 
 
-def _differs(submission: Submission, spec: TaskSpec, submitted: TaskSpec) -> Refused:
-    found = differences(msgspec.to_builtins(spec), msgspec.to_builtins(submitted))
+def _build_other_spec_error(submission: Submission, spec: TaskSpec, submitted: TaskSpec) -> Refused:
+    changes = diff_specs(msgspec.to_builtins(spec), msgspec.to_builtins(submitted))
     errors = [
-        ProblemItem(pointer=pointer, message=f"the task has {_text(now)}", value=shown(wanted))
-        for pointer, (now, wanted) in found.items()
+        ProblemItem(pointer=pointer, message=f"the task has {_format_value(now)}", value=redact_value(wanted))
+        for pointer, (now, wanted) in changes.items()
     ]
     remedy = "`collect apply FILE` changes the task, as does PUT"
     detail = f"task {submission.name} exists with another spec; {remedy}"
-    return refuse(409, "other-spec", detail, errors=errors)
+    return build_refusal(409, "other-spec", detail, errors=errors)
 
 
-def _text(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if value is None:
         return "nothing here"
-    return "another value" if (told := shown(value)) is None else msgspec.json.encode(told).decode()
+    return "another value" if (redacted := redact_value(value)) is None else msgspec.json.encode(redacted).decode()

@@ -7,13 +7,13 @@ import msgspec
 
 from collect_node.schema.tasks import LogEntry
 from gossip.identity import NodeId
-from node.core.task_view import TaskReader, instant
-from node.spec.effective import effective
-from node.spec.problems import differences
+from node.core.task_view import TaskReader, format_timestamp
+from node.spec.effective import apply_changes
+from node.spec.problems import diff_specs
 from state import merge
 
-MOST = 200
-PLUGINS = ("/source", "/sink", "/transform")
+MAX_ENTRIES = 200
+PLUGIN_SECTIONS = ("/source", "/sink", "/transform")
 """Values in these sections are not shown: an earlier spec may have held a password."""
 COMMAND_TEXTS = {
     "pause": "paused",
@@ -29,34 +29,38 @@ COMMAND_TEXTS = {
 }
 
 
-def timeline(reader: TaskReader) -> list[LogEntry]:
-    """The newest first."""
-    created = LogEntry(instant(reader.entry.created_ms), "submitted")
-    entries = [created, *_changes(reader), *_handovers(reader), *_runs(reader)]
-    return sorted(entries, key=lambda entry: entry.at)[::-1][:MOST]
+def build_timeline(reader: TaskReader) -> list[LogEntry]:
+    """List the events of a task, newest first."""
+    created = LogEntry(format_timestamp(reader.group.created_ms), "submitted")
+    entries = [created, *_list_changes(reader), *_list_handovers(reader), *_list_run_events(reader)]
+    return sorted(entries, key=lambda entry: entry.at)[::-1][:MAX_ENTRIES]
 
 
-def _changes(reader: TaskReader) -> Iterator[LogEntry]:
+def _list_changes(reader: TaskReader) -> Iterator[LogEntry]:
     commands = sorted(reader.facts.commands, key=lambda command: (command.revision, command.at_ms))
 
-    def spec(count: int) -> Any:
-        return msgspec.to_builtins(effective(reader.raw, merge.desired(commands[:count])).current)
+    def get_spec_after(count: int) -> Any:
+        return msgspec.to_builtins(apply_changes(reader.raw_spec, merge.merge_commands(commands[:count])).current)
 
-    for at, command in list(enumerate(commands))[-MOST:]:
-        text = COMMAND_TEXTS.get(command.kind) or _changed(spec(at), spec(at + 1)) or command.kind
-        yield LogEntry(instant(command.at_ms), text)
+    for index, command in list(enumerate(commands))[-MAX_ENTRIES:]:
+        text = (
+            COMMAND_TEXTS.get(command.kind)
+            or _describe_change(get_spec_after(index), get_spec_after(index + 1))
+            or command.kind
+        )
+        yield LogEntry(format_timestamp(command.at_ms), text)
 
 
-def _changed(before: Any, after: Any) -> str:
-    told = []
-    for pointer, values in differences(before, after).items():
+def _describe_change(before: Any, after: Any) -> str:
+    lines = []
+    for pointer, values in diff_specs(before, after).items():
         old, new = ("the default" if value is None else value for value in values)
-        how = "" if pointer.startswith(PLUGINS) else f" from {old} to {new}"
-        told.append(f"{pointer[1:].replace('/', '.')} changed{how}")
-    return "; ".join(told)
+        how = "" if pointer.startswith(PLUGIN_SECTIONS) else f" from {old} to {new}"
+        lines.append(f"{pointer[1:].replace('/', '.')} changed{how}")
+    return "; ".join(lines)
 
 
-def _handovers(reader: TaskReader) -> Iterator[LogEntry]:
+def _list_handovers(reader: TaskReader) -> Iterator[LogEntry]:
     """A handover shows in the first run that the new steward has worked on."""
     last, members = None, reader.core.ownership.members
     for name, run in sorted(reader.facts.runs.items()):
@@ -64,12 +68,12 @@ def _handovers(reader: TaskReader) -> Iterator[LogEntry]:
             node = NodeId(fact.token[1])
             if last not in (None, node):
                 who = members[node].meta.name if node in members else node
-                yield LogEntry(instant(fact.started_ms), f"node {who} took the task over with run {name}")
+                yield LogEntry(format_timestamp(fact.started_ms), f"node {who} took the task over with run {name}")
             last = node
 
 
-def _runs(reader: TaskReader) -> Iterator[LogEntry]:
-    for run in map(reader.with_anomalies, reader.runs()[-MOST:]):
+def _list_run_events(reader: TaskReader) -> Iterator[LogEntry]:
+    for run in map(reader.attach_anomalies, reader.list_runs()[-MAX_ENTRIES:]):
         if run.started_at:
             yield LogEntry(run.started_at, f"run {run.id} began")
         if run.finished_at:
@@ -77,6 +81,6 @@ def _runs(reader: TaskReader) -> Iterator[LogEntry]:
                 run.state,
                 f"{run.records.written:,} records",
                 run.error,
-                *(one.text for one in run.anomalies),
+                *(anomaly.text for anomaly in run.anomalies),
             ]
             yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(filter(None, notes))}")

@@ -8,25 +8,40 @@ from typing import Literal
 from aiohttp import web
 
 from collect_node.schema.backup import MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
-from node.api.request import read_table
+from node.api.request import (
+    read_typed_body,
+)
 from node.api.route import get, post
-from node.calls import Call, handles
-from node.clock import wall_ms
+from node.calls import (
+    Call,
+    handles,
+)
+from node.clock import read_wall_ms
 from node.core import user_facts
-from node.core.history import History
-from node.core.user_facts import FactOf
-from node.problems import Refused, count_errors, refuse
-from node.service import Host
-from node.services.tasks.replicas import PathTask, ReadTask, Replicas
+from node.core.history import TaskGroupHistory
+from node.core.user_facts import FactWrite
+from node.problems import Refused, build_refusal, summarize_problems
+from node.service import ServiceHost
+from node.services.tasks.replicas import (
+    PathTask,
+    ReadTask,
+    Replicas,
+)
 from node.services.tasks.store import require_disks
 from node.services.tasks.submit import TaskSubmits
 from node.spec.problems import InvalidSpec
-from sharding.ids import parse
+from sharding.ids import parse_task_id
 from state import facts as model
 from state import merge
-from state.commands import Command, Pause, ReplayLetters, RetryRun, Undelete
-from state.snapshot import Kept
-from state.storage.archive import packed, unpacked
+from state.commands import (
+    Command,
+    Pause,
+    ReplayLetters,
+    RetryRun,
+    Undelete,
+)
+from state.snapshot import StoredFact
+from state.storage.archive import compress_facts, decompress_facts
 
 ImportOutcome = Literal["imported", "exists", "differs"]
 
@@ -50,10 +65,10 @@ class ImportTask(Call[ImportOutcome], name="import", kw_only=True):
     roots: dict[str, str]
 
 
-class Histories:
+class HistoryTransfer:
     tag = "backup"
 
-    def __init__(self, host: Host, replicas: Replicas, submits: TaskSubmits) -> None:
+    def __init__(self, host: ServiceHost, replicas: Replicas, submits: TaskSubmits) -> None:
         self._host, self._core, self._replicas, self._submits = host, host.core, replicas, submits
 
     @get("/v1/tasks/{id}/history", role="admin", problems=(404, 409, 503))
@@ -67,40 +82,40 @@ class Histories:
     @post("/v1/imports", role="admin", body=ImportRequest, problems=(422,))
     async def import_tasks(self, request: web.Request) -> list[ImportResult]:
         """Create tasks from their histories. The answer says what became of each. An existing task is never changed."""
-        body, _ = await read_table(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)
+        body, _ = await read_typed_body(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)
         return await asyncio.gather(*(self._try_import(history, body) for history in body.histories))
 
     async def _try_import(self, given: TaskHistory, request: ImportRequest) -> ImportResult:
         try:
             return ImportResult(given.task, await self._import_history(given, request))
         except InvalidSpec as error:
-            return ImportResult(given.task, "refused", count_errors(error.items, "the task"))
+            return ImportResult(given.task, "refused", summarize_problems(error.items, "the task"))
         except Refused as refused:
             return ImportResult(given.task, "refused", refused.problem.detail)
         except ValueError as error:
             return ImportResult(given.task, "refused", str(error))
 
     async def _import_history(self, given: TaskHistory, request: ImportRequest) -> ImportOutcome:
-        if (task := parse(given.task)) is None:
+        if (task := parse_task_id(given.task)) is None:
             raise ValueError("this is not a task id")
         data = base64.b64decode(given.facts)
-        history = History(task.slot, task.batch, unpacked(data))
-        entry, roots = history.entry, self._host.health.roots
+        history = TaskGroupHistory(task.slot, task.batch, decompress_facts(data))
+        entry, roots = history.group, self._host.health.roots
         if missing := sorted(entry.roots.keys() - roots.keys()):
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
         named = entry.name and await self._replicas.find_named(entry.name, entry.tenant)
         if named and named != history.id:
             return "differs"
         if request.check and not named:
-            await self._check(history)
+            await self._check_runnable(history)
         call = ImportTask(
             slot=task.slot, batch=task.batch, facts=data, plan=request.plan, pause=not request.resume,
             origin=self._core.me, roots={name: roots[name][1] for name in entry.roots},
         )  # fmt: skip
         return await self._replicas.write(task.slot, call)
 
-    async def _check(self, history: History) -> None:
-        task = history.task().effective
+    async def _check_runnable(self, history: TaskGroupHistory) -> None:
+        task = history.build_task().effective
         if task.spec.isolated and task.spec.tenant not in self._host.quotas.tenants:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
         checked = self._submits.build_checker().check_line(task.raw)
@@ -110,76 +125,80 @@ class Histories:
 
     # ---- on a replica of the slot
 
-    def _known(self, slot: int, batch: str) -> History | None:
-        ledger = self._host.driver.compactor.read(slot, batch) or self._core.replicator.ledger(slot)
+    def _load_history(self, slot: int, batch: str) -> TaskGroupHistory | None:
+        ledger = self._host.driver.compactor.read_archived(slot, batch) or self._core.replicator.ensure_ledger(slot)
         try:
-            return History(slot, batch, ledger.facts()) if batch in ledger.batches else None
+            return TaskGroupHistory(slot, batch, ledger.iter_facts()) if batch in ledger.batches else None
         except ValueError:
             return None
 
     @handles
     async def _read_history(self, call: ReadTaskHistory) -> bytes:
-        history = self._known(call.slot, call.batch)
+        history = self._load_history(call.slot, call.batch)
         if history is None:
-            raise refuse(404, "not-found", "there is no such task")
-        if history.entry.count > 1:
-            raise refuse(
+            raise build_refusal(404, "not-found", "there is no such task")
+        if history.group.count > 1:
+            raise build_refusal(
                 409,
                 "bulk",
                 "the task is stored in bulk with others; cancel it, and submit it to the other mesh",
             )
-        if len(data := packed(list(history.ledger.facts()))) > MAX_HISTORY:
-            raise refuse(409, "long-history", f"the history of the task has more than {MAX_HISTORY >> 20} MiB")
+        if len(data := compress_facts(list(history.ledger.iter_facts()))) > MAX_HISTORY:
+            raise build_refusal(409, "long-history", f"the history of the task has more than {MAX_HISTORY >> 20} MiB")
         return data
 
     @handles
     async def _write_history(self, call: ImportTask) -> ImportOutcome:
         self._host.health.check_intake()
         slot, batch = call.slot, call.batch
-        history, known = History(slot, batch, unpacked(call.facts)), self._known(slot, batch)
-        if known is not None and (known.count() or known.entry.count > 1 or not known.same_submit(history)):
-            return "exists" if known.includes(history) else "differs"
+        history, known = TaskGroupHistory(slot, batch, decompress_facts(call.facts)), self._load_history(slot, batch)
+        if known is not None and (known.count_tasks() or known.group.count > 1 or not known.has_same_submit(history)):
+            return "exists" if known.is_superset(history) else "differs"
         if not call.plan:
-            self._host.driver.compactor.unarchive(slot, batch)
-            require_disks(await self._host.driver.write(slot, self._facts(history, known, call)), None)
+            self._host.driver.compactor.restore_batch(slot, batch)
+            require_disks(await self._host.driver.write_facts(slot, self._build_facts(history, known, call)), None)
         return "imported"
 
-    def _facts(self, history: History, deleted: History | None, call: ImportTask) -> list[FactOf]:
+    def _build_facts(
+        self, history: TaskGroupHistory, deleted: TaskGroupHistory | None, call: ImportTask
+    ) -> list[FactWrite]:
         """`deleted`: what this mesh remembers of the task. The task comes back with the runs of both histories."""
-        history.for_every_writer()
-        paused = [task.id.place for task in history.unfinished() if call.pause or task.desired.paused]
-        there = {fact.key for fact in deleted.ledger.facts() if fact.key[0] not in "rpq"} if deleted else set()
+        history.generalize_summaries()
+        paused = [task.id.group_index for task in history.list_unfinished() if call.pause or task.desired.paused]
+        existing_keys = (
+            {fact.key for fact in deleted.ledger.iter_facts() if fact.key[0] not in "rpq"} if deleted else set()
+        )
         if deleted is not None:
-            task = history.task()
-            cancelled_at, request = task.desired.cancelled_at, task.next_request()
-            history.ledger.unarchive(deleted.ledger.facts())
+            task = history.build_task()
+            cancelled_at, request = task.desired.cancelled_at, task.find_next_request()
+            history.ledger.restore_batch(deleted.ledger.iter_facts())
             self._add_command(history, [0], Undelete(cancelled_at, paused=bool(paused)))
-            if request is not None and not task.cancelled(request):
-                self._continue(history, request)
+            if request is not None and not task.is_cancelled(request):
+                self._retry_cancelled_run(history, request)
         elif paused:
             self._add_command(history, paused, Pause())
-        facts = history.rewritten(self._core.writer, origin=call.origin, roots=call.roots)
-        new = {fact[1]: fact for fact in facts if fact[1] not in there and not (deleted and fact[1][0] == "b")}
+        facts = history.rewrite_facts(self._core.writer, origin=call.origin, roots=call.roots)
+        new = {fact[1]: fact for fact in facts if fact[1] not in existing_keys and not (deleted and fact[1][0] == "b")}
         # Facts may travel in several envelopes. Those that let the task run come last.
         return sorted(new.values(), key=lambda fact: "wb".find(fact[1][0]))
 
-    def _continue(self, history: History, request: merge.Request) -> None:
+    def _retry_cancelled_run(self, history: TaskGroupHistory, request: merge.RunRequest) -> None:
         """If the deletion has cancelled this run, retry it. The end of a run cannot be undone."""
-        task = history.task()
+        task = history.build_task()
         run = task.facts.runs.get(request.run)
-        if run is None or (fact := merge.run_fact(run.facts)) is None or fact.state != "cancelled":
+        if run is None or (fact := merge.pick_run_fact(run.facts)) is None or fact.state != "cancelled":
             return
         kind = "letters" if request.kind == "letters" else "retry"
-        name = user_facts.run_name(
+        name = user_facts.derive_run_id(
             kind, task.tenant, f"{task.id}|{request.run}",
-            now_ms=wall_ms(), revision=task.desired.revision + 1, known=task.facts.runs,
+            now_ms=read_wall_ms(), revision=task.desired.revision + 1, known=task.facts.runs,
         )  # fmt: skip
         command = ReplayLetters(name, request.letters) if kind == "letters" else RetryRun(name, request.run)
         self._add_command(history, [0], command)
 
-    def _add_command(self, history: History, indices: list[int], command: Command) -> None:
+    def _add_command(self, history: TaskGroupHistory, indices: list[int], command: Command) -> None:
         _, key, fact = user_facts.build_command_fact(
             history.ledger, history.id.batch, indices, command,
-            writer=self._core.writer, key=uuid.uuid4().hex, now_ms=wall_ms(),
+            writer=self._core.writer, key=uuid.uuid4().hex, now_ms=read_wall_ms(),
         )  # fmt: skip
-        history.ledger.unarchive([Kept(key, model.encode(fact))])
+        history.ledger.restore_batch([StoredFact(key, model.encode_fact(fact))])

@@ -16,47 +16,47 @@ from node.api.request import (
 )
 from node.api.route import delete, get, patch, post
 from node.config.setting import TENANTS
-from node.problems import invalid, refuse
-from node.service import Host
-from node.services.tenants.usage import Usage
-from node.spec.problems import Problems
+from node.problems import build_refusal, build_validation_error
+from node.service import ServiceHost
+from node.services.tenants.usage import UsageTracker
+from node.spec.problems import SpecProblems
 from node.spec.tenant_grants import DEFAULT
 
 PATH = "/v1/tenants/{tenant}"
 
 
-class Tenants:
+class TenantManager:
     tag = "tenants"
 
-    def __init__(self, host: Host, usage: Usage) -> None:
+    def __init__(self, host: ServiceHost, usage: UsageTracker) -> None:
         self._host, self._usage = host, usage
 
-    def policy(self, name: str) -> TenantPolicy:
-        """Raises Refused 404. The tenant `default` always exists."""
-        found = self._host.quotas.tenants.get(name, TenantPolicy() if name == DEFAULT else None)
-        if found is None:
-            raise refuse(404, "not-found", f"there is no tenant {name[:64]!r}; `collect tenant list` names them")
-        return found
+    def get_policy(self, name: str) -> TenantPolicy:
+        """Raise Refused 404. The tenant `default` always exists."""
+        policy = self._host.quotas.tenants.get(name, TenantPolicy() if name == DEFAULT else None)
+        if policy is None:
+            raise build_refusal(404, "not-found", f"there is no tenant {name[:64]!r}; `collect tenant list` names them")
+        return policy
 
     @get("/v1/tenants", role="viewer", scope="tenant")
     async def list_tenants(self, caller: Caller) -> list[Tenant]:
         """List the tenants, with their quotas and their use."""
-        await self._usage.refresh()
+        await self._usage.refresh_usage()
         tenants = sorted(self._host.quotas.tenants.items())
-        return [self._shown(name, policy) for name, policy in tenants if caller.tenant in (None, name)]
+        return [self._describe_tenant(name, policy) for name, policy in tenants if caller.tenant in (None, name)]
 
     @get(PATH, role="viewer", scope="tenant", problems=(404,))
     async def read_tenant(self, tenant: NameParam) -> Tenant:
         """Get one tenant, with its quotas and its use."""
-        await self._usage.refresh()
-        return self._shown(tenant, self.policy(tenant))
+        await self._usage.refresh_usage()
+        return self._describe_tenant(tenant, self.get_policy(tenant))
 
-    def _shown(self, name: str, policy: TenantPolicy) -> Tenant:
-        held = self._host.quotas.exhausted(name)
-        used = dict(self._usage.total(name)) if name in self._host.quotas.tenants else {}
+    def _describe_tenant(self, name: str, policy: TenantPolicy) -> Tenant:
+        exhausted = self._host.quotas.find_exhausted(name)
+        used = dict(self._usage.sum_usage(name)) if name in self._host.quotas.tenants else {}
         if policy.storage is None:
             used.pop("storage", None)  # it is not measured then
-        return Tenant(name=name, policy=policy, used=used, held=None if held is None else str(held))
+        return Tenant(name=name, policy=policy, used=used, held=None if exhausted is None else str(exhausted))
 
     @post(PATH, role="admin", status=201, body=TenantPolicy, problems=(409, 412, 422, 503))
     async def create_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
@@ -66,24 +66,26 @@ class Tenants:
         """
         table = await _read_policy_table(request)
         if tenant in self._host.quotas.tenants:
-            raise refuse(409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it")
-        created = await self._store(tenant, table, caller.name)
+            raise build_refusal(
+                409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
+            )
+        created = await self._store_policy(tenant, table, caller.name)
         record_change(request, None, created.policy)
         return created
 
     @patch(PATH, role="admin", body=TenantPolicy, problems=(404, 412, 422, 503))
     async def change_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
         """Change what a tenant may use. Keys that the body omits keep their values, and null removes a quota."""
-        table, before = await _read_policy_table(request), self.policy(tenant)
-        changed = await self._store(tenant, msgspec.to_builtins(before) | table, caller.name)
+        table, before = await _read_policy_table(request), self.get_policy(tenant)
+        changed = await self._store_policy(tenant, msgspec.to_builtins(before) | table, caller.name)
         record_change(request, before, changed.policy)
         return changed
 
-    async def _store(self, name: str, given: dict[str, Any], who: str) -> Tenant:
-        policy = _checked(name, given)
+    async def _store_policy(self, name: str, given: dict[str, Any], who: str) -> Tenant:
+        policy = _parse_policy(name, given)
         await self._host.settings.update({TENANTS.prefix + name: policy}, who=who)
-        await self._usage.refresh()
-        return self._shown(name, policy)
+        await self._usage.refresh_usage()
+        return self._describe_tenant(name, policy)
 
     @delete(PATH, role="admin", problems=(404, 409, 412, 422, 503))
     async def delete_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
@@ -92,11 +94,11 @@ class Tenants:
         Its tokens are revoked, so that no later tenant of this name inherits them. Its folder and its secrets stay.
         """
         deleted = await self.read_tenant(tenant)
-        tasks = sum(answer.of(tenant).kept for answer in self._usage.answers.values())
+        tasks = sum(answer.get_use(tenant).kept for answer in self._usage.answers.values())
         if tasks and tenant != DEFAULT:
             remedy = f"delete them first; `collect list --tenant {tenant}` names them"
-            raise refuse(409, "has-tasks", f"the tenant {tenant} still has tasks, {tasks:,} in all: {remedy}")
-        tokens = [record for record in self._host.access.all(time.time()) if record.tenant == tenant]
+            raise build_refusal(409, "has-tasks", f"the tenant {tenant} still has tasks, {tasks:,} in all: {remedy}")
+        tokens = [record for record in self._host.access.list_records(time.time()) if record.tenant == tenant]
         if tokens:
             revoked = [msgspec.structs.replace(record, withdrawn=True) for record in tokens]
             await self._host.share_records(self._host.access, *revoked)
@@ -108,14 +110,16 @@ class Tenants:
 async def _read_policy_table(request: web.Request) -> dict[str, Any]:
     table = decode_json(await read_body(request) or b"{}")
     if not isinstance(table, dict):
-        raise invalid([ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')], "the tenant")
+        raise build_validation_error(
+            [ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')], "the tenant"
+        )
     return table
 
 
-def _checked(name: str, given: dict[str, Any]) -> TenantPolicy:
-    problems, known = Problems(), TenantPolicy.__struct_fields__
+def _parse_policy(name: str, given: dict[str, Any]) -> TenantPolicy:
+    problems, known = SpecProblems(), TenantPolicy.__struct_fields__
     table = {key: value for key, value in given.items() if value is not None or key not in known}
-    policy = TENANTS.read(name, table, problems)
+    policy = TENANTS.parse_value(name, table, problems)
     for item in problems.items:
         item.pointer = item.pointer.removeprefix(f"/{name}")
     for key in ("storage", *GRANTS) if name == DEFAULT else ():
@@ -126,5 +130,5 @@ def _checked(name: str, given: dict[str, Any]) -> TenantPolicy:
                 remedy="create another tenant",
             )
     if policy is None or problems.items:
-        raise invalid(problems.items, "the tenant")
+        raise build_validation_error(problems.items, "the tenant")
     return policy

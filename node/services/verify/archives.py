@@ -17,24 +17,24 @@ from structlog import get_logger
 
 from gossip.identity import NodeId
 from node.calls import Call, handles
-from node.clock import wall_ms
+from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.runtime.driver import CoreDriver
-from node.runtime.handoff import decoded, encoded
-from node.services.verify.findings import Batches
-from state.snapshot import batch_of
-from state.storage.archive import Rotten, Row, merged, packed
-from state.storage.check import BASE, audit
+from node.runtime.handoff import decode_row, encode_row
+from node.services.verify.findings import SlotBatches
+from state.snapshot import parse_batch_name
+from state.storage.archive import ArchiveRow, CorruptData, compress_facts, merge_rows
+from state.storage.check import SNAPSHOT_NAME, audit_archive
 
 log = get_logger(__name__)
 
-SLICE = 200
+ROWS_PER_PAGE = 200
 """Rows per answer. At 500 tasks each, that is about 20 ms of reading."""
-MARGIN = 3600.0
+RETENTION_MARGIN = 3600.0
 """Seconds before its retention ends in which a row may already be gone, due to clock skew or delays."""
-PAUSE = 60.0
+REPAIR_RETRY_DELAY = 60.0
 """Seconds before a failed automatic repair of a row may be retried."""
 
 
@@ -54,7 +54,7 @@ class CheckArchive(Call[ArchivePage], name="verify-archive"):
     at: tuple[int, str]
 
 
-class ListBatches(Call[dict[int, Batches]], name="verify-batches"):
+class ListBatches(Call[dict[int, SlotBatches]], name="verify-batches"):
     """Verifier -> any node: list the live and the archived batches of the slots in `[first, last)`."""
 
     first: int
@@ -89,21 +89,21 @@ class ArchiveCheck:
         ask: Callable[[NodeId, ReadArchivedRow], Awaitable[bytes | None]],
     ) -> None:
         self._core, self._driver, self._ask = core, driver, ask
-        self._healing: set[tuple[int, str]] = set()
+        self._repairing: set[tuple[int, str]] = set()
 
     @handles
     async def _check_rows(self, call: CheckArchive) -> ArchivePage:
         path = self._driver.storage.batches.archive.path
-        found = await asyncio.to_thread(audit, path, call.at, SLICE)
+        found = await asyncio.to_thread(audit_archive, path, call.at, ROWS_PER_PAGE)
         return {
             "next": found.next, "rows": found.rows, "bytes": found.size, "file": str(path),
             "damaged": found.damaged,
         }  # fmt: skip
 
     @handles
-    async def list_batches(self, call: ListBatches) -> dict[int, Batches]:
-        compactor, found = self._driver.compactor, dict[int, Batches]()
-        since = wall_ms() - int((compactor.pace.retention - MARGIN) * 1000)
+    async def list_batches(self, call: ListBatches) -> dict[int, SlotBatches]:
+        compactor, found = self._driver.compactor, dict[int, SlotBatches]()
+        since = read_wall_ms() - int((compactor.policy.retention - RETENTION_MARGIN) * 1000)
         for slot in range(call.first, call.last):
             ledger = self._core.replicator.ledgers.get(slot)
             if ledger is None:
@@ -111,7 +111,7 @@ class ArchiveCheck:
             known = [name for name, entry in ledger.batches.items() if entry.parts]
             rows = [
                 (row.batch, None if row.lasting else row.ended_ms)
-                for row in compactor.batches.archive.outlines(slot, known.append)  # damaged is not missing
+                for row in compactor.batches.archive.list_row_headers(slot, known.append)  # damaged is not missing
             ]
             found[slot] = since, rows, known
             await asyncio.sleep(0)
@@ -121,70 +121,72 @@ class ArchiveCheck:
     async def read_row(self, call: ReadArchivedRow) -> bytes | None:
         slot, batch = call.slot, call.batch
         ledger = self._core.replicator.ledgers.get(slot)
-        folded = ledger is not None and batch in ledger.batches and self._compact(slot)
+        folded = ledger is not None and batch in ledger.batches and self._try_compact(slot)
         try:
             row = self._driver.storage.batches.archive.get(slot, batch)
-        except Rotten:
+        except CorruptData:
             return None
         if row is not None and ledger is not None and folded and batch in ledger.batches:
-            facts = [fact for fact in ledger.base().facts if batch_of(fact.key) == batch]
-            row = merged(row, msgspec.structs.replace(row, data=packed(facts)))
-        return None if row is None else encoded(row)
+            facts = [fact for fact in ledger.build_snapshot().facts if parse_batch_name(fact.key) == batch]
+            row = merge_rows(row, msgspec.structs.replace(row, data=compress_facts(facts)))
+        return None if row is None else encode_row(row)
 
     @handles
     async def repair_row(self, call: RepairRow) -> RowRepair:
         slot, batch = call.slot, call.batch
-        mended = slot >= 0 and (self._compact(slot) if batch == BASE else await self._fetch(slot, batch))
+        mended = slot >= 0 and (
+            self._try_compact(slot) if batch == SNAPSHOT_NAME else await self._restore_from_replicas(slot, batch)
+        )
         if mended:
-            await self._durable()
+            await self._wait_until_durable()
         log.warning("a damaged part of the archive was looked for", slot=slot, batch=batch, mended=mended)
         return {"mended": mended}
 
-    def heal(self, slot: int, batch: str) -> None:
+    def schedule_repair(self, slot: int, batch: str) -> None:
         """Repair a row automatically, in the background."""
-        if (slot, batch) not in self._healing:
-            self._healing.add((slot, batch))
-            self._driver.spawn(self._heal(slot, batch))
+        if (slot, batch) not in self._repairing:
+            self._repairing.add((slot, batch))
+            self._driver.spawn_task(self._repair_in_background(slot, batch))
 
-    async def _heal(self, slot: int, batch: str) -> None:
+    async def _repair_in_background(self, slot: int, batch: str) -> None:
         try:
             if not (await self.repair_row(RepairRow(slot, batch)))["mended"]:
-                await asyncio.sleep(PAUSE)
+                await asyncio.sleep(REPAIR_RETRY_DELAY)
         finally:
-            self._healing.discard((slot, batch))
+            self._repairing.discard((slot, batch))
 
-    def _compact(self, slot: int) -> bool:
+    def _try_compact(self, slot: int) -> bool:
         compactor, ledger = self._driver.compactor, self._core.replicator.ledgers.get(slot)
         if ledger is None or ledger.unresolved:
             return False
-        compactor.compact(slot)
+        compactor.compact_slot(slot)
         return True
 
-    async def _fetch(self, slot: int, batch: str) -> bool:
+    async def _restore_from_replicas(self, slot: int, batch: str) -> bool:
         """Merge the copies of all other replicas, as any one may be stale. Add ours, which may have been refolded."""
-        found = list[Row]()
-        for node in self._core.ownership.placement.owners(slot):
-            if node == self._core.me or node not in self._core.ownership.live():
+        copies = list[ArchiveRow]()
+        for node in self._core.ownership.placement.get_replicas(slot):
+            if node == self._core.me or node not in self._core.ownership.get_live_nodes():
                 continue
-            row = await self._row_of(node, slot, batch)
+            row = await self._fetch_row(node, slot, batch)
             if row is not None and row.batch == batch:
-                found.append(row)
-        with contextlib.suppress(Rotten):
-            mine = self._driver.storage.batches.archive.get(slot, batch)
-            found += [] if mine is None else [mine]
-        if found:
-            self._driver.compactor.restore(slot, functools.reduce(merged, found))
-        return bool(found)
+                copies.append(row)
+        with contextlib.suppress(CorruptData):
+            local = self._driver.storage.batches.archive.get(slot, batch)
+            copies += [] if local is None else [local]
+        if copies:
+            self._driver.compactor.import_row(slot, functools.reduce(merge_rows, copies))
+        return bool(copies)
 
-    async def _row_of(self, node: NodeId, slot: int, batch: str) -> Row | None:
+    async def _fetch_row(self, node: NodeId, slot: int, batch: str) -> ArchiveRow | None:
         try:
             data = await self._ask(node, ReadArchivedRow(slot, batch))
-            return None if data is None else decoded(data)
+            return None if data is None else decode_row(data)
         except (NoAnswer, Refused, ValueError):
             return None
 
-    async def _durable(self) -> None:
+    async def _wait_until_durable(self) -> None:
         done = asyncio.Event()
-        self._driver.compactor.store()
+        self._driver.compactor.commit_staged()
         self._driver.storage.run_on_log_thread(lambda: None, done.set)
         await done.wait()

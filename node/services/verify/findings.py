@@ -7,11 +7,11 @@ from typing import Any, NotRequired, TypedDict
 from collect_node.plugin.data import FolderReport
 from collect_node.schema.tasks import Finding
 from gossip.identity import NodeId
-from sharding.slots import LOCAL, shown
-from state.replay import Behind
+from sharding.slots import DEFAULT_REGION, format_slot
+from state.replay import LogGap
 from state.storage.archive import REMEDY
 
-AGAIN = {
+RECOLLECT_REMEDIES = {
     "range": "submit it again with --force: the range is collected again",
     "full": "submit it again: a new run replaces the result",
     "incremental": "use `collect run` with --full-refresh: rows before its cursor are not read otherwise",
@@ -19,7 +19,9 @@ AGAIN = {
 
 MAX_NAMED_TASKS = 5
 
-STAYS = "repair again before you stop this node: its memory has the data, but the file could not be replaced yet"
+NOT_REPLACED_REMEDY = (
+    "repair again before you stop this node: its memory has the data, but the file could not be replaced yet"
+)
 
 
 DamagedRange = tuple[int, str, int, int]
@@ -52,11 +54,11 @@ def _suggest_repair(otherwise: str, *, mended: bool | None) -> str:
     return "" if mended else otherwise
 
 
-def unchecked(node: str, error: Exception) -> Finding:
+def report_unchecked(node: str, error: Exception) -> Finding:
     return Finding(kind="unchecked", node=node, what=f"could not be asked: {error}")
 
 
-def uncompared(node: str, slots: int, error: Exception) -> Finding:
+def report_uncompared(node: str, slots: int, error: Exception) -> Finding:
     """`slots`: the number of slots for which the node did not answer."""
     what = f"was not compared in {slots} slots, because it could not be asked: {error}"
     return Finding(kind="unchecked", node=node, what=what)
@@ -82,37 +84,41 @@ class SkippedSinks:
             yield Finding(kind="unchecked", what=what)
 
 
-def of_log(
+def report_log_damage(
     node: str,
     file: int,
-    wounds: Sequence[DamagedRange],
+    bad_ranges: Sequence[DamagedRange],
     damaged: Sequence[DamagedEnvelope],
     *,
-    mended: bool | None,
+    repair_result: bool | None,
 ) -> list[Finding]:
-    """The findings in one log file. `wounds`: byte ranges that fail their check. `damaged`: unreadable envelopes."""
-    repaired, remedy = bool(mended), _suggest_repair(STAYS, mended=mended)
-    found = []
-    for _, path, offset, end in (wound for wound in wounds if wound[0] == file):
+    """Return the findings in one log file. `bad_ranges`: bytes that fail their check. `damaged`: unreadable
+    envelopes.
+    """
+    repaired, remedy = bool(repair_result), _suggest_repair(NOT_REPLACED_REMEDY, mended=repair_result)
+    findings = []
+    for _, path, offset, end in (bad_range for bad_range in bad_ranges if bad_range[0] == file):
         what = f"bytes {offset} to {end} are damaged"
-        found.append(Finding(kind="log", node=node, file=path, offset=offset, what=what, repaired=repaired,
+        findings.append(Finding(kind="log", node=node, file=path, offset=offset, what=what, repaired=repaired,
                              remedy=remedy))  # fmt: skip
     for slot, author, seq, _, offset, why in (entry for entry in damaged if entry[3] == file):
-        found.append(
+        findings.append(
             Finding(
-                kind="log", node=node, slot=shown(slot, LOCAL), file=f"{file:08d}.log", offset=offset,
+                kind="log", node=node, slot=format_slot(slot, DEFAULT_REGION), file=f"{file:08d}.log", offset=offset,
                 what=f"envelope {seq} of {author} cannot be read ({why})", repaired=repaired, remedy=remedy,
             )
         )  # fmt: skip
-    return found
+    return findings
 
 
-def of_archive(node: str, file: str, slot: int, batch: str, why: str, *, mended: bool | None) -> Finding:
-    """Damage in a row of the archive, in the base of a slot (no batch), or in the whole file (slot -1)."""
-    repaired, remedy = bool(mended), _suggest_repair(REMEDY, mended=mended)
+def report_archive_damage(
+    node: str, file: str, slot: int, batch: str, why: str, *, repair_result: bool | None
+) -> Finding:
+    """Report damage in a row of the archive, in the base of a slot (no batch), or in the whole file (slot -1)."""
+    repaired, remedy = bool(repair_result), _suggest_repair(REMEDY, mended=repair_result)
     if slot < 0:
         return Finding(kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=REMEDY)
-    where = shown(slot, LOCAL)
+    where = format_slot(slot, DEFAULT_REGION)
     what = f"the tasks of batch {where}-{batch} cannot be read" if batch else "the base of the slot cannot be read"
     return Finding(
         kind="archive",
@@ -125,102 +131,108 @@ def of_archive(node: str, file: str, slot: int, batch: str, why: str, *, mended:
     )
 
 
-def of_loss(node: str, slot: int, batch: str, other: str, *, mended: bool | None) -> Finding:
-    """A node has lost an archived batch, and another node has it."""
-    repaired = bool(mended)
-    where = shown(slot, LOCAL)
+def report_lost_batch(node: str, slot: int, batch: str, other: str, *, repair_result: bool | None) -> Finding:
+    """Report that a node has lost an archived batch that another node has."""
+    repaired = bool(repair_result)
+    where = format_slot(slot, DEFAULT_REGION)
     return Finding(
         kind="archive", node=node, slot=where, repaired=repaired, remedy="" if repaired else "collect verify --repair",
         what=f"the tasks of batch {where}-{batch} are gone from its archive; node {other} has them",
     )  # fmt: skip
 
 
-def of_gap(node: str, behind: Behind) -> Finding:
+def report_log_gap(node: str, behind: LogGap) -> Finding:
     slot, author, first, waiting = behind
     return Finding(
         kind="log",
         node=node,
-        slot=shown(slot, LOCAL),
+        slot=format_slot(slot, DEFAULT_REGION),
         what=f"{waiting} envelopes of {author} from {first} on are on the disk and not applied: an earlier one is lost",
         remedy="start the nodes that are down, one of them may have it; otherwise resubmit the tasks from that time",
     )
 
 
-def of_folder(task: TaskOutputs, node: str, answer: FolderReport) -> list[Finding]:
-    """The findings in the folder of a task's sink, as `node` sees it."""
-    again = AGAIN.get(task["mode"], AGAIN["full"])
+def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -> list[Finding]:
+    """Return the findings in the folder of a task's sink, as `node` sees it."""
+    recollect = RECOLLECT_REMEDIES.get(task["mode"], RECOLLECT_REMEDIES["full"])
     written = {run: task["written"][run] for run in answer["runs"] if run in task["written"]}
     if not written and not answer["runs"] and not any(task["written"].values()):
         return []  # there was never anything to publish
-    found = [
+    findings = [
         Finding(
             kind=kind, node=node, task=task["id"], file=f"{answer['folder']}/{file}".rstrip("/"), what=what,
             repaired=kind == "manifest" and answer["repaired"],
-            remedy=_folder_remedy(kind, what, again),
+            remedy=_choose_folder_remedy(kind, what, recollect),
         )
         for kind, file, what in answer["problems"]
     ]  # fmt: skip
     for run, records in written.items():
         if task["only"] and records != answer["runs"][run]:
             what = f"run {run}: the manifest has {answer['runs'][run]} records, the ledger {records}"
-            found.append(Finding(kind="records", node=node, task=task["id"], what=what, remedy=again))
+            findings.append(Finding(kind="records", node=node, task=task["id"], what=what, remedy=recollect))
     if task["gaps"]:
-        what = f"has ended and lacks {_ranges(task['gaps'])} of {task['field']}"
-        found.append(Finding(kind="coverage", task=task["id"], what=what, remedy="submit it again: gaps are collected"))
-    return found
+        what = f"has ended and lacks {_format_ranges(task['gaps'])} of {task['field']}"
+        findings.append(
+            Finding(kind="coverage", task=task["id"], what=what, remedy="submit it again: gaps are collected")
+        )
+    return findings
 
 
-def _folder_remedy(kind: str, what: str, again: str) -> str:
+def _choose_folder_remedy(kind: str, what: str, recollect: str) -> str:
     if kind == "manifest":
-        return f"collect verify --repair writes it from the commit records, if they are whole; else {again}"
+        return f"collect verify --repair writes it from the commit records, if they are whole; else {recollect}"
     if kind == "unchecked":
         return ""
     if "not in the manifest" in what:
         return "move it away: it is not part of the result"
-    return f"put the file back from a backup, or {again}"
+    return f"put the file back from a backup, or {recollect}"
 
 
-def _ranges(gaps: Sequence[Sequence[Any]]) -> str:
-    shown = ", ".join(f"[{low}, {high})" for low, high in gaps[:3])
-    return f"{shown} and {len(gaps) - 3} more" if len(gaps) > 3 else shown
+def _format_ranges(gaps: Sequence[Sequence[Any]]) -> str:
+    listed = ", ".join(f"[{low}, {high})" for low, high in gaps[:3])
+    return f"{listed} and {len(gaps) - 3} more" if len(gaps) > 3 else listed
 
 
-View = tuple[bytes, bytes]
+SlotHashes = tuple[bytes, bytes]
 """(hash of the heads, content hash) of a slot on one node."""
 Heads = Mapping[str, int]
 """author -> sequence"""
 
-Batches = tuple[int, Sequence[tuple[str, int | None]], Sequence[str]]
+SlotBatches = tuple[int, Sequence[tuple[str, int | None]], Sequence[str]]
 """(since, archived, alive) of a slot on one node. Each archived batch has its end time in ms, or None if it is kept
 forever. Batches that ended after `since` are still kept.
 """
 
-NOTHING: View = (b"", b"")
+EMPTY_HASHES: SlotHashes = (b"", b"")
 
 
-def unequal(views: Mapping[str, Mapping[int, View]], replicas: Callable[[int], Sequence[str]]) -> list[int]:
-    """The slots whose content differs among the replicas that answered."""
-    slots = {slot for held in views.values() for slot in held}
+def find_unequal_slots(
+    views: Mapping[str, Mapping[int, SlotHashes]], replicas: Callable[[int], Sequence[str]]
+) -> list[int]:
+    """Return the slots whose content differs among the replicas that answered."""
+    slots = {slot for slot_views in views.values() for slot in slot_views}
     return sorted(
-        slot for slot in slots if len({views[node].get(slot, NOTHING) for node in replicas(slot) if node in views}) > 1
+        slot
+        for slot in slots
+        if len({views[node].get(slot, EMPTY_HASHES) for node in replicas(slot) if node in views}) > 1
     )
 
 
-def most(heads: Iterable[Heads]) -> dict[str, int]:
-    """The largest sequence of each author that any node holds."""
-    found: dict[str, int] = {}
-    for held in heads:
-        for author, seq in held.items():
-            found[author] = max(seq, found.get(author, 0))
-    return found
+def merge_heads(heads: Iterable[Heads]) -> dict[str, int]:
+    """Return the largest sequence of each author that any node holds."""
+    merged: dict[str, int] = {}
+    for node_heads in heads:
+        for author, seq in node_heads.items():
+            merged[author] = max(seq, merged.get(author, 0))
+    return merged
 
 
-def gone(
-    views: Mapping[str, Mapping[int, Batches]], replicas: Callable[[int], Sequence[str]]
+def find_lost_batches(
+    views: Mapping[str, Mapping[int, SlotBatches]], replicas: Callable[[int], Sequence[str]]
 ) -> dict[tuple[int, str, str], str]:
-    """`(slot, node, batch)` for each batch that a replica should know but does not -> a replica that archived it."""
-    found = {}
-    for slot in sorted({slot for held in views.values() for slot in held}):
+    """Map `(slot, node, batch)` for each batch that a replica should know but does not to a replica that has it."""
+    lost = {}
+    for slot in sorted({slot for slot_views in views.values() for slot in slot_views}):
         owners = {node: views[node][slot] for node in replicas(slot) if slot in views.get(node, {})}
         archived = {row[0]: (row[1], node) for node, (_, rows, _) in owners.items() for row in rows}
         for node, (since, rows, alive) in owners.items():
@@ -228,42 +240,42 @@ def gone(
             for batch in sorted(archived.keys() - known):
                 ended, other = archived[batch]
                 if ended is None or ended > since:
-                    found[slot, node, batch] = other
-    return found
+                    lost[slot, node, batch] = other
+    return lost
 
 
-def behind(slot: int, known: Heads, now: Mapping[str, Heads]) -> list[Finding]:
-    """The nodes that still lack envelopes which another node had at the last check. `now`: node -> its heads."""
+def report_lagging_replicas(slot: int, known: Heads, now: Mapping[str, Heads]) -> list[Finding]:
+    """Report the nodes that still lack envelopes which another node had at the last check. `now`: node -> its heads."""
     return [
         Finding(
             kind="replica",
             node=node,
-            slot=shown(slot, LOCAL),
-            what=f"lacks envelopes {held.get(author, 0) + 1} to {seq} of {author}",
+            slot=format_slot(slot, DEFAULT_REGION),
+            what=f"lacks envelopes {node_heads.get(author, 0) + 1} to {seq} of {author}",
             remedy="if it does not catch up, repair the log of a node that holds them: collect verify --repair",
         )
-        for node, held in sorted(now.items())
+        for node, node_heads in sorted(now.items())
         for author, seq in sorted(known.items())
-        if held.get(author, 0) < seq
+        if node_heads.get(author, 0) < seq
     ]
 
 
-def diverged(slot: int, views: Mapping[str, View]) -> list[Finding]:
-    """Nodes with the same heads and different content."""
-    found = []
+def report_diverged_replicas(slot: int, views: Mapping[str, SlotHashes]) -> list[Finding]:
+    """Report nodes with the same heads and different content."""
+    findings = []
     for heads in sorted({view[0] for view in views.values()}):
         contents = {node: view[1] for node, view in views.items() if view[0] == heads}
         if len(set(contents.values())) > 1:
-            found.append(_differ(slot, contents))
-    return found
+            findings.append(_report_content_mismatch(slot, contents))
+    return findings
 
 
-def _differ(slot: int, contents: Mapping[str, bytes]) -> Finding:
-    each = ", ".join(f"{node}: {content.hex()[:8]}" for node, content in sorted(contents.items()))
+def _report_content_mismatch(slot: int, contents: Mapping[str, bytes]) -> Finding:
+    listing = ", ".join(f"{node}: {content.hex()[:8]}" for node, content in sorted(contents.items()))
     return Finding(
         kind="content",
-        slot=shown(slot, LOCAL),
-        what=f"replicas differ under equal heads ({each})",
+        slot=format_slot(slot, DEFAULT_REGION),
+        what=f"replicas differ under equal heads ({listing})",
         remedy="stop the node that is wrong, move log and archive.sqlite in its data directory aside, and start it: it "
         "fetches everything from the others",
     )

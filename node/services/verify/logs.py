@@ -21,17 +21,17 @@ from node.runtime.driver import CoreDriver
 from node.services.verify.findings import DamagedEnvelope, DamagedRange
 from state import envelope
 from state.envelope import BadEnvelope
-from state.replay import Behind
-from state.storage.check import numbers, scrub
-from state.storage.log import Damaged, Location
+from state.replay import LogGap
+from state.storage.check import list_file_numbers, scrub_log_file
+from state.storage.log import LogDamaged, LogLocation
 
-SLICE = 2000
+ENVELOPES_PER_PAGE = 2000
 """Envelopes per answer; about 20 ms of reading."""
-BREATH = 0.002
+YIELD_SECONDS = 0.002
 """Seconds to pause between runs of records, so that the event loop's thread gets the interpreter."""
 
 
-Entry = tuple[int, str, int, Location]
+EnvelopeLocation = tuple[int, str, int, LogLocation]
 """`(slot, author, seq)` of an envelope that this node applied, and where its log has it."""
 
 
@@ -60,7 +60,7 @@ class CheckLogFile(Call[LogFileReport], name="verify-files"):
     after: int
 
 
-class ListUnapplied(Call[list[Behind]], name="verify-behind"):
+class ListUnapplied(Call[list[LogGap]], name="verify-behind"):
     """Verifier -> any node: list the envelopes that are on disk but not applied, because an earlier one is missing."""
 
 
@@ -77,24 +77,24 @@ class RepairLogFile(Call[LogRepair], name="mend"):
     file: int
 
 
-class DiskCheck:
+class LogCheck:
     def __init__(self, driver: CoreDriver) -> None:
         self._driver = driver
 
     @handles
     async def check_envelopes(self, call: CheckEnvelopes) -> EnvelopePage:
-        entries = self._driver.storage.places.after(call.at, SLICE)
-        size, damaged = await asyncio.to_thread(self._read, entries)
-        following = entries[-1][:3] if len(entries) == SLICE else None
+        entries = self._driver.storage.log_index.list_after(call.at, ENVELOPES_PER_PAGE)
+        size, damaged = await asyncio.to_thread(self._check_envelopes, entries)
+        following = entries[-1][:3] if len(entries) == ENVELOPES_PER_PAGE else None
         return {"next": following, "envelopes": len(entries), "bytes": size, "damaged": damaged}
 
     @handles
     async def check_file(self, call: CheckLogFile) -> LogFileReport:
         log = self._driver.storage.log
-        number = next((found for found in numbers(log) if found > call.after), None)
+        number = next((found for found in list_file_numbers(log) if found > call.after), None)
         if number is None:
             return {"next": None, "bytes": 0, "wounds": []}
-        size, wounds = await asyncio.to_thread(scrub, log, number, lambda: time.sleep(BREATH))
+        size, wounds = await asyncio.to_thread(scrub_log_file, log, number, lambda: time.sleep(YIELD_SECONDS))
         return {
             "next": number,
             "bytes": size,
@@ -102,28 +102,28 @@ class DiskCheck:
         }
 
     @handles
-    async def _list_unapplied(self, _call: ListUnapplied) -> list[Behind]:
-        return self._driver.behind()
+    async def _list_unapplied(self, _call: ListUnapplied) -> list[LogGap]:
+        return self._driver.list_log_gaps()
 
-    def _read(self, entries: list[Entry]) -> tuple[int, list[DamagedEnvelope]]:
+    def _check_envelopes(self, entries: list[EnvelopeLocation]) -> tuple[int, list[DamagedEnvelope]]:
         size, damaged = 0, []
-        for number, (slot, author, seq, place) in enumerate(entries, 1):
-            found, why = self._check_envelope(slot, author, seq, place)
-            size += found
+        for number, (slot, author, seq, location) in enumerate(entries, 1):
+            length, why = self._check_envelope(slot, author, seq, location)
+            size += length
             if why:
-                damaged.append((slot, author, seq, *place, why))
+                damaged.append((slot, author, seq, *location, why))
             if number % 500 == 0:
-                time.sleep(BREATH)
+                time.sleep(YIELD_SECONDS)
         return size, damaged
 
-    def _check_envelope(self, slot: int, author: str, seq: int, place: Location) -> tuple[int, str]:
-        """The size of the envelope at `place` in bytes, and what is wrong with it."""
+    def _check_envelope(self, slot: int, author: str, seq: int, location: LogLocation) -> tuple[int, str]:
+        """Return the size of the envelope at `location` in bytes, and what is wrong with it."""
         try:
-            data = self._driver.storage.log.read(place)
-            item = envelope.decode(data)
+            data = self._driver.storage.log.read(location)
+            item = envelope.decode_envelope(data)
         except FileNotFoundError:
             return 0, ""  # folded meanwhile: the file was removed
-        except (Damaged, BadEnvelope, OSError) as error:
+        except (LogDamaged, BadEnvelope, OSError) as error:
             return 0, str(error)
         other = (item.slot, item.author, item.seq) != (slot, author, seq)
         return len(data), "a different envelope is stored there" if other else ""
@@ -132,8 +132,8 @@ class DiskCheck:
 log = get_logger(__name__)
 
 
-ATTEMPTS = 4
-PAUSE = 1.5
+MAX_REPAIR_ATTEMPTS = 4
+REPAIR_RETRY_DELAY = 1.5
 """Seconds between attempts. Archived batches that a slot waits for are looked up every second."""
 
 
@@ -143,13 +143,13 @@ class Mender:
         self._busy = asyncio.Lock()
         self._tried: set[int] = set()
 
-    def heal(self, number: int) -> None:
+    def schedule_repair(self, number: int) -> None:
         """Repair a file that had a read error. This happens automatically once, and after that only on request."""
         if number not in self._tried:
             self._tried.add(number)
-            self._driver.spawn(self._heal(number))
+            self._driver.spawn_task(self._repair_in_background(number))
 
-    async def _heal(self, number: int) -> None:
+    async def _repair_in_background(self, number: int) -> None:
         await self.repair_file(RepairLogFile(number))
 
     @handles
@@ -157,39 +157,39 @@ class Mender:
         number = call.file
         folded, gone = 0, False
         async with self._busy:
-            for attempt in range(ATTEMPTS):
-                await asyncio.sleep(PAUSE if attempt else 0)
-                folded += await self._leave(number)
-                gone = await self._retire(number)
+            for attempt in range(MAX_REPAIR_ATTEMPTS):
+                await asyncio.sleep(REPAIR_RETRY_DELAY if attempt else 0)
+                folded += await self._evacuate_file(number)
+                gone = await self._retire_file(number)
                 if gone:
                     break
         event = "a damaged log file was repaired" if gone else "a damaged log file could not be repaired yet"
         log.warning(event, file=number, folded=folded)
         return {"folded": folded, "gone": gone}
 
-    async def _leave(self, number: int) -> int:
+    async def _evacuate_file(self, number: int) -> int:
         """Stop appending to the file, and fold the slots that need it. Returns how many were folded."""
         driver = self._driver
-        await self._on_log_thread(lambda: driver.storage.log.leave(number))
-        slots = await asyncio.to_thread(driver.storage.places.slots_in, number)
-        slots = [slot for slot in slots if not driver.core.replicator.ledger(slot).unresolved]
+        await self._run_on_log_thread(lambda: driver.storage.log.rotate_if_active(number))
+        slots = await asyncio.to_thread(driver.storage.log_index.list_slots_in_file, number)
+        slots = [slot for slot in slots if not driver.core.replicator.ensure_ledger(slot).unresolved]
         for slot in slots:
-            driver.compactor.compact(slot)
+            driver.compactor.compact_slot(slot)
             await asyncio.sleep(0)
-        driver.compactor.store()
+        driver.compactor.commit_staged()
         return len(slots)
 
-    async def _retire(self, number: int) -> bool:
+    async def _retire_file(self, number: int) -> bool:
         """Set the file aside if nothing in it is needed. The log may have dropped it already."""
         driver = self._driver
-        await self._on_log_thread(lambda: None)  # what was stored is durable now, and the places are trimmed
-        if number in driver.storage.awaited_files() or driver.storage.places.slots_in(number):
+        await self._run_on_log_thread(lambda: None)  # what was stored is durable now, and the places are trimmed
+        if number in driver.storage.find_deferred_files() or driver.storage.log_index.list_slots_in_file(number):
             return False
-        await self._on_log_thread(lambda: driver.storage.log.retire(number))
-        return number not in driver.storage.log.files()
+        await self._run_on_log_thread(lambda: driver.storage.log.quarantine_file(number))
+        return number not in driver.storage.log.get_file_sizes()
 
-    async def _on_log_thread(self, work: Any) -> None:
-        """Run `work` on the log's thread, after everything queued there before."""
+    async def _run_on_log_thread(self, action: Any) -> None:
+        """Run `action` on the log's thread, after everything queued there before."""
         done = asyncio.Event()
-        self._driver.storage.run_on_log_thread(work, done.set)
+        self._driver.storage.run_on_log_thread(action, done.set)
         await done.wait()

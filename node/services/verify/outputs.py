@@ -10,14 +10,14 @@ from collect_node.plugin.tree import OutsideRoot
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
 from node.calls import Call, handles
-from node.clock import wall_ms
+from node.clock import read_wall_ms
 from node.core.machine import Core
-from node.core.scheduling.eligibility import root_refusals
+from node.core.scheduling.eligibility import explain_missing_roots
 from node.core.task_view import TaskReader
-from node.execution.roots import DEFAULT, FolderRoots, split
+from node.execution.roots import DEFAULT_ROOT, FolderRoots, split_root
 from node.runtime.driver import CoreDriver
-from node.services.verify.findings import TaskOutputs, View
-from node.spec.tenant_grants import own_folder
+from node.services.verify.findings import SlotHashes, TaskOutputs
+from node.spec.tenant_grants import get_tenant_folder
 from plugins.registry import Registry
 from sharding.ids import TaskId
 from state import merge
@@ -37,7 +37,7 @@ class CheckFolder(Call[FolderReport], name="verify-folder", omit_defaults=True):
     plugin: str = FILE_SINK
 
 
-class HashSlots(Call[dict[int, View]], name="verify-slots"):
+class HashSlots(Call[dict[int, SlotHashes]], name="verify-slots"):
     """Verifier -> any node: hash the heads and the content of the slots in `[first, last)`, each in one step."""
 
     first: int
@@ -72,7 +72,7 @@ class FolderCheck:
     @handles
     async def _check_folder(self, call: CheckFolder) -> FolderReport:
         try:
-            verify = self._registry.sink(call.plugin).verify
+            verify = self._registry.get_sink(call.plugin).verify
             return await asyncio.to_thread(
                 verify, self._roots, call.path, call.task, deep=call.deep, repair=call.repair
             )
@@ -81,27 +81,27 @@ class FolderCheck:
             return FolderReport(folder=call.path, runs={}, parts=0, bytes=0, problems=problems, repaired=False)
 
 
-PAGE = 100
+TASKS_PER_PAGE = 100
 """Tasks per answer."""
-TURN = 200
+SPECS_PER_YIELD = 200
 """Specs that are looked at in one turn of the loop."""
 MAX_SPECS_PER_PAGE = 20_000
-ACTIVE = frozenset({"pending", "running"})
+ACTIVE_STATES = frozenset({"pending", "running"})
 """States in which a task's folder may change at any moment."""
 _DISCARDS = b'"sink":[{"plugin":"discard"}]'
 
 
-class Answers:
+class SlotInspector:
     def __init__(self, core: Core, driver: CoreDriver, registry: Registry) -> None:
         self._core, self._driver, self._registry = core, driver, registry
 
     @handles
-    async def _hash_slots(self, call: HashSlots) -> dict[int, View]:
+    async def _hash_slots(self, call: HashSlots) -> dict[int, SlotHashes]:
         found = {}
         for slot in range(call.first, call.last):
             ledger = self._core.replicator.ledgers.get(slot)
             if ledger is not None and ledger.heads:
-                found[slot] = ledger.hash, ledger.content_hash()
+                found[slot] = ledger.hash, ledger.hash_content()
                 await asyncio.sleep(0)
         return found
 
@@ -116,81 +116,87 @@ class Answers:
         found: list[TaskOutputs] = []
         skipped: dict[str, list[str]] = {}
         seen = 0
-        for ledger, name in self._batches(call.slots, after):
+        for ledger, name in self._list_batches(call.slots, after):
             for start in sorted(ledger.batches[name].parts):
-                for place, spec in enumerate(ledger.specs(name, start), start):
+                for place, spec in enumerate(ledger.get_part_specs(name, start), start):
                     seen += 1
-                    if seen % TURN == 0:
+                    if seen % SPECS_PER_YIELD == 0:
                         await asyncio.sleep(0)
-                    if (ledger.slot, name, place) <= after or (reader := self._read(ledger, name, place, spec)) is None:
+                    if (ledger.slot, name, place) <= after or (
+                        reader := self._open_task(ledger, name, place, spec)
+                    ) is None:
                         continue
                     for kind in _list_skipped_sinks(self._registry, reader):
-                        skipped.setdefault(kind, []).append(reader.entry.name or str(reader.id))
-                    if (shown := self._task(reader)) is not None:
+                        skipped.setdefault(kind, []).append(reader.group.name or str(reader.id))
+                    if (shown := self._describe_task(reader)) is not None:
                         found.append(shown)
-                    if len(found) == PAGE or seen >= MAX_SPECS_PER_PAGE:
+                    if len(found) == TASKS_PER_PAGE or seen >= MAX_SPECS_PER_PAGE:
                         return {"next": (ledger.slot, name, place), "tasks": found, "skipped": skipped}
         return {"next": None, "tasks": found, "skipped": skipped}
 
-    def _batches(self, slots: list[int], after: tuple[Any, ...]) -> Iterator[tuple[Ledger, str]]:
-        """The live and archived batches, from `after` on."""
+    def _list_batches(self, slots: list[int], after: tuple[Any, ...]) -> Iterator[tuple[Ledger, str]]:
+        """Yield the live and archived batches, from `after` on."""
         compactor = self._driver.compactor
         for slot in sorted(slots):
             alive = self._core.replicator.ledgers.get(slot)
             names = {name for name, entry in alive.batches.items() if entry.parts} if alive is not None else set()
-            for name in sorted(names.union(compactor.batches.archive.names(slot))):
+            for name in sorted(names.union(compactor.batches.archive.list_batch_names(slot))):
                 if (slot, name) < after[:2]:
                     continue
-                ledger = compactor.read(slot, name) or self._core.replicator.ledgers.get(slot)
+                ledger = compactor.read_archived(slot, name) or self._core.replicator.ledgers.get(slot)
                 if ledger is not None and name in ledger.batches:
                     yield ledger, name
 
-    def _read(self, ledger: Ledger, name: str, place: int, spec: bytes) -> TaskReader | None:
+    def _open_task(self, ledger: Ledger, name: str, index: int, spec: bytes) -> TaskReader | None:
         """Open a task, unless it was deleted or cannot have stored anything."""
         entry = ledger.batches.get(name)
-        if entry is not None and place not in entry.tasks and (place not in entry.done or _DISCARDS in spec):
+        if entry is not None and index not in entry.tasks and (index not in entry.done or _DISCARDS in spec):
             return None
-        task = TaskId(ledger.slot, name, place)
+        task = TaskId(ledger.slot, name, index)
         try:
-            reader = TaskReader(self._core, task, wall_ms(), ledger)
+            reader = TaskReader(self._core, task, read_wall_ms(), ledger)
         except KeyError:  # it went into the archive, or out of it, meanwhile
-            now = self._driver.compactor.read(ledger.slot, name) or self._core.replicator.ledgers[ledger.slot]
-            if name not in now.batches:
+            current = (
+                self._driver.compactor.read_archived(ledger.slot, name) or self._core.replicator.ledgers[ledger.slot]
+            )
+            if name not in current.batches:
                 return None
-            reader = TaskReader(self._core, task, wall_ms(), now)
-        has_run = reader.facts.runs or place in reader.entry.done
+            reader = TaskReader(self._core, task, read_wall_ms(), current)
+        has_run = reader.facts.runs or index in reader.group.done
         return reader if has_run and not reader.desired.deleted else None
 
-    def _task(self, reader: TaskReader) -> TaskOutputs | None:
-        spec, state, registry = reader.effective.spec, reader.state()[0], self._registry
+    def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
+        spec, state, registry = reader.effective.spec, reader.get_state()[0], self._registry
         sinks = {
             folder: sink["plugin"] for sink in spec.sink if (folder := _find_folder(registry, sink, spec)) is not None
         }
-        if not sinks or state in ACTIVE:
+        if not sinks or state in ACTIVE_STATES:
             return None
-        coverage = reader.coverage()
+        coverage = reader.compute_coverage()
         outputs: TaskOutputs = {
             "id": str(reader.id),
             "mode": spec.mode,
             "state": state,
             "paths": list(sinks),
             "only": len(spec.sink) == 1,
-            "written": _written(reader),
+            "written": _count_written_records(reader),
             "gaps": coverage.gaps if state in ("succeeded", "partial") else [],
             "field": coverage.field,
-            "nodes": self._nodes(reader),
+            "nodes": self._find_reaching_nodes(reader),
         }
         for folder, name in sinks.items():
-            if registry.sink(name).verify is not registry.sink(FILE_SINK).verify:
+            if registry.get_sink(name).verify is not registry.get_sink(FILE_SINK).verify:
                 outputs.setdefault("plugins", {})[folder] = name
         return outputs
 
-    def _nodes(self, reader: TaskReader) -> list[NodeId]:
-        """The live nodes that can reach its folders; this one first."""
-        live, needs = self._core.ownership.live(), reader.work.needs
-        facts = self._core.steward.leasing.facts.items()
-        able = [node for node, told in facts if node in live and not root_refusals(node, told, needs)]
-        return sorted(able, key=lambda node: (node != self._core.me, node))
+    def _find_reaching_nodes(self, reader: TaskReader) -> list[NodeId]:
+        """Return the live nodes that can reach the task's folders, this one first."""
+        live, needs = self._core.ownership.get_live_nodes(), reader.live_task.needs
+        facts = self._core.steward.leasing.node_facts.items()
+        eligible = [
+            node for node, node_facts in facts if node in live and not explain_missing_roots(node, node_facts, needs)
+        ]
+        return sorted(eligible, key=lambda node: (node != self._core.me, node))
 
 
 def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
@@ -198,7 +204,7 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
     kinds = set()
     for sink in reader.effective.spec.sink:
         if _find_folder(registry, sink, reader.effective.spec) is not None:
-            if reader.state()[0] in ACTIVE and reader.last_run_state():
+            if reader.get_state()[0] in ACTIVE_STATES and reader.get_last_run_state():
                 kinds.add("folders into which a run is writing now")
         elif registry.locate_output(sink):
             kinds.add(f"{sink['plugin']} sinks in {sink['path'].partition('://')[0].upper()}")
@@ -212,11 +218,11 @@ def _find_folder(registry: Registry, sink: PluginTable, spec: TaskSpec) -> str |
     output = registry.locate_output(sink)
     if output is None or "://" in output.folder:
         return None
-    root, relative = split(output.folder)
-    return f"{own_folder(spec.tenant)}/{relative}" if spec.isolated and root == DEFAULT else output.folder
+    root, relative = split_root(output.folder)
+    return f"{get_tenant_folder(spec.tenant)}/{relative}" if spec.isolated and root == DEFAULT_ROOT else output.folder
 
 
-def _written(reader: TaskReader) -> dict[str, int]:
+def _count_written_records(reader: TaskReader) -> dict[str, int]:
     """Run -> the ledger's record count, for the runs whose count should match what was published.
 
     Pruned runs count together, under an empty name.
@@ -224,11 +230,11 @@ def _written(reader: TaskReader) -> dict[str, int]:
     origins = {
         known.origin
         for facts in reader.facts.runs.values()
-        if (known := merge.run_fact(facts.facts)) is not None and known.origin
+        if (known := merge.pick_run_fact(facts.facts)) is not None and known.origin
     }
-    pruned = {"": summary.totals.written} if (summary := merge.fullest(reader.facts)) else {}
+    pruned = {"": summary.totals.written} if (summary := merge.pick_largest_summary(reader.facts)) else {}
     return pruned | {
         run.id: run.records.written
-        for run in reader.runs()
+        for run in reader.list_runs()
         if run.state in ("succeeded", "partial") and run.id not in origins
     }

@@ -1,4 +1,4 @@
-"""How a CSV file is written: the options, and what can be detected from its first lines.
+"""The dialect of a CSV file: the options, and what can be detected from its first lines.
 
 A header that does not fit the rows below it is refused with the likely cause, before anything is published.
 """
@@ -19,20 +19,20 @@ from collect_node.plugin.options import (
     formerly,
     report_ignored,
 )
-from plugins.files.reading.casts import DOMAINS, Type
+from plugins.files.reading.casts import DOMAINS, ColumnType
 from plugins.files.reading.source import FileOptions
-from plugins.files.stores.charset import is_text
+from plugins.files.stores.charset import is_text_encoding
 
-HEAD = 1 << 16
+SNIFF_BYTES = 1 << 16
 """Bytes examined at the start of a file."""
 DELIMITERS = ",;\t|"
 """In the order of preference if several fit equally well."""
-DELIMITER, NULL = "\ud800", "\ud801"
+DELIMITER_SENTINEL, NULL_SENTINEL = "\ud800", "\ud801"
 """Characters that no decoded text contains. During parsing, the first replaces a multi-character delimiter and the
 second marks a null. Python's CSV reader supports neither.
 """
-_ROWS = 200
-_SEP = re.compile(r'"?sep=([^\r\n"])"?\s*', re.IGNORECASE)
+_SNIFF_ROWS = 200
+_SEP_LINE = re.compile(r'"?sep=([^\r\n"])"?\s*', re.IGNORECASE)
 """Excel writes and reads this line above a table; it names the delimiter."""
 
 
@@ -54,7 +54,7 @@ class CsvOptions(FileOptions, kw_only=True):
         about("The names of the columns, in order. Required unless `header` is `true`.", ["id", "city"]),
     ] = []
     types: Annotated[
-        dict[str, Type],
+        dict[str, ColumnType],
         about(
             "The types of columns: `integer`, `number`, `boolean`, `date`, `timestamp` or `json`. All others "
             "are `text`. In a column with a type, an empty field is null.",
@@ -79,7 +79,7 @@ class CsvOptions(FileOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._check_signs()
+        self._check_special_chars()
         if self.header is True and self.columns:
             raise InvalidOption(
                 "columns",
@@ -90,7 +90,7 @@ class CsvOptions(FileOptions, kw_only=True):
             raise InvalidOption("columns", "are missing", remedy="name the columns, or set header = true")
         if len(set(self.columns)) < len(self.columns):
             raise InvalidOption("columns", "contain a name twice", remedy="give each column its own name")
-        if not is_text(self.encoding):
+        if not is_text_encoding(self.encoding):
             raise InvalidOption(
                 "encoding", "is not known", allowed='the name of an encoding, such as "cp1252" or "utf-16"'
             )
@@ -100,68 +100,72 @@ class CsvOptions(FileOptions, kw_only=True):
         if not self.quoted_null and not self.null:
             yield report_ignored("quoted_null", "without null", 'name the texts that mean null: null = [""]')
 
-    def _parsed_fields(self) -> set[str]:
+    def _list_parsed_fields(self) -> set[str]:
         return {name for name, kind in self.types.items() if kind in DOMAINS}
 
-    def _check_signs(self) -> None:
-        signs = {"delimiter": self.delimiter, "quotechar": self.quotechar, "escape": self.escape}
-        for name, sign in signs.items():
-            if "\r" in sign or "\n" in sign or (len(sign) > 1 and name != "delimiter"):
+    def _check_special_chars(self) -> None:
+        chars = {"delimiter": self.delimiter, "quotechar": self.quotechar, "escape": self.escape}
+        for name, char in chars.items():
+            if "\r" in char or "\n" in char or (len(char) > 1 and name != "delimiter"):
                 raise InvalidOption(name, "is not one character", allowed="one character, not a line end")
-            if sign and sign in [other for of, other in signs.items() if of != name]:
+            if char and char in [other for other_name, other in chars.items() if other_name != name]:
                 raise InvalidOption(name, "is already used by another option", remedy="use another character")
 
 
-class Dialect:
-    """`written`: the delimiter in the file. `delimiter`: the one for Python's CSV reader. `skip`: lines above the
-    header.
+class CsvDialect:
+    """`file_delimiter`: as in the file. `delimiter`: the one for Python's CSV reader. `skip`: lines above the header.
 
     `nulls`: the texts that mean null, as they come from the reader.
     """
 
-    def __init__(self, options: CsvOptions, written: str, skip: int) -> None:
-        self.written, self.skip = written, skip
-        self.delimiter = written if len(written) == 1 else DELIMITER
+    def __init__(self, options: CsvOptions, file_delimiter: str, skip: int) -> None:
+        self.file_delimiter, self.skip = file_delimiter, skip
+        self.delimiter = file_delimiter if len(file_delimiter) == 1 else DELIMITER_SENTINEL
         escape, always = options.escape, options.quoted_null
         marked = [text for text in options.null if not always or (escape and text.startswith(escape))]
         self.nulls = frozenset(options.null if always else ())
         self._unquoted: re.Pattern[str] | None = None
         if marked:
-            sign = re.escape(self.delimiter)
+            separator = re.escape(self.delimiter)
             texts = "|".join(re.escape(text) for text in sorted(marked, key=len, reverse=True))
-            self._unquoted = re.compile(rf"(?:^(?!\r?$)|(?<={sign}))(?:{texts})(?={sign}|\r?$)", re.MULTILINE)
-            self.nulls |= {NULL + (text.removeprefix(escape) if escape else text) for text in marked}
-        self.plain = self._unquoted is None and self.delimiter == written
+            self._unquoted = re.compile(rf"(?:^(?!\r?$)|(?<={separator}))(?:{texts})(?={separator}|\r?$)", re.MULTILINE)
+            self.nulls |= {NULL_SENTINEL + (text.removeprefix(escape) if escape else text) for text in marked}
+        self.is_plain = self._unquoted is None and self.delimiter == file_delimiter
 
-    def change(self, text: str) -> str:
-        """The text for Python's CSV reader."""
-        if self.delimiter != self.written:
-            text = text.replace(self.written, DELIMITER)
-        return text if self._unquoted is None else self._unquoted.sub(lambda found: NULL + found[0], text)
+    def insert_sentinels(self, text: str) -> str:
+        """Prepare a text for Python's CSV reader."""
+        if self.delimiter != self.file_delimiter:
+            text = text.replace(self.file_delimiter, DELIMITER_SENTINEL)
+        return text if self._unquoted is None else self._unquoted.sub(lambda match: NULL_SENTINEL + match[0], text)
 
-    def restore(self, row: list[str]) -> list[str]:
-        """A row from the reader as it is in the file, except for nulls."""
+    def restore_row(self, row: list[str]) -> list[str]:
+        """Remove the sentinels from a parsed row, except those of nulls."""
         return [
-            value if value in self.nulls else value.replace(DELIMITER, self.written).replace(NULL, "") for value in row
+            value
+            if value in self.nulls
+            else value.replace(DELIMITER_SENTINEL, self.file_delimiter).replace(NULL_SENTINEL, "")
+            for value in row
         ]
 
 
-def recognise(lines: Sequence[str], options: CsvOptions) -> Dialect:
-    """The dialect of a file that begins with these lines."""
+def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
+    """Detect the dialect of a file that begins with these lines."""
     skip, delimiter = options.skip_lines, options.delimiter
-    lines = lines[skip : skip + _ROWS]
-    if lines and (named := _SEP.fullmatch(lines[0])):
-        return Dialect(options, delimiter or named[1], skip + 1)
+    lines = lines[skip : skip + _SNIFF_ROWS]
+    if lines and (named := _SEP_LINE.fullmatch(lines[0])):
+        return CsvDialect(options, delimiter or named[1], skip + 1)
     if not delimiter:
         if options.comment:
             lines = [line for line in lines if not line.startswith(options.comment)]
-        signs = [sign for sign in DELIMITERS if sign not in (options.quotechar, options.escape)]
-        scores = {sign: most_common(_widths(lines, sign, options)) for sign in signs}
-        delimiter = max(signs, key=lambda sign: scores[sign])
-    return Dialect(options, delimiter, skip)
+        candidates = [candidate for candidate in DELIMITERS if candidate not in (options.quotechar, options.escape)]
+        scores = {
+            candidate: find_common_width(_count_row_widths(lines, candidate, options)) for candidate in candidates
+        }
+        delimiter = max(candidates, key=lambda candidate: scores[candidate])
+    return CsvDialect(options, delimiter, skip)
 
 
-def _widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[int]:
+def _count_row_widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[int]:
     rows = csv.reader(
         lines,
         delimiter=delimiter,
@@ -170,22 +174,22 @@ def _widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[i
         quoting=csv.QUOTE_MINIMAL if options.quotechar else csv.QUOTE_NONE,
         strict=True,  # a wrong delimiter leaves text after a closing quote
     )
-    found: list[int] = []
+    widths: list[int] = []
     with contextlib.suppress(csv.Error):
-        found.extend(map(len, rows))  # keeps those before an error
-    return found
+        widths.extend(map(len, rows))  # keeps those before an error
+    return widths
 
 
-def most_common(widths: Iterable[int]) -> tuple[int, int]:
-    """How many rows have the most common width of at least 2, and that width."""
-    found = collections.Counter(width for width in widths if width > 1).most_common(1)
-    return (found[0][1], found[0][0]) if found else (0, 0)
+def find_common_width(widths: Iterable[int]) -> tuple[int, int]:
+    """Return how many rows have the most common width of at least 2, and that width."""
+    top = collections.Counter(width for width in widths if width > 1).most_common(1)
+    return (top[0][1], top[0][0]) if top else (0, 0)
 
 
 def check_header(width: int, rows: Sequence[Sequence[str]], line: int, name: str) -> None:
-    """Raises Permanent if the header has fewer columns than most rows below it. `line`: its number in the file."""
+    """Raise Permanent if the header has fewer columns than most rows below it. `line`: its number in the file."""
     widths = [len(row) if any(row[width:]) else min(len(row), width) for row in rows if row]
-    count, common = most_common(widths)
+    count, common = find_common_width(widths)
     if width < common and 2 * count > len(widths):
         above = line + next(index for index, row in enumerate(rows) if len(row) == common)
         has = "1 column" if width == 1 else f"{width} columns"

@@ -14,13 +14,13 @@ import msgspec
 from collect_node.plugin import Erasure, Record, RecordError
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
-from plugins.files.formats.line_source import LineReader, LineSource, lines_of
-from plugins.files.reading.source import Chunk, FileOptions
-from plugins.files.stores.inputs import Unit
-from plugins.files.writing.parts import Part
-from plugins.files.writing.sink import BLOCK, FileSink, FileSinkOptions
+from plugins.files.formats.line_source import LineReader, LineSource, split_lines
+from plugins.files.reading.source import FileOptions, ReadResult
+from plugins.files.stores.inputs import InputFile
+from plugins.files.writing.parts import PartWriter
+from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
 
-BROKEN = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """The errors raised for a line that is not a record. RecursionError: it is nested too deeply."""
 _decoder = msgspec.json.Decoder(Record)
 _decoder_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number)
@@ -35,22 +35,22 @@ class JsonlReader(LineReader):
 
     format_name = "JSON Lines"
 
-    def _records(self, text: bytes, lines: int, chunk: Chunk) -> list[Record]:
+    def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         decoder = _decoder_exactly if has_long_numbers(text) else _decoder
-        with contextlib.suppress(*BROKEN):
+        with contextlib.suppress(*DECODE_ERRORS):
             records = decoder.decode_lines(text)
             # it also accepts records that span lines, and several on one line
             if len(records) == lines:
                 return records
-        single = (self._single(line, chunk) for line in lines_of(text, self.line_end))
+        single = (self._parse_line(line, chunk) for line in split_lines(text, self.line_end))
         return [record for record in single if record is not None]
 
-    def _single(self, line: bytes, chunk: Chunk) -> Record | None:
-        """The record of a line; None for a blank or broken line."""
+    def _parse_line(self, line: bytes, chunk: ReadResult) -> Record | None:
+        """Parse one line. Returns None for a blank or invalid line."""
         try:
             return _decoder_exactly.decode(line) if line.strip() else None
-        except BROKEN as error:
-            self.reject(line, str(error), chunk)
+        except DECODE_ERRORS as error:
+            self.reject_line(line, str(error), chunk)
             return None
 
 
@@ -60,18 +60,18 @@ class JsonlSource(LineSource):
     Options = JsonlOptions
     Reader = JsonlReader
     suffixes = (".jsonl", ".ndjson", ".json")
-    typed = True
+    has_types = True
 
-    def _end_of_lines(self, unit: Unit) -> int:
+    def _find_complete_end(self, input_file: InputFile) -> int:
         """A last line without a line end is complete if it is a JSON object."""
-        end, whole = unit.size, super()._end_of_lines(unit)
+        end, whole = input_file.size, super()._find_complete_end(input_file)
         if whole == end or end - whole > 1 << 20:
             return whole
-        with unit.open() as stream:
+        with input_file.open() as stream:
             stream.seek(whole)
             try:
                 _decoder.decode(stream.read(end - whole))
-            except BROKEN:
+            except DECODE_ERRORS:
                 return whole
         return end
 
@@ -95,7 +95,7 @@ class JsonlSink(FileSink):
     def accepts_structs(self) -> bool:
         return self._partitions is None
 
-    def _encode(self, records: Sequence[Record]) -> bytes:
+    def _encode_records(self, records: Sequence[Record]) -> bytes:
         try:
             return _encoder.encode_lines(records)
         except (TypeError, ValueError, OverflowError):
@@ -106,12 +106,12 @@ class JsonlSink(FileSink):
                     raise RecordError(record, f"cannot be written as JSON: {error}", code="json") from None
             raise
 
-    def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
-        found = 0
-        with io.BufferedReader(cast("io.RawIOBase", self._store.open(name)), BLOCK) as file:
+    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
+        matched = 0
+        with io.BufferedReader(cast("io.RawIOBase", self._store.open_file(name)), COPY_BYTES) as file:
             for line in file:
                 if erasure.matches_value(_decoder_exactly.decode(line).get(erasure.field)):
-                    found += 1
-                elif rest is not None:
-                    rest.add(line, 1)
-        return found
+                    matched += 1
+                elif remainder is not None:
+                    remainder.add(line, 1)
+        return matched

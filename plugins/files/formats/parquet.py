@@ -31,71 +31,80 @@ from collect_node.plugin import (
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about, require_package
-from plugins.files.reading.casts import Type
-from plugins.files.reading.lines import cuts, targets
+from plugins.files.reading.casts import ColumnType
+from plugins.files.reading.lines import build_boundaries, split_evenly
 from plugins.files.reading.shards import Segment
-from plugins.files.reading.source import SAMPLE, Choose, Chunk, FileOptions, FileSource, Reader
-from plugins.files.stores.inputs import CORRUPT, failure
-from plugins.files.stores.store import NewFile, Store
+from plugins.files.reading.source import (
+    SAMPLE_RECORDS,
+    FileOptions,
+    FileSource,
+    FilterFactory,
+    ReadResult,
+    SegmentReader,
+)
+from plugins.files.stores.inputs import CORRUPTION_ERRORS, translate_read_error
+from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
-from plugins.files.writing.parts import Part
+from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import FileSink, FileSinkOptions
 
 if TYPE_CHECKING:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-EXTRA = "parquet"
-GROUP = 8 << 20
+PACKAGE_EXTRA = "parquet"
+ROW_GROUP_BYTES = 8 << 20
 """Bytes of a row group in memory. Larger groups are read faster and need more memory here and in each reader."""
-ROWS = 2000
+BATCH_ROWS = 2000
 """Rows that become records at a time."""
-BUFFER = 1 << 20
+READ_BUFFER_BYTES = 1 << 20
 """Bytes of each column that are read at a time. Otherwise Arrow reads a whole group, which may be very large."""
-MOST_COLUMNS = 5000
+MAX_COLUMNS = 5000
 
 
 class ParquetOptions(FileOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
-        require_package("path", "pyarrow", EXTRA)
+        require_package("path", "pyarrow", PACKAGE_EXTRA)
 
 
-class ParquetReader(Reader):
+class ParquetReader(SegmentReader):
     """Reads the rows of one segment as records."""
 
-    at_once = ROWS
+    parse_rows = BATCH_ROWS
 
-    def __init__(self, segment: Segment, choose: Choose | None) -> None:
+    def __init__(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         import pyarrow as pa
 
-        super().__init__(segment.unit)
+        super().__init__(segment.input_file)
         self.position = segment.start or 0
         try:
-            stream = pa.PythonFile(self._life.enter_context(segment.unit.open()), mode="r")
-            with self._reporting_damage():
-                self._open(stream)
+            stream = pa.PythonFile(self._exit_stack.enter_context(segment.input_file.open()), mode="r")
+            with self._translate_errors():
+                self._open_file(stream)
             total = sum(group.num_rows for group in self.groups)
             if self._file.metadata.num_rows > total:
-                raise self._damaged(f"its footer counts {self._file.metadata.num_rows} rows, but it has {total}")
+                raise self._build_corrupt_error(
+                    f"its footer counts {self._file.metadata.num_rows} rows, but it has {total}"
+                )
             self._end = total if segment.end is None else segment.end
-            if choose is not None:
-                self.selection = choose(self._sample)
-            self._batches = self._from(self.position)
+            if make_filter is not None:
+                self.selection = make_filter(self._sample_field)
+            self._batches = self._read_from_row(self.position)
             self._rest: pa.RecordBatch | None = None
         except BaseException:
             self.close()
             raise
 
-    def _open(self, stream: "pa.PythonFile") -> None:
+    def _open_file(self, stream: "pa.PythonFile") -> None:
         import pyarrow.parquet as pq
 
         from plugins.files.formats.parquet_values import check_names
 
         open_file = functools.partial(
-            pq.ParquetFile, stream, buffer_size=BUFFER, pre_buffer=False, page_checksum_verification=True
+            pq.ParquetFile, stream, buffer_size=READ_BUFFER_BYTES, pre_buffer=False, page_checksum_verification=True
         )
-        self._file = self._life.enter_context(open_file(coerce_int96_timestamp_unit="ms"))
+        self._file = self._exit_stack.enter_context(open_file(coerce_int96_timestamp_unit="ms"))
         self.groups = [self._file.metadata.row_group(n) for n in range(self._file.num_row_groups)]
         self._names: list[str] = self._file.schema_arrow.names
         check_names(self._names)
@@ -104,8 +113,8 @@ class ParquetReader(Reader):
         self._int96 = [field.name for field, wrapped in pairs if field.type != wrapped.type]
         """The columns that contain INT96 values. They are read a second time, from `_wrapped`."""
 
-    def _read(self, count: int, chunk: Chunk) -> None:
-        with self._reporting_damage():
+    def _read_into(self, count: int, chunk: ReadResult) -> None:
+        with self._translate_errors():
             batch = self._rest or next(self._batches, None)
         if batch is None:
             return
@@ -114,10 +123,9 @@ class ParquetReader(Reader):
         chunk.scanned += batch.num_rows
         chunk.size += batch.nbytes
         self.position += batch.num_rows
-        self._keep(self._convert(batch, chunk), chunk)
+        self._add_selected(self._convert_batch(batch, chunk), chunk)
 
-    def _from(self, start: int) -> "Iterator[pa.RecordBatch]":
-        """The rows from `start` on."""
+    def _read_from_row(self, start: int) -> "Iterator[pa.RecordBatch]":
         first = 0
         for number, group in enumerate(self.groups):
             at, first = first, first + group.num_rows
@@ -128,62 +136,64 @@ class ParquetReader(Reader):
                     yield rest
                 at += batch.num_rows
             if at != first:
-                raise self._damaged(f"row group {number} does not have the {group.num_rows} rows that it declares")
+                raise self._build_corrupt_error(
+                    f"row group {number} does not have the {group.num_rows} rows that it declares"
+                )
 
     def _read_group(self, number: int) -> "Iterator[pa.RecordBatch]":
-        """The rows of a row group. The second reading of the INT96 columns follows the columns of the file."""
-        batches = self._file.iter_batches(batch_size=ROWS, row_groups=[number])
+        """Yield the rows of a row group. The INT96 columns are appended once more, read as nanoseconds."""
+        batches = self._file.iter_batches(batch_size=BATCH_ROWS, row_groups=[number])
         if not self._int96:
             yield from batches
             return
-        twins = self._wrapped.iter_batches(batch_size=ROWS, row_groups=[number], columns=self._int96)
-        twin = None
+        ns_batches = self._wrapped.iter_batches(batch_size=BATCH_ROWS, row_groups=[number], columns=self._int96)
+        ns_batch = None
         for batch in batches:
             rest = batch
             while rest:  # Arrow cuts a batch of very large values, so the two readings may differ in length
-                twin = twin or next(twins)
-                joined = rest.slice(0, twin.num_rows)
+                ns_batch = ns_batch or next(ns_batches)
+                joined = rest.slice(0, ns_batch.num_rows)
                 for name in self._int96:
-                    joined = joined.append_column(name, twin.column(name).slice(0, joined.num_rows))
+                    joined = joined.append_column(name, ns_batch.column(name).slice(0, joined.num_rows))
                 yield joined
-                rest, twin = rest.slice(joined.num_rows), twin.slice(joined.num_rows)
+                rest, ns_batch = rest.slice(joined.num_rows), ns_batch.slice(joined.num_rows)
 
-    def _convert(self, batch: "pa.RecordBatch", chunk: Chunk) -> list[Record]:
+    def _convert_batch(self, batch: "pa.RecordBatch", chunk: ReadResult) -> list[Record]:
         from plugins.files.formats.parquet_values import ColumnConverter
 
         wrapped = dict(zip(self._int96, batch.columns[len(self._names) :], strict=True))
         columns = []
         for name, column in zip(self._names, batch.columns, strict=False):
             converter = ColumnConverter()
-            with self._reporting_damage(f"column {name!r}: "):
-                columns.append(converter.convert(column, wrapped.get(name)))
-            if converter.not_finite and self._reports:
+            with self._translate_errors(f"column {name!r}: "):
+                columns.append(converter.convert_column(column, wrapped.get(name)))
+            if converter.not_finite and self._reports_rejects:
                 reason = "NaN or infinity was stored as null"
                 chunk.dropped.append(Dropped(reason, converter.not_finite, name, expected=True))
         return [dict(zip(self._names, row, strict=True)) for row in zip(*columns, strict=True)]
 
-    def _sample(self, field: str) -> list[Any]:
-        """The first values of a field. Raises Permanent if there is no such field."""
+    def _sample_field(self, field: str) -> list[Any]:
+        """Return the first values of a field. Raises Permanent if there is no such field."""
         from plugins.selection import check_field
 
         check_field(field, self._names, self._name)
-        with self._reporting_damage():
-            first = next(self._from(0), None)
-        records = [] if first is None else self._convert(first.slice(0, SAMPLE), Chunk())
+        with self._translate_errors():
+            first = next(self._read_from_row(0), None)
+        records = [] if first is None else self._convert_batch(first.slice(0, SAMPLE_RECORDS), ReadResult())
         return [record[field] for record in records]
 
     @contextlib.contextmanager
-    def _reporting_damage(self, where: str = "") -> Iterator[None]:
+    def _translate_errors(self, where: str = "") -> Iterator[None]:
         import pyarrow as pa
 
         try:
             yield
-        except (pa.ArrowException, ValueError, OverflowError, OSError, *CORRUPT) as error:
+        except (pa.ArrowException, ValueError, OverflowError, OSError, *CORRUPTION_ERRORS) as error:
             if isinstance(error, OSError) and error.errno is not None:
-                raise failure(self._name, error) from error
-            raise self._damaged(f"{where}{error}") from None
+                raise translate_read_error(self._name, error) from error
+            raise self._build_corrupt_error(f"{where}{error}") from None
 
-    def _damaged(self, reason: str) -> Permanent:
+    def _build_corrupt_error(self, reason: str) -> Permanent:
         return Permanent(
             f"{self._name}: this is not a valid Parquet file, or pyarrow cannot read it ({reason}); write it again, "
             "or leave it out of path",
@@ -196,20 +206,20 @@ class ParquetSource(FileSource):
 
     Options = ParquetOptions
     suffixes = (".parquet",)
-    default_batch_records = ROWS
-    counted = True
-    typed = True
+    default_batch_records = BATCH_ROWS
+    counts_records = True
+    has_types = True
 
-    def _reader(self, segment: Segment, choose: Choose | None) -> ParquetReader:
-        return ParquetReader(segment, choose)
+    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None) -> ParquetReader:
+        return ParquetReader(segment, make_filter)
 
-    def _cuts(self, segment: Segment, wanted: int) -> list[int]:
-        """Cuts between row groups, because a group is read as a whole."""
+    def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
+        """Cut between row groups, because a group is read as a whole."""
         reader = ParquetReader(segment, None)
         reader.close()
         ends = list(itertools.accumulate(group.num_rows for group in reader.groups)) or [0]
-        aims = targets(0, ends[-1], wanted)
-        return cuts(0, (min(ends, key=lambda end: abs(end - aim)) for aim in aims), ends[-1])
+        split_targets = split_evenly(0, ends[-1], wanted)
+        return build_boundaries(0, (min(ends, key=lambda end: abs(end - target)) for target in split_targets), ends[-1])
 
 
 # ---- sink
@@ -217,7 +227,7 @@ class ParquetSource(FileSource):
 
 class ParquetSinkOptions(FileSinkOptions, kw_only=True):
     types: Annotated[
-        dict[str, Type],
+        dict[str, ColumnType],
         about(
             "The types of columns: `text`, `integer`, `number`, `boolean`, `date`, `timestamp` or `json`. By "
             "default those of the first batch of a shard.",
@@ -228,10 +238,10 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require_package("path", "pyarrow", EXTRA)
+        require_package("path", "pyarrow", PACKAGE_EXTRA)
 
 
-_NAMED = {
+_TYPE_BY_OPTION = {
     "text": "string",
     "json": "string",
     "integer": "int64",
@@ -240,7 +250,7 @@ _NAMED = {
     "date": "date32",
     "timestamp": "timestamp",
 }
-_HOLDS: dict[str, set[type]] = {
+_LOSSLESS_TYPES: dict[str, set[type]] = {
     "string": {str},
     "int64": {int},
     "double": {int, float},
@@ -250,7 +260,7 @@ _HOLDS: dict[str, set[type]] = {
     "timestamp[us]": set(),
 }
 """The Python types that Arrow stores in a column without loss."""
-_KINDS = {
+_TYPE_BY_SOURCE_KIND = {
     "boolean": "bool",
     "integer": "int64",
     "number": "double",
@@ -258,51 +268,53 @@ _KINDS = {
     "datetime": "timestamp[us]",
     "timestamp": "timestamp",
 }
-"""What sources say in `Batch.fields` -> type."""
-_DIGITS = 38
+"""Maps the kinds that sources report in `Batch.fields` to column types."""
+_DECIMAL_PRECISION = 38
 
 
-def type_of(values: Sequence[Any], said: str = "") -> str:
-    """The type of a column that holds these values. `said`: the type that the source reported."""
-    kinds, named = set(map(type, values)) - {type(None)}, _KINDS.get(said)
-    if named and (not kinds or (kinds == {str} and not _HOLDS[named] and _times(values, named) is not None)):
+def infer_column_type(values: Sequence[Any], reported: str = "") -> str:
+    """Infer the type of a column that holds these values. `reported`: the type that the source reported."""
+    kinds, named = set(map(type, values)) - {type(None)}, _TYPE_BY_SOURCE_KIND.get(reported)
+    if named and (
+        not kinds or (kinds == {str} and not _LOSSLESS_TYPES[named] and _parse_times(values, named) is not None)
+    ):
         return named
     if Decimal in kinds and kinds <= {int, float, Decimal}:
         scale = max(-int(value.as_tuple().exponent) for value in values if isinstance(value, Decimal))
         return f"decimal {min(max(scale, 9), 18)}"
     if kinds == {int} and not all(-(2**63) <= value < 2**63 for value in values if value is not None):
         return "decimal 0"
-    return next((name for name, fits in _HOLDS.items() if kinds and kinds <= fits), "string")
+    return next((name for name, fits in _LOSSLESS_TYPES.items() if kinds and kinds <= fits), "string")
 
 
-def arrow_type(name: str) -> "pa.DataType":
+def to_arrow_type(name: str) -> "pa.DataType":
     import pyarrow as pa
 
     kind, _, scale = name.partition(" ")
     if kind == "decimal":
-        return pa.decimal128(_DIGITS, int(scale))
+        return pa.decimal128(_DECIMAL_PRECISION, int(scale))
     return pa.timestamp("us", "UTC") if kind == "timestamp" else pa.type_for_alias(kind)
 
 
-def _times(values: Sequence[str | None], kind: str) -> "pa.Array | None":
-    """The times in these texts. None: Arrow does not understand them all."""
+def _parse_times(values: Sequence[str | None], kind: str) -> "pa.Array | None":
+    """Parse these texts as times. Returns None if Arrow does not understand them all."""
     import pyarrow as pa
 
     with contextlib.suppress(pa.ArrowInvalid):
-        return pa.array(values, pa.string()).cast(arrow_type(kind))
+        return pa.array(values, pa.string()).cast(to_arrow_type(kind))
     return None
 
 
-def _fitted(value: Any, kind: str) -> Any:
-    """The value as Arrow stores it in a column of this type. Raises ValueError."""
-    if value is None or type(value) in _HOLDS.get(kind, ()):
+def _coerce_value(value: Any, kind: str) -> Any:
+    """Convert a value to what Arrow stores in a column of this type. Raises ValueError."""
+    if value is None or type(value) in _LOSSLESS_TYPES.get(kind, ()):
         return value
     if kind == "string":
         return value if isinstance(value, str) else to_json(value).decode()
     if kind.startswith("decimal"):
         return Decimal(str(value))
     key = ordering.to_sort_key(value)
-    if key is None or key[0] != (ordering.NUMBER if _HOLDS[kind] else ordering.INSTANT):
+    if key is None or key[0] != (ordering.NUMBER if _LOSSLESS_TYPES[kind] else ordering.INSTANT):
         raise ValueError
     if kind.startswith("timestamp"):
         time = datetime.fromisoformat(str(ordering.from_sort_key(key))[:26].rstrip("Z"))
@@ -317,12 +329,12 @@ def _fitted(value: Any, kind: str) -> Any:
     return int(number) if kind == "int64" else float(number)
 
 
-class ParquetPart(Part):
+class ParquetPart(PartWriter):
     """A Parquet file. Rows are buffered until they fill a large row group."""
 
-    enough = GROUP
+    max_buffer_bytes = ROW_GROUP_BYTES
 
-    def __init__(self, store: Store, visible: str, schema: "pa.Schema") -> None:
+    def __init__(self, store: FileStore, visible: str, schema: "pa.Schema") -> None:
         super().__init__(store, visible)
         self.schema = schema
         self._tables: list[pa.Table] = []
@@ -332,9 +344,9 @@ class ParquetPart(Part):
         import pyarrow as pa
         import pyarrow.parquet as pq
 
-        tables, self._tables, self.held = self._tables, [], 0
+        tables, self._tables, self.buffered_bytes = self._tables, [], 0
         if tables:
-            self._writer = self._writer or pq.ParquetWriter(_Output(self), self.schema, compression="zstd")
+            self._writer = self._writer or pq.ParquetWriter(_ArrowOutput(self), self.schema, compression="zstd")
             self._writer.write_table(pa.concat_tables(tables))
 
     def finish(self) -> PartFile:
@@ -342,17 +354,17 @@ class ParquetPart(Part):
         self._writer.close()
         return super().finish()
 
-    def _hold(self, encoded: "pa.Table") -> None:
-        self._tables.append(_with_columns(encoded, self.schema))
-        self.held += encoded.nbytes
+    def _buffer_records(self, encoded: "pa.Table") -> None:
+        self._tables.append(_conform_to_schema(encoded, self.schema))
+        self.buffered_bytes += encoded.nbytes
 
 
-class _Output:
+class _ArrowOutput:
     """The minimal file interface that Arrow needs for writing."""
 
     closed = False
 
-    def __init__(self, file: NewFile | Part) -> None:
+    def __init__(self, file: NewFile | PartWriter) -> None:
         self._file, self._written = file, 0
 
     def write(self, data: Any) -> int:
@@ -375,9 +387,9 @@ class ParquetSink(FileSink):
 
     def __init__(self) -> None:
         super().__init__()
-        self._said: Mapping[str, str] = {}
+        self._source_kinds: Mapping[str, str] = {}
         """`Batch.fields` of the batch."""
-        self._mixed: list[tuple[pa.Table, list[str]]] = []
+        self._unpartitioned: list[tuple[pa.Table, list[str]]] = []
         """Rows of many partitions, with the folder of each row. Small tables would need much memory."""
 
     @classmethod
@@ -403,46 +415,46 @@ class ParquetSink(FileSink):
         for column in columns:
             kind, _, name = column.partition("\t")
             self._types[name] = kind
-        self._schema = pa.schema([(name, arrow_type(kind)) for name, kind in self._types.items()])
+        self._schema = pa.schema([(name, to_arrow_type(kind)) for name, kind in self._types.items()])
 
-    def _encode(self, records: Sequence[Record]) -> "pa.Table":
+    def _encode_records(self, records: Sequence[Record]) -> "pa.Table":
         import pyarrow as pa
 
-        if new := self._new_columns(records):
+        if new := self._find_new_columns(records):
             self._set_columns([*self.columns, *new])
-        arrays = [self._column(name, kind, records) for name, kind in self._types.items()]
+        arrays = [self._build_array(name, kind, records) for name, kind in self._types.items()]
         return pa.Table.from_arrays(arrays, schema=self._schema)
 
-    def _new_columns(self, records: Sequence[Record]) -> list[str]:
+    def _find_new_columns(self, records: Sequence[Record]) -> list[str]:
         names = dict.fromkeys(itertools.chain.from_iterable(records))
-        given = {name: _NAMED[kind] for name, kind in self.options.types.items()}
+        given = {name: _TYPE_BY_OPTION[kind] for name, kind in self.options.types.items()}
         if not self.columns:
             names.update(dict.fromkeys(given))
         elif names.keys() <= self._types.keys():
             return []
-        if len(names | self._types) > MOST_COLUMNS:
-            reason = f"there are more than {MOST_COLUMNS} fields; collect those with changing names as a list"
+        if len(names | self._types) > MAX_COLUMNS:
+            reason = f"there are more than {MAX_COLUMNS} fields; collect those with changing names as a list"
             raise RecordError(max(records, key=len), reason, code="column")
-        return [
-            f"{given.get(name) or type_of([record.get(name) for record in records], self._said.get(name, ''))}\t{name}"
-            for name in names
-            if name not in self._types
-        ]
 
-    def _column(self, name: str, kind: str, records: Sequence[Record]) -> "pa.Array":
+        def infer_type(name: str) -> str:
+            return infer_column_type([record.get(name) for record in records], self._source_kinds.get(name, ""))
+
+        return [f"{given.get(name) or infer_type(name)}\t{name}" for name in names if name not in self._types]
+
+    def _build_array(self, name: str, kind: str, records: Sequence[Record]) -> "pa.Array":
         import pyarrow as pa
 
         values = [record.get(name) for record in records]
         target = self._schema.field(name).type
-        if set(map(type, values)) - {type(None)} <= _HOLDS.get(kind, set()):
+        if set(map(type, values)) - {type(None)} <= _LOSSLESS_TYPES.get(kind, set()):
             with contextlib.suppress(OverflowError, pa.ArrowInvalid):
                 return pa.array(values, target)
-        if not _HOLDS.get(kind, {str}) and (times := _times(values, kind)) is not None:
+        if not _LOSSLESS_TYPES.get(kind, {str}) and (times := _parse_times(values, kind)) is not None:
             return times
         fitted = []
         for record, value in zip(records, values, strict=True):
             try:
-                fitted.append(_fitted(value, kind))
+                fitted.append(_coerce_value(value, kind))
                 pa.scalar(fitted[-1], target)
             except (ValueError, OverflowError, ArithmeticError, pa.ArrowException):
                 shown = str(value)[:100]
@@ -450,108 +462,111 @@ class ParquetSink(FileSink):
                 raise RecordError(record, reason, code="type") from None
         return pa.array(fitted, target)
 
-    def _encoded(self, batch: Batch) -> dict[str, tuple[Any, int]]:
-        self._said, records = batch.fields, batch.records
+    def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
+        self._source_kinds, records = batch.fields, batch.records
         if self._partitions is None:
-            return super()._encoded(batch)
-        folders = [self._partitions.folder(record) for record in records]
-        return {"": ((self._encode(records), folders), len(records))}
+            return super()._encode_batch(batch)
+        folders = [self._partitions.choose_folder(record) for record in records]
+        return {"": ((self._encode_records(records), folders), len(records))}
 
-    def _add(self, encoded: Mapping[str, tuple[Any, int]]) -> None:
+    def _add_to_parts(self, encoded: Mapping[str, tuple[Any, int]]) -> None:
         if self._partitions is None:
-            super()._add(encoded)
+            super()._add_to_parts(encoded)
             return
-        self._mixed += [mixed for mixed, _ in encoded.values()]
-        if sum(table.nbytes for table, _ in self._mixed) > GROUP:
-            self._settle()
+        self._unpartitioned += [mixed for mixed, _ in encoded.values()]
+        if sum(table.nbytes for table, _ in self._unpartitioned) > ROW_GROUP_BYTES:
+            self._drain_buffers()
 
-    def _settle(self) -> None:
+    def _drain_buffers(self) -> None:
         """Distribute the rows over their partitions."""
         import pyarrow as pa
 
-        mixed, self._mixed = self._mixed, []
+        mixed, self._unpartitioned = self._unpartitioned, []
         if mixed:
             rows: dict[str, list[int]] = {}
             for number, folder in enumerate(itertools.chain.from_iterable(folders for _, folders in mixed)):
                 rows.setdefault(folder, []).append(number)
-            whole = pa.concat_tables([_with_columns(table, self._schema) for table, _ in mixed]).combine_chunks()
+            whole = pa.concat_tables([_conform_to_schema(table, self._schema) for table, _ in mixed]).combine_chunks()
             for folder, numbers in rows.items():
-                super()._add({folder: (whole.take(pa.array(numbers)), len(numbers))})
+                super()._add_to_parts({folder: (whole.take(pa.array(numbers)), len(numbers))})
 
-    def _discard(self) -> None:
-        self._mixed = []
-        super()._discard()
+    def _discard_parts(self) -> None:
+        self._unpartitioned = []
+        super()._discard_parts()
 
-    def _part(self, folder: str) -> Part:
+    def _ensure_part(self, folder: str) -> PartWriter:
         part = self._parts.get(folder)
         if isinstance(part, ParquetPart) and part.schema is not self._schema:
-            self._finish(folder)
-        return super()._part(folder)
+            self._finish_part(folder)
+        return super()._ensure_part(folder)
 
-    def _new_part(self, visible: str) -> Part:
+    def _new_part(self, visible: str) -> PartWriter:
         return ParquetPart(self._store, visible, self._schema)
 
-    def _sift(self, erasure: Erasure, name: str, rest: Part | None) -> int:
+    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         import pyarrow as pa
         import pyarrow.parquet as pq
 
-        found = 0
-        with contextlib.ExitStack() as life:
-            file = pq.ParquetFile(life.enter_context(pa.PythonFile(self._store.open(name), "r")), pre_buffer=False)
+        matched = 0
+        with contextlib.ExitStack() as exit_stack:
+            file = pq.ParquetFile(
+                exit_stack.enter_context(pa.PythonFile(self._store.open_file(name), "r")), pre_buffer=False
+            )
             if erasure.field not in file.schema_arrow.names:
                 return 0
-            if rest is not None:
-                writer = life.enter_context(pq.ParquetWriter(_Output(rest), file.schema_arrow, compression="zstd"))
+            if remainder is not None:
+                writer = exit_stack.enter_context(
+                    pq.ParquetWriter(_ArrowOutput(remainder), file.schema_arrow, compression="zstd")
+                )
             for number in range(file.num_row_groups):
-                table = file.read_row_group(number, columns=[erasure.field] if rest is None else None)
+                table = file.read_row_group(number, columns=[erasure.field] if remainder is None else None)
                 kept = [not erasure.matches_value(value) for value in table[erasure.field].to_pylist()]
-                found += kept.count(False)
-                if rest is not None and any(kept):
+                matched += kept.count(False)
+                if remainder is not None and any(kept):
                     writer.write_table(table.filter(kept))
-                    rest.records += sum(kept)
-        return found
+                    remainder.records += sum(kept)
+        return matched
 
-    def _join(self, parts: Sequence[str], file: NewFile) -> None:
-        """The rows of all parts with the columns of all parts."""
+    def _join_parts(self, parts: Sequence[str], file: NewFile) -> None:
+        """Write the rows of all parts with the columns of all parts."""
         import pyarrow as pa
         import pyarrow.parquet as pq
 
-        with contextlib.ExitStack() as life:
+        with contextlib.ExitStack() as exit_stack:
             opened = [
-                life.enter_context(
+                exit_stack.enter_context(
                     pq.ParquetFile(
-                        life.enter_context(pa.PythonFile(self._store.open(name), "r")),
-                        buffer_size=BUFFER,
+                        exit_stack.enter_context(pa.PythonFile(self._store.open_file(name), "r")),
+                        buffer_size=READ_BUFFER_BYTES,
                         pre_buffer=False,
                     )
                 )
                 for name in parts
             ]
-            schema = _joined(opened)
-            with pq.ParquetWriter(_Output(file), schema, compression="zstd") as writer:
-                for one in opened:
-                    for number in range(one.num_row_groups):
-                        writer.write_table(_with_columns(one.read_row_group(number), schema))
+            schema = _merge_schemas(opened)
+            with pq.ParquetWriter(_ArrowOutput(file), schema, compression="zstd") as writer:
+                for part_file in opened:
+                    for number in range(part_file.num_row_groups):
+                        writer.write_table(_conform_to_schema(part_file.read_row_group(number), schema))
 
 
-def _joined(files: "Sequence[pq.ParquetFile]") -> "pa.Schema":
-    """The columns of all files."""
+def _merge_schemas(files: "Sequence[pq.ParquetFile]") -> "pa.Schema":
     import pyarrow as pa
 
-    found: dict[str, list[tuple[pa.DataType, bool]]] = {}
+    types_by_name: dict[str, list[tuple[pa.DataType, bool]]] = {}
     for file in files:
         groups = [file.metadata.row_group(number) for number in range(file.num_row_groups)]
         for index, field in enumerate(file.schema_arrow):
-            filled = any(group.column(index).statistics.null_count < group.num_rows for group in groups)
-            found.setdefault(field.name, []).append((field.type, filled))
-    return pa.schema([(name, _common(types)) for name, types in found.items()])
+            has_values = any(group.column(index).statistics.null_count < group.num_rows for group in groups)
+            types_by_name.setdefault(field.name, []).append((field.type, has_values))
+    return pa.schema([(name, _find_common_type(types)) for name, types in types_by_name.items()])
 
 
-def _common(types: "Sequence[tuple[pa.DataType, bool]]") -> "pa.DataType":
-    """A type for all values, or text if no other fits. All-null columns are ignored unless every column is."""
+def _find_common_type(types: "Sequence[tuple[pa.DataType, bool]]") -> "pa.DataType":
+    """Return a type for all values, or text if no other fits. All-null columns are ignored unless every column is."""
     import pyarrow as pa
 
-    kinds = {kind for kind, filled in types if filled} or {kind for kind, _ in types}
+    kinds = {kind for kind, has_values in types if has_values} or {kind for kind, _ in types}
     try:
         schemas = [pa.schema([("", kind)]) for kind in kinds]
         return pa.unify_schemas(schemas, promote_options="permissive").field(0).type
@@ -559,7 +574,7 @@ def _common(types: "Sequence[tuple[pa.DataType, bool]]") -> "pa.DataType":
         return pa.string()
 
 
-def _with_columns(table: "pa.Table", schema: "pa.Schema") -> "pa.Table":
+def _conform_to_schema(table: "pa.Table", schema: "pa.Schema") -> "pa.Table":
     import pyarrow as pa
 
     if table.schema is schema:

@@ -33,7 +33,7 @@ class ColumnConverter:
     def __init__(self) -> None:
         self.not_finite = 0
 
-    def convert(self, column: pa.Array, wrapped: pa.Array | None = None) -> list[Any]:
+    def convert_column(self, column: pa.Array, wrapped: pa.Array | None = None) -> list[Any]:
         """The values of a column. Raises ValueError, OverflowError or an error of Arrow.
 
         `wrapped`: the same column with its INT96 values read as nanoseconds, if it has any.
@@ -42,18 +42,18 @@ class ColumnConverter:
         if not column:
             return []
         if types.is_dictionary(kind):
-            return self.convert(column.dictionary_decode(), wrapped)
+            return self.convert_column(column.dictionary_decode(), wrapped)
         if isinstance(kind, pa.UuidType):
             return [None if value is None else str(value) for value in column.to_pylist()]
         if isinstance(kind, pa.BaseExtensionType) and not isinstance(kind, pa.Bool8Type):
-            return self.convert(column.storage, wrapped and wrapped.storage)
+            return self.convert_column(column.storage, wrapped and wrapped.storage)
         if types.is_struct(kind):
             return self._convert_struct(column, wrapped)
         if types.is_map(kind):
-            maps = self.convert(_as_entries(column), wrapped and _as_entries(wrapped))
+            maps = self.convert_column(_map_to_entries(column), wrapped and _map_to_entries(wrapped))
             return [items and [list(item.values()) for item in items] for items in maps]
         if isinstance(kind, _LISTS):
-            items = iter(self.convert(column.flatten(), wrapped and wrapped.flatten()))
+            items = iter(self.convert_column(column.flatten(), wrapped and wrapped.flatten()))
             lengths = pc.list_value_length(column).to_pylist()
             return [None if length is None else list(itertools.islice(items, length)) for length in lengths]
         if wrapped is not None and wrapped.type != kind:
@@ -71,7 +71,7 @@ class ColumnConverter:
         names = [field.name for field in column.type]
         check_names(names)
         twins = wrapped.flatten() if wrapped else itertools.repeat(None)
-        rows = zip(*map(self.convert, column.flatten(), twins), strict=True)
+        rows = zip(*map(self.convert_column, column.flatten(), twins), strict=True)
         return [
             dict(zip(names, row, strict=True)) if valid else None
             for row, valid in zip(rows, column.is_valid().to_pylist(), strict=True)
@@ -84,14 +84,14 @@ class ColumnConverter:
 
 
 def check_names(names: Sequence[str]) -> None:
-    """Raises ValueError if a name occurs twice: a record could hold only one of the values."""
+    """Raise ValueError if a name occurs twice: a record could hold only one of the values."""
     if len(set(names)) < len(names):
         repeated = next(name for name in names if names.count(name) > 1)
         raise ValueError(f"two columns are named {repeated!r}")
 
 
-def _as_entries(column: pa.Array) -> pa.Array:
-    """A map as a list of structs."""
+def _map_to_entries(column: pa.Array) -> pa.Array:
+    """Cast a map to a list of structs."""
     return column.cast(pa.list_(pa.struct([column.type.key_field, column.type.item_field])))
 
 
@@ -137,7 +137,7 @@ def _fits_nanoseconds(column: pa.Array) -> bool:
 
 
 def _restore_int96(rough: int, wrapped: int) -> int:
-    """Nanoseconds since 1970, from a value that is rounded down and a value that is only right modulo 2**64."""
+    """Compute nanoseconds since 1970, from a value that is rounded down and a value that is only right modulo 2**64."""
     exact = rough + (wrapped - rough) % 2**64
     if exact // _DAY + _JULIAN_EPOCH < 2**31:
         return exact
@@ -162,7 +162,7 @@ def _format_timestamp(nanoseconds: int) -> str:
 
 
 def _format_duration(nanoseconds: int) -> str:
-    """As Python prints a `timedelta`, with three more digits if there are nanoseconds."""
+    """Format as Python prints a `timedelta`, with three more digits if there are nanoseconds."""
     seconds, fraction = divmod(nanoseconds, 10**9)
     digits = f".{fraction:09}".removesuffix("000") if fraction else ""
     return f"{timedelta(seconds=seconds)}{digits}"

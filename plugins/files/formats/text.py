@@ -8,9 +8,9 @@ from typing import Annotated
 
 from collect_node.plugin import Permanent, Record
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from plugins.files.formats.line_source import LineReader, LineSource, lines_of
-from plugins.files.reading.source import BATCH, Chunk, FileOptions
-from plugins.files.stores.charset import is_text
+from plugins.files.formats.line_source import LineReader, LineSource, split_lines
+from plugins.files.reading.source import BATCH_RECORDS, FileOptions, ReadResult
+from plugins.files.stores.charset import is_text_encoding
 
 
 class LinesOptions(FileOptions, kw_only=True):
@@ -26,7 +26,7 @@ class LinesOptions(FileOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_text(self.encoding):
+        if not is_text_encoding(self.encoding):
             raise InvalidOption("encoding", "is not known", allowed='the name of an encoding, such as "latin-1"')
         try:
             # Do not compile it: this runs in the node, and each wide character class takes milliseconds.
@@ -48,30 +48,30 @@ class TextReader(LineReader):
     format_name = "text"
     options: LinesOptions
 
-    def _records(self, text: bytes, lines: int, chunk: Chunk) -> list[Record]:  # noqa: ARG002 -- for others
-        raw, field = lines_of(text, self.line_end), self.options.field
+    def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:  # noqa: ARG002 -- for others
+        raw, field = split_lines(text, self.line_end), self.options.field
         try:
-            found = [*(map(bytes.decode, raw) if self.encoding == "utf-8" else map(str, raw, repeat(self.encoding)))]
+            decoded = [*(map(bytes.decode, raw) if self.encoding == "utf-8" else map(str, raw, repeat(self.encoding)))]
         except UnicodeDecodeError:
-            found = [line for one in raw if (line := self._decoded(one, chunk)) is not None]
-        filled = filterfalse(str.isspace, found)
+            decoded = [line for item in raw if (line := self._decode_line(item, chunk)) is not None]
+        non_blank = filterfalse(str.isspace, decoded)
         if not self.options.pattern:
-            return [{field: line.rstrip("\r\n")} for line in filled]
+            return [{field: line.rstrip("\r\n")} for line in non_blank]
         try:
             match = re.compile(self.options.pattern).fullmatch
         except re.error as error:  # such as a look-behind of variable width, which the parser accepts
             raise Permanent(f"pattern is not a regular expression: {error}", code="options") from None
-        matches = [(line, match(line.rstrip("\r\n"))) for line in filled]
-        for line, one in matches:
-            if one is None:
-                self.reject(line.encode(self.encoding), "the line does not match the pattern", chunk)
-        return [one.groupdict() for _, one in matches if one is not None]
+        matches = [(line, match(line.rstrip("\r\n"))) for line in non_blank]
+        for line, item in matches:
+            if item is None:
+                self.reject_line(line.encode(self.encoding), "the line does not match the pattern", chunk)
+        return [item.groupdict() for _, item in matches if item is not None]
 
-    def _decoded(self, line: bytes, chunk: Chunk) -> str | None:
+    def _decode_line(self, line: bytes, chunk: ReadResult) -> str | None:
         try:
             return line.decode(self.encoding)
         except UnicodeDecodeError:
-            self.reject(line, f"not {self.encoding} text; set the option encoding", chunk)
+            self.reject_line(line, f"not {self.encoding} text; set the option encoding", chunk)
             return None
 
 
@@ -80,5 +80,5 @@ class LinesSource(LineSource):
 
     Options = LinesOptions
     Reader = TextReader
-    default_batch_records = 4 * BATCH  # a record is small, so the overhead per batch matters
+    default_batch_records = 4 * BATCH_RECORDS  # a record is small, so the overhead per batch matters
     suffixes = (".log", ".txt")

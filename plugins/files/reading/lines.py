@@ -15,21 +15,21 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import IO
 
 from collect_node.plugin import Permanent
-from plugins.files.stores.inputs import CORRUPT, Unit, failure
+from plugins.files.stores.inputs import CORRUPTION_ERRORS, InputFile, translate_read_error
 
-BLOCK = 1 << 18
+BLOCK_BYTES = 1 << 18
 """Bytes that are read at once. Blocks of 1 MiB are slower."""
-LONGEST = 1 << 26
+MAX_LINE_BYTES = 1 << 26
 """Bytes. A longer line means that the file has another format, or is a decompression bomb."""
 
-QUIET = 60.0
+SETTLE_SECONDS = 60.0
 """Seconds without a change after which a last line without a line end counts as complete."""
 
 BOM = b"\xef\xbb\xbf"
-_PAGE = re.compile(rb"\s*<(?:!doctype|html|head|body|\?xml|!--)", re.IGNORECASE)
-_OBJECT = re.compile(rb'\s*\{\s*"[^"]*"\s*:')
-_ARRAY = re.compile(rb"\s*\[\s*(?:[\{\[\]]|$)")
-_BINARY = {
+_HTML_START = re.compile(rb"\s*<(?:!doctype|html|head|body|\?xml|!--)", re.IGNORECASE)
+_JSON_OBJECT_START = re.compile(rb'\s*\{\s*"[^"]*"\s*:')
+_JSON_ARRAY_START = re.compile(rb"\s*\[\s*(?:[\{\[\]]|$)")
+_MAGIC_BYTES = {
     b"PAR1": 'a Parquet file; use plugin = "parquet"',
     b"SQLite format 3\0": 'an SQLite database; use plugin = "sql"',
     b"%PDF": "a PDF document",
@@ -40,52 +40,50 @@ _BINARY = {
 }
 
 
-def line_end_of(head: bytes) -> bytes:
-    """How the lines of a text that begins with `head` end."""
+def detect_line_end(head: bytes) -> bytes:
     return b"\r" if b"\r" in head and b"\n" not in head else b"\n"
 
 
-def blocks(
+def read_blocks(
     stream: IO[bytes], name: str, limit: int | None = None, *, end: bytes = b"\n", first: bytes = b""
 ) -> Iterator[bytes]:
-    """Blocks of whole lines, up to `limit` bytes from the current offset. Raises CollectError.
+    """Yield blocks of whole lines, up to `limit` bytes from the current offset. Raises CollectError.
 
     `first`: bytes that were read from the stream already; they count towards `limit`. If the stream ends before
     `limit`, the file has shrunk since the run was planned; that raises Permanent.
     """
     rest: list[bytes] = []
-    held = 0
+    pending_bytes = 0
     chunk = first if limit is None else first[:limit]
-    while chunk := chunk or read_some(stream, name, limit):
+    while chunk := chunk or read_bytes(stream, name, limit):
         limit = None if limit is None else limit - len(chunk)
         cut = chunk.rfind(end) + 1
         if cut:
             yield b"".join([*rest, memoryview(chunk)[:cut]])
-            rest, held = [], 0
+            rest, pending_bytes = [], 0
         rest.append(chunk[cut:])
-        held += len(chunk) - cut
-        if held > LONGEST:
+        pending_bytes += len(chunk) - cut
+        if pending_bytes > MAX_LINE_BYTES:
             raise Permanent(
-                f"{name}: a line is longer than {LONGEST} bytes; is this a text file?", code="source-damaged"
+                f"{name}: a line is longer than {MAX_LINE_BYTES} bytes; is this a text file?", code="source-damaged"
             )
         chunk = b""
-    if held:
+    if pending_bytes:
         yield b"".join(rest)
 
 
-def without_last(source: Iterator[bytes], lines: int, end: bytes) -> Iterator[bytes]:
-    """The blocks without the last lines of the stream."""
-    held = b""
+def drop_last_lines(source: Iterator[bytes], lines: int, end: bytes) -> Iterator[bytes]:
+    pending = b""
     for block in source:
-        held += block
-        at = _before_last(held, lines, end)
+        pending += block
+        at = _find_tail_start(pending, lines, end)
         if at:
-            yield held[:at]
-        held = held[at:]
+            yield pending[:at]
+        pending = pending[at:]
 
 
-def _before_last(text: bytes, lines: int, end: bytes) -> int:
-    """Where the last lines of a text begin."""
+def _find_tail_start(text: bytes, lines: int, end: bytes) -> int:
+    """Return where the last lines of a text begin."""
     at = len(text) - text.endswith(end)
     for _ in range(lines):
         if at < 0:
@@ -94,80 +92,82 @@ def _before_last(text: bytes, lines: int, end: bytes) -> int:
     return at + 1
 
 
-def last_lines(stream: IO[bytes], size: int, lines: int, end: bytes) -> int:
-    """The offset at which the last lines of the first `size` bytes begin."""
+def find_tail_offset(stream: IO[bytes], size: int, lines: int, end: bytes) -> int:
+    """Return the offset at which the last lines of the first `size` bytes begin."""
     if not lines:
         return size
-    length = BLOCK
+    length = BLOCK_BYTES
     while True:
         begin = max(size - length, 0)
         stream.seek(begin)
         text = stream.read(size - begin)
-        at = _before_last(text, lines, end)
+        at = _find_tail_start(text, lines, end)
         if at or not begin:
             return begin + at
         length *= 4
 
 
-def targets(first: int, last: int, wanted: int) -> list[int]:
-    """Where to cut `[first, last)` into `wanted` equal parts."""
-    return [first + (last - first) * part // wanted for part in range(1, wanted)]
+def split_evenly(first: int, last: int, parts: int) -> list[int]:
+    """Return the offsets that split `[first, last)` into equal parts."""
+    return [first + (last - first) * part // parts for part in range(1, parts)]
 
 
-def cuts(first: int, inner: Iterable[int], last: int) -> list[int]:
-    """The boundaries of the parts: `first`, the cuts that lie in between, and `last`."""
+def build_boundaries(first: int, inner: Iterable[int], last: int) -> list[int]:
+    """Return the boundaries of the parts: `first`, the cuts that lie in between, and `last`."""
     last = max(first, last)
     return [first, *sorted({cut for cut in inner if first < cut < last}), last]
 
 
-def whole_lines(unit: Unit, end: int, now: float) -> int:
-    """Where the last whole line before `end` ends. If nobody writes to the file any more, its last line is whole."""
-    if not end or now - unit.file.changed > QUIET:
+def find_complete_end(input_file: InputFile, end: int, now: float) -> int:
+    """Return where the last complete line before `end` ends. In a file that no longer changes, all are complete."""
+    if not end or now - input_file.file.modified_at > SETTLE_SECONDS:
         return end
-    with unit.open() as stream:
-        sign = line_end_of(read_some(stream, unit.name, size=1 << 16))
+    with input_file.open() as stream:
+        line_end = detect_line_end(read_bytes(stream, input_file.name, size=1 << 16))
         stream.seek(end - 1)
-        return end if stream.read(1) == sign else last_lines(stream, end, 1, sign)
+        return end if stream.read(1) == line_end else find_tail_offset(stream, end, 1, line_end)
 
 
-def begin_of_line(unit: Unit, at: int) -> int:
-    """Where to continue reading if the bytes before `at` were read as whole lines.
+def find_resume_offset(input_file: InputFile, at: int) -> int:
+    """Return where to continue reading if the bytes before `at` were read as whole lines.
 
     If the last line has grown since, reading restarts at its beginning, so that the whole line is collected.
     """
-    with unit.open() as stream:
-        sign = line_end_of(read_some(stream, unit.name, size=1 << 16))
+    with input_file.open() as stream:
+        line_end = detect_line_end(read_bytes(stream, input_file.name, size=1 << 16))
         stream.seek(max(at - 1, 0))
-        return at if sign in stream.read(2) else last_lines(stream, at, 1, sign)
+        return at if line_end in stream.read(2) else find_tail_offset(stream, at, 1, line_end)
 
 
-def line_cuts(unit: Unit, targets: Sequence[int], end: bytes = b"\n") -> list[int]:
-    """For each byte offset of a plain file, the start of the next line at or after it. Raises CollectError."""
-    cuts = []
+def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes = b"\n") -> list[int]:
+    """Find the first line start at or after each byte offset of a plain file. Raises CollectError."""
+    starts = []
     try:
-        with unit.open() as stream:
+        with input_file.open() as stream:
             for target in targets:
                 at = max(target - 1, 0)
                 stream.seek(at)
                 while target > 0 and (chunk := stream.read(1 << 16)):
-                    if (found := chunk.find(end)) >= 0:
-                        at += found + 1
+                    if (index := chunk.find(end)) >= 0:
+                        at += index + 1
                         break
                     at += len(chunk)
-                cuts.append(at)
+                starts.append(at)
     except OSError as error:
-        raise failure(unit.name, error) from error
-    return cuts
+        raise translate_read_error(input_file.name, error) from error
+    return starts
 
 
-def read_some(stream: IO[bytes], name: str, limit: int | None = None, size: int = BLOCK) -> bytes:
-    """Up to `size` bytes, and not more than `limit`. Raises CollectError, also if the stream ends before `limit`."""
+def read_bytes(stream: IO[bytes], name: str, limit: int | None = None, size: int = BLOCK_BYTES) -> bytes:
+    """Read up to `size` bytes, and not more than `limit`. Raises CollectError, also if the stream ends
+    before `limit`.
+    """
     if limit == 0:
         return b""
     try:
         chunk = stream.read(size if limit is None else min(size, limit))
-    except (OSError, *CORRUPT) as error:
-        raise failure(name, error) from error
+    except (OSError, *CORRUPTION_ERRORS) as error:
+        raise translate_read_error(name, error) from error
     if not chunk and limit is not None:
         raise Permanent(
             f"{name}: the file became shorter while it was read; submit the task again", code="source-changed"
@@ -175,11 +175,11 @@ def read_some(stream: IO[bytes], name: str, limit: int | None = None, size: int 
     return chunk
 
 
-class Piece:
+class DecodedBlock:
     """One block as text. `behind`: the bytes before it. `broken`: some bytes did not decode.
 
-    `direct`: the n-th character is the n-th byte. `known`: a character offset and its byte offset; `Text` counts from
-    there.
+    `direct`: the n-th character is the n-th byte. `known`: a character offset and its byte offset; `LineDecoder` counts
+    from there.
     """
 
     __slots__ = ("behind", "block", "broken", "direct", "known", "lines", "text")
@@ -190,12 +190,12 @@ class Piece:
         self.lines = io.StringIO(text, newline="\n")
 
 
-class Text:
+class LineDecoder:
     """Decodes blocks into lines, for a CSV reader that pulls one line at a time.
 
-    `offset` is the byte offset after the last line pulled. Bytes that do not decode become lone surrogates (PEP 383).
-    `mark` and `back` return to a line that was pulled: a quote that is never closed swallows lines that belong to other
-    records. `change` may replace parts of the text, but no line ends.
+    `get_offset` gives the byte offset after the last line pulled. Undecodable bytes become lone surrogates (PEP 383).
+    `set_mark` and `rewind` return to an earlier line, because an unclosed quote swallows the lines of other records.
+    `preprocess` may replace parts of the text, but no line ends.
     """
 
     def __init__(
@@ -205,28 +205,28 @@ class Text:
         start: int,
         *,
         end: bytes = b"\n",
-        change: Callable[[str], str] | None = None,
+        preprocess: Callable[[str], str] | None = None,
     ) -> None:
-        self._source, self._encoding, self._end, self._change = source, encoding, end, change
-        self._exact = change is None and _keeps_length(encoding)
-        self._behind = start
-        self._ahead: collections.deque[Piece] = collections.deque()
-        self._piece = Piece(b"", "", start)
-        self._held = [self._piece]
+        self._source, self._encoding, self._end, self._preprocess = source, encoding, end, preprocess
+        self._exact = preprocess is None and _preserves_length(encoding)
+        self._bytes_read = start
+        self._rewound: collections.deque[DecodedBlock] = collections.deque()
+        self._piece = DecodedBlock(b"", "", start)
+        self._since_mark = [self._piece]
         self._marked = 0
         self.reread = 0
-        """Characters that will be read again because of `back`."""
+        """Characters that will be read again because of `rewind`."""
 
-    def lines(self) -> Iterator[str]:
-        """The lines from here on. Pull only from the iterator that was made last."""
-        return itertools.chain.from_iterable(self._files())
+    def iter_lines(self) -> Iterator[str]:
+        """Iterate over the lines from here on. Pull only from the newest iterator."""
+        return itertools.chain.from_iterable(self._iter_buffers())
 
     @property
     def undecodable(self) -> bool:
         """Whether any block read since the mark has bytes that did not decode."""
-        return any(piece.broken for piece in self._held)
+        return any(piece.broken for piece in self._since_mark)
 
-    def offset(self) -> int:
+    def get_offset(self) -> int:
         piece = self._piece
         at = piece.lines.tell()
         if piece.direct:
@@ -242,13 +242,13 @@ class Text:
         piece.known = (at, byte)
         return piece.behind + byte
 
-    def mark(self) -> None:
-        self._held = [self._piece]
+    def set_mark(self) -> None:
+        self._since_mark = [self._piece]
         self._marked = self._piece.lines.tell()
 
-    def back(self, lines: int = 0) -> None:
-        """Go back to the mark, then over `lines` lines that were pulled since. Make a new iterator with `lines`."""
-        pieces, at = self._held, self._marked
+    def rewind(self, lines: int = 0) -> None:
+        """Go back to the mark, then forward over `lines` lines. Call `iter_lines` again afterwards."""
+        pieces, at = self._since_mark, self._marked
         for _ in range(lines):
             while at == len(pieces[0].text):
                 pieces, at = pieces[1:], 0
@@ -257,46 +257,46 @@ class Text:
         pieces[0].lines.seek(at)
         for piece in pieces[1:]:
             piece.lines.seek(0)
-        self._ahead.extendleft(reversed(pieces[1:]))
+        self._rewound.extendleft(reversed(pieces[1:]))
         self._piece = pieces[0]
-        self.mark()
+        self.set_mark()
 
-    def skip(self, lines: int, special: Sequence[bytes]) -> int:
+    def skip_lines(self, lines: int, special: Sequence[bytes]) -> int:
         """Skip lines as long as no block contains any of `special`. Returns how many lines are left to skip."""
         while lines:
             piece = self._piece
             at = piece.lines.tell()
-            if any(mark in piece.block for mark in special if mark):
+            if any(char in piece.block for char in special if char):
                 return lines
-            found = piece.text.count("\n", at) + (at < len(piece.text) and not piece.text.endswith("\n"))
-            if found >= lines:
+            available = piece.text.count("\n", at) + (at < len(piece.text) and not piece.text.endswith("\n"))
+            if available >= lines:
                 rest = piece.text[at:].split("\n", lines)[lines:]
                 piece.lines.seek(len(piece.text) - len(rest[0] if rest else ""))
                 return 0
-            lines -= found
+            lines -= available
             piece.lines.seek(len(piece.text))
-            if not self._advance():
+            if not self._next_block():
                 return lines
-            self.mark()
+            self.set_mark()
         return 0
 
-    def _files(self) -> Iterator[io.StringIO]:
+    def _iter_buffers(self) -> Iterator[io.StringIO]:
         yield self._piece.lines
-        while self._advance():
+        while self._next_block():
             yield self._piece.lines
 
-    def _advance(self) -> bool:
+    def _next_block(self) -> bool:
         """Go to the next piece. Returns False at the end."""
-        if self._ahead:
-            self._piece = self._ahead.popleft()
+        if self._rewound:
+            self._piece = self._rewound.popleft()
         elif (block := next(self._source, None)) is not None:
-            self._piece = self._decoded(block)
+            self._piece = self._decode_block(block)
         else:
             return False
-        self._held.append(self._piece)
+        self._since_mark.append(self._piece)
         return True
 
-    def _decoded(self, block: bytes) -> Piece:
+    def _decode_block(self, block: bytes) -> DecodedBlock:
         broken = False
         try:
             text = block.decode(self._encoding)
@@ -304,14 +304,16 @@ class Text:
             text, broken = block.decode(self._encoding, "surrogateescape"), True
         if self._end == b"\r":
             text = text.replace("\r", "\n")
-        behind, self._behind = self._behind, self._behind + len(block)
-        direct = self._change is None and block.isascii()
-        return Piece(block, text if self._change is None else self._change(text), behind, broken=broken, direct=direct)
+        behind, self._bytes_read = self._bytes_read, self._bytes_read + len(block)
+        direct = self._preprocess is None and block.isascii()
+        return DecodedBlock(
+            block, text if self._preprocess is None else self._preprocess(text), behind, broken=broken, direct=direct
+        )
 
 
-def _keeps_length(encoding: str) -> bool:
-    """Whether encoding a decoded text gives as many bytes as it had. East Asian encodings may have two byte sequences
-    for one character.
+def _preserves_length(encoding: str) -> bool:
+    """Check whether encoding a decoded text gives as many bytes as it had. East Asian encodings may have two byte
+    sequences for one character.
     """
     if codecs.lookup(encoding).name in ("utf-8", "ascii"):
         return True
@@ -320,12 +322,12 @@ def _keeps_length(encoding: str) -> bool:
 
 def check_format(head: bytes, name: str, wanted: str) -> None:
     """Raise Permanent if a file that begins with these bytes is clearly not in the format `wanted`."""
-    actual = next((what for mark, what in _BINARY.items() if head.startswith(mark)), None)
-    if actual is None and _PAGE.match(head):
+    actual = next((what for mark, what in _MAGIC_BYTES.items() if head.startswith(mark)), None)
+    if actual is None and _HTML_START.match(head):
         actual = "a web page or XML; perhaps the address asks for a login now"
-    if actual is None and wanted != "JSON" and _ARRAY.match(head):
+    if actual is None and wanted != "JSON" and _JSON_ARRAY_START.match(head):
         actual = 'a JSON array; use plugin = "json"'
-    if actual is None and wanted == "CSV" and _OBJECT.match(head):
+    if actual is None and wanted == "CSV" and _JSON_OBJECT_START.match(head):
         actual = 'JSON; use plugin = "jsonl", or plugin = "json" if an object has several lines'
     if actual is None and wanted == "JSON Lines" and re.match(rb"\s*\{\s*[\r\n]", head):
         actual = 'a JSON object of several lines; use plugin = "json"'

@@ -1,97 +1,108 @@
-"""Finds what is new in a source, using notes on what earlier runs have read.
+"""Finds what is new in a source, using the saved state of the files that earlier runs have read.
 
-A note is `[end, content, inode]`, keyed by the id of the unit. `content` identifies what was read: the bytes up to
-`end` of a plain file, or the whole of any other unit.
+An entry is `[end, content, inode]`, keyed by the id of the input file. `content` identifies what was read: the bytes up
+to `end` of a plain file, or the whole of any other.
 
-Logs are renamed when they are full, and packed later: `app.log` becomes `app.log.1`, then `app.log.2.gz`. So a file may
-have its note under an earlier name. The note applies if the content matches.
+Logs are rotated and later compressed: `app.log` becomes `app.log.1`, then `app.log.2.gz`. So a file may have its entry
+under an earlier name. The entry applies if the content matches.
 """
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from plugins.files.reading.lines import begin_of_line
-from plugins.files.reading.shards import Segment, content_of
-from plugins.files.stores.inputs import Unit, digest, fingerprint, id_of
+from plugins.files.reading.lines import find_resume_offset
+from plugins.files.reading.shards import Segment, identify_content
+from plugins.files.stores.inputs import InputFile, compute_fingerprint, hash_content, hash_text
 
-_PACKED = re.compile(r"(?P<name>.*?)(?P<packed>\.(?:gz|bz2|xz)|)")
-_NUMBERED = re.compile(r"(?P<name>.+?)(?P<sign>[._-])(?P<number>\d[\d._-]*)(?P<suffix>(?:\.[A-Za-z]\w*)?)")
+_COMPRESSED_NAME = re.compile(r"(?P<name>.*?)(?P<packed>\.(?:gz|bz2|xz)|)")
+_ROTATED_NAME = re.compile(r"(?P<name>.+?)(?P<sign>[._-])(?P<number>\d[\d._-]*)(?P<suffix>(?:\.[A-Za-z]\w*)?)")
 
-Behind = Callable[[Unit, int], int | None]
-"""The position in a packed unit after this many unpacked bytes; None if the format cannot tell."""
+OffsetToPosition = Callable[[InputFile, int], int | None]
+"""Gives the position in a compressed file after this many decompressed bytes; None if the format cannot tell."""
 
 
-class Unread(NamedTuple):
-    """`new`: what no run has read. `replaced`: files that may repeat old records. `notes`: for the next run."""
+class UnreadSegments(NamedTuple):
+    """`new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run."""
 
     new: list[Segment]
     replaced: list[Segment]
-    notes: dict[str, Any]
+    seen_files: dict[str, Any]
 
 
-def unread(found: Sequence[Unit], notes: Mapping[str, Any], end_of: Callable[[Unit], int], behind: Behind) -> Unread:
-    """`end_of`: where the records of a plain file end."""
-    result = Unread([], [], {})
-    noted = {unit.id: name for unit in found if (name := _noted(unit, notes))}
-    moved = {name for unit, name in noted.items() if unit != name}
-    for unit in found:
-        end = end_of(unit) if unit.plain else None
+def find_unread(
+    inputs: Sequence[InputFile],
+    seen_files: Mapping[str, Any],
+    find_end: Callable[[InputFile], int],
+    to_position: OffsetToPosition,
+) -> UnreadSegments:
+    """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file."""
+    result = UnreadSegments([], [], {})
+    entry_ids = {input_file.id: name for input_file in inputs if (name := _find_entry_id(input_file, seen_files))}
+    moved = {name for input_file, name in entry_ids.items() if input_file != name}
+    for input_file in inputs:
+        end = find_end(input_file) if input_file.is_plain else None
         start: int | None = None
-        fresh = notes and (unit.id not in notes or unit.id in moved)
-        if old := noted.get(unit.id):
-            read = notes[old][0]
+        is_new = seen_files and (input_file.id not in seen_files or input_file.id in moved)
+        if old := entry_ids.get(input_file.id):
+            read = seen_files[old][0]
             if read is None or (end is not None and end <= read):
-                if old != unit.id:
-                    result.notes[unit.id] = _note(unit, end)
+                if old != input_file.id:
+                    result.seen_files[input_file.id] = _make_entry(input_file, end)
                 continue
-            start = begin_of_line(unit, read) if unit.plain else behind(unit, read)
-            fresh = start is not None
-        (result.new if fresh else result.replaced).append(Segment(unit, start, end, content_of(unit, end)))
-        result.notes[unit.id] = _note(unit, end)
+            start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
+            is_new = start is not None
+        (result.new if is_new else result.replaced).append(
+            Segment(input_file, start, end, identify_content(input_file, end))
+        )
+        result.seen_files[input_file.id] = _make_entry(input_file, end)
     return result
 
 
-def _note(unit: Unit, end: int | None) -> list[Any]:
-    return [end, fingerprint(unit, end) if end is not None else _whole(unit), unit.file.inode]
+def _make_entry(input_file: InputFile, end: int | None) -> list[Any]:
+    return [
+        end,
+        compute_fingerprint(input_file, end) if end is not None else _identify_whole_file(input_file),
+        input_file.file.inode,
+    ]
 
 
-def _whole(unit: Unit) -> str:
-    """Identifies a file that this run reads to its end."""
-    if unit.content or not unit.file.whole:
-        return unit.content
-    return id_of(unit.file.version) if unit.file.version else digest(unit)
+def _identify_whole_file(input_file: InputFile) -> str:
+    """Identify a file that this run reads to its end."""
+    if input_file.content_id or not input_file.file.unsplittable:
+        return input_file.content_id
+    return hash_text(input_file.file.version) if input_file.file.version else hash_content(input_file)
 
 
-def _noted(unit: Unit, notes: Mapping[str, Any]) -> str:
-    """The id of the note that fits the unit; "" if there is none."""
-    for name, renamed in _names(unit.name):
-        note = notes.get(id_of(name))
-        if note and (not renamed or note[2] == unit.file.inode) and _fits(unit, *note[:2]):
-            return id_of(name)
+def _find_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) -> str:
+    """Return the id of the entry that matches the file, or "" if there is none."""
+    for name, renamed in _list_earlier_names(input_file.name):
+        entry = seen_files.get(hash_text(name))
+        if entry and (not renamed or entry[2] == input_file.file.inode) and _matches_content(input_file, *entry[:2]):
+            return hash_text(name)
     return ""
 
 
-def _names(name: str) -> Iterator[tuple[str, bool]]:
-    """Possible earlier names of a log. The flag says that the name is weak evidence, so the inode must match too.
+def _list_earlier_names(name: str) -> Iterator[tuple[str, bool]]:
+    """Yield the names of a log before rotation. The flag marks weak evidence, so the inode must match too.
 
-    A log may also be copied and then emptied.
+    A log may also be copied and then truncated.
     """
     yield name, False
-    match = _PACKED.fullmatch(name)
-    plain, packed = (match["name"], match["packed"]) if match else (name, "")
-    if packed:
+    match = _COMPRESSED_NAME.fullmatch(name)
+    plain, compression_suffix = (match["name"], match["packed"]) if match else (name, "")
+    if compression_suffix:
         yield plain, False
-    if match := _NUMBERED.fullmatch(plain):
+    if match := _ROTATED_NAME.fullmatch(plain):
         yield match["name"] + match["suffix"], False
         if match["number"].isdigit() and (number := int(match["number"])) > 1:
             before = f"{number - 1:0{len(match['number'])}}"
             earlier = f"{match['name']}{match['sign']}{before}{match['suffix']}"
-            yield earlier + packed, True
-            if packed:
+            yield earlier + compression_suffix, True
+            if compression_suffix:
                 yield earlier, False
 
 
-def _fits(unit: Unit, end: int | None, content: str) -> bool:
-    """Whether the unit begins with what was read."""
-    return content == (_whole(unit) if end is None else fingerprint(unit, end))
+def _matches_content(input_file: InputFile, end: int | None, content: str) -> bool:
+    """Check whether the file begins with what was read."""
+    return content == (_identify_whole_file(input_file) if end is None else compute_fingerprint(input_file, end))

@@ -19,20 +19,20 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import ShardPlan
-from plugins.files.stores.inputs import Unit, fingerprint
+from plugins.files.stores.inputs import InputFile, compute_fingerprint
 
-MOST_FILES = 500
+MAX_BUNDLE_FILES = 500
 """Files in one bundle. The plan names each of them."""
-_KEY = re.compile(r"\d+(?P<flags>[a-z]*)-(?P<content>.+)")
+_SHARD_KEY = re.compile(r"\d+(?P<flags>[a-z]*)-(?P<content>.+)")
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """A part of a unit, by positions. `start` None: from the first record. `end` None: to the last.
+    """A part of an input file, by positions. `start` None: from the first record. `end` None: to the last.
 
-    `content`: identifies the unit, and in a plain file the bytes up to `end`; "" if this is not checked.
+    `content`: identifies the file, and in a plain file the bytes up to `end`; "" if this is not checked.
     """
 
-    unit: Unit
+    input_file: InputFile
     start: int | None = None
     end: int | None = None
     content: str = ""
@@ -40,67 +40,74 @@ class Segment(msgspec.Struct, frozen=True):
     @property
     def size(self) -> int:
         """About how many bytes there are."""
-        if self.unit.plain:
-            return (self.unit.size if self.end is None else self.end) - (self.start or 0)
-        return self.unit.size
+        if self.input_file.is_plain:
+            return (self.input_file.size if self.end is None else self.end) - (self.start or 0)
+        return self.input_file.size
 
 
-def content_of(unit: Unit, end: int | None) -> str:
-    return f"{unit.mark}-{fingerprint(unit, end)}" if unit.plain and end is not None else unit.mark
+def identify_content(input_file: InputFile, end: int | None) -> str:
+    return (
+        f"{input_file.version_id}-{compute_fingerprint(input_file, end)}"
+        if input_file.is_plain and end is not None
+        else input_file.version_id
+    )
 
 
-def fixed(unit: Unit, start: int | None, end: int | None) -> Segment:
-    """A segment whose content cannot change undetected."""
-    return Segment(unit, start, end, content_of(unit, end))
+def pin_segment(input_file: InputFile, start: int | None, end: int | None) -> Segment:
+    """Create a segment whose content cannot change undetected."""
+    return Segment(input_file, start, end, identify_content(input_file, end))
 
 
-def nothing_of(unit: Unit) -> Segment:
-    """A segment without records."""
-    return fixed(unit, unit.size, unit.size) if unit.plain else fixed(unit, 0, 0)
+def make_empty_segment(input_file: InputFile) -> Segment:
+    return (
+        pin_segment(input_file, input_file.size, input_file.size)
+        if input_file.is_plain
+        else pin_segment(input_file, 0, 0)
+    )
 
 
-def shard(
+def build_shard_plan(
     index: int,
     segments: Sequence[Segment],
     *,
     flags: str = "",
     covers: tuple[Any, Any] | None = None,
-    mean: float = 1,
+    mean_bytes: float = 1,
 ) -> ShardPlan:
-    """The plan of a shard. `mean`: bytes of an average shard."""
-    weight = max(sum(segment.size for segment in segments) / mean, 0.01) if mean else 1.0
+    """Plan a shard that reads these segments. `mean_bytes`: the size of an average shard."""
+    weight = max(sum(segment.size for segment in segments) / mean_bytes, 0.01) if mean_bytes else 1.0
     start: int | None = None
     end: Any
     if len(segments) == 1:
         key, start, end = segments[0].content, segments[0].start, segments[0].end
     else:
-        end = [[one.content, one.start, one.end] for one in segments]
+        end = [[part.content, part.start, part.end] for part in segments]
         key = hashlib.blake2b(msgspec.json.encode(end), digest_size=8).hexdigest()
     return ShardPlan(key=f"{index:04d}{flags}-{key}", start=start, end=end, covers=covers, weight=weight)
 
 
-def flags_of(plan: ShardPlan) -> str:
-    found = _KEY.fullmatch(plan.key)
-    return found["flags"] if found else ""
+def parse_flags(plan: ShardPlan) -> str:
+    match = _SHARD_KEY.fullmatch(plan.key)
+    return match["flags"] if match else ""
 
 
-def parts_of(plan: ShardPlan) -> list[tuple[str, int | None, int | None]]:
-    """`(content, start, end)` of each segment of a shard."""
+def parse_segments(plan: ShardPlan) -> list[tuple[str, int | None, int | None]]:
+    """Return `(content, start, end)` of each segment of a shard."""
     if isinstance(plan.end, list):
         return [tuple(part) for part in plan.end]
-    found = _KEY.fullmatch(plan.key)
-    return [(found["content"] if found else "", plan.start, plan.end)]
+    match = _SHARD_KEY.fullmatch(plan.key)
+    return [(match["content"] if match else "", plan.start, plan.end)]
 
 
-def bundles(segments: Iterable[Segment], size: float) -> Iterator[list[Segment]]:
-    """The segments in groups of about `size` bytes."""
+def bundle_segments(segments: Iterable[Segment], size: float) -> Iterator[list[Segment]]:
+    """Yield the segments in groups of about `size` bytes."""
     group: list[Segment] = []
-    held = 0
+    group_bytes = 0
     for segment in segments:
-        if group and (held + segment.size > size or len(group) == MOST_FILES):
+        if group and (group_bytes + segment.size > size or len(group) == MAX_BUNDLE_FILES):
             yield group
-            group, held = [], 0
+            group, group_bytes = [], 0
         group.append(segment)
-        held += segment.size
+        group_bytes += segment.size
     if group:
         yield group

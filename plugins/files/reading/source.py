@@ -1,14 +1,14 @@
-"""Plans the runs of file collectors and reads their shards. Subclasses know the format.
+"""Plans the runs of file sources and reads their shards. Subclasses know the format.
 
-Shards are parts of a unit, cut exactly between records, or bundles of small units. A range run has shards for each
-slice of the range, and each shard keeps the rows of its slice. If there are several slices, the plan reads all units
+Shards are parts of a file, split exactly between records, or bundles of small files. A range run has shards for each
+slice of the range, and each shard keeps the rows of its slice. If there are several slices, the plan reads all files
 once, to find where the rows of each slice begin and end.
 
 The plan fixes how much of a plain file is read. A shard never reads past its `end`, so the file may grow meanwhile.
 
-New data. The plan of an incremental or range run notes how far each file is read. The next run reads files without
-a note, and what was added to the end of the others. So a row that comes late is collected whatever its date. If a
-file was replaced, the next incremental run reads it again and keeps the rows above the cursor.
+New data. The plan of an incremental or range run saves how far each file is read. The next run reads the new files, and
+what was appended to the others. So a row that comes late is collected whatever its date. If a file was replaced, the
+next incremental run reads it again and keeps the rows above the cursor.
 """
 
 import asyncio
@@ -50,32 +50,38 @@ from collect_node.plugin.options import (
     report_ignored,
 )
 from collect_node.plugin.tree import is_pattern
-from plugins.files.reading.casts import kind_of
-from plugins.files.reading.seen_files import Unread, unread
+from plugins.files.reading.casts import infer_type
+from plugins.files.reading.seen_files import UnreadSegments, find_unread
 from plugins.files.reading.shards import (
     Segment,
-    bundles,
-    content_of,
-    fixed,
-    flags_of,
-    nothing_of,
-    parts_of,
-    shard,
+    build_shard_plan,
+    bundle_segments,
+    identify_content,
+    make_empty_segment,
+    parse_flags,
+    parse_segments,
+    pin_segment,
 )
-from plugins.files.stores.address import check_address, hosts_of, is_url, place_of
+from plugins.files.stores.address import check_address, is_url, list_hosts, open_location
 from plugins.files.stores.bucket import S3
-from plugins.files.stores.compression import READABLE, Compression, Unsupported, codec_by_suffix, detect_codec
-from plugins.files.stores.inputs import Packing, Place, Unit, unfinished, unit_of, units
+from plugins.files.stores.compression import (
+    SUPPORTED_FORMATS,
+    Compression,
+    UnsupportedCompression,
+    detect_codec,
+    detect_codec_by_suffix,
+)
+from plugins.files.stores.inputs import FileLocation, InputFile, InputOptions, find_input, has_partial_line, list_inputs
 from plugins.files.writing.partitions import (
     add_partition_values,
     convert_integer_columns,
     flag_integer_columns,
-    parse_folders,
+    parse_partition_path,
 )
 from plugins.formats import check_layouts
-from plugins.selection import Sample, Selection, layout_of, range_slices, selection_of
+from plugins.selection import RecordFilter, Sample, build_record_filter, choose_layout, slice_range
 
-PART = 32 << 20
+DEFAULT_SHARD_BYTES = 32 << 20
 """Bytes of a shard if the run asks for no number of shards: a few seconds of work."""
 MAX_SHARDS = 1024
 MIN_SLICES_TO_SCAN = 3
@@ -84,21 +90,20 @@ SCAN_BYTES = (1 << 13, 1 << 22)
 """Bytes between two marks of that scan: the minimum, and the total for all slices. A slice may read one such interval
 too much at each end.
 """
-MOST_SPANS = 8
+MAX_SPANS_PER_FILE = 8
 """The most pieces of one file that a slice reads. A file may hold several series in a row that cover the same times."""
-AT_ONCE = 200
+PARSE_ROWS = 200
 """Rows that are parsed before they become records. 2,000 overflow a core's cache and are a fifth slower."""
-BATCH = 500
+BATCH_RECORDS = 500
 """Records of a batch, unless the format or the task overrides it. More do not fit into that cache either."""
-SAMPLE = 200
+SAMPLE_RECORDS = 200
 """Records sampled to learn a file's fields and types."""
-MOST_KNOWN = 100_000
+MAX_SEEN_FILES = 100_000
 """Files whose ends a task remembers. Each costs some 50 bytes in the ledger, and in the message that starts a run."""
 
 Result = TypeVar("Result")
-Choose = Callable[[Sample], Selection | None]
-"""Decides which records a reader keeps. It is given a function that returns the first values of a field in the unit.
-"""
+FilterFactory = Callable[[Sample], RecordFilter | None]
+"""Builds the filter of a reader. Its argument is a function that returns the first values of a field in the file."""
 
 
 class FileOptions(PluginOptions, kw_only=True):
@@ -142,9 +147,9 @@ class FileOptions(PluginOptions, kw_only=True):
         if self.compression != "auto":
             return
         try:
-            codec_by_suffix(self.path.partition("?")[0] if is_url(self.path) else self.path)
-        except Unsupported as error:
-            raise InvalidOption("path", str(error), allowed=READABLE, remedy=error.remedy) from None
+            detect_codec_by_suffix(self.path.partition("?")[0] if is_url(self.path) else self.path)
+        except UnsupportedCompression as error:
+            raise InvalidOption("path", str(error), allowed=SUPPORTED_FORMATS, remedy=error.remedy) from None
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.headers and not self.path.startswith(("http://", "https://")):
@@ -153,7 +158,7 @@ class FileOptions(PluginOptions, kw_only=True):
             yield report_ignored("s3", "unless path begins with s3://")
         if self.member and not self._may_be_zip():
             yield report_ignored("member", "unless the file is a zip archive", 'set compression = "zip"')
-        for name in self.formats.keys() - {usage.field} - self._parsed_fields():
+        for name in self.formats.keys() - {usage.field} - self._list_parsed_fields():
             yield report_ignored(
                 "formats",
                 f"on {name!r}, which is neither converted to a date or a number nor the field of a range or cursor",
@@ -167,12 +172,12 @@ class FileOptions(PluginOptions, kw_only=True):
         suffix = name.rpartition(".")[2]
         return suffix.lower() == "zip" or is_pattern(suffix)
 
-    def _parsed_fields(self) -> set[str]:
-        """The fields that the source itself converts to dates or numbers."""
+    def _list_parsed_fields(self) -> set[str]:
+        """Return the fields that the source itself converts to dates or numbers."""
         return set()
 
 
-class Chunk(msgspec.Struct):
+class ReadResult(msgspec.Struct):
     """What a reader returned. `scanned`: records read, 0 at the end. `size`: their bytes. `ignored`: the input that is
     not a record, counted by reason.
     """
@@ -184,129 +189,133 @@ class Chunk(msgspec.Struct):
     scanned: int = 0
     size: int = 0
 
-    def ignore(self, reason: str, count: int = 1) -> None:
+    def count_ignored(self, reason: str, count: int = 1) -> None:
         self.ignored[reason] = self.ignored.get(reason, 0) + count
 
 
-class Reader:
+class SegmentReader:
     """Reads the records of one segment in order. Subclasses know the format.
 
     `position`: after the last record read. `selection`: which records to keep; None: all.
     """
 
-    at_once = AT_ONCE
+    parse_rows = PARSE_ROWS
     """Records that are parsed together."""
-    selection: Selection | None = None
+    selection: RecordFilter | None = None
     structs = False
     """Whether records may be structs."""
     position = 0
     _end: int | None = None
     """Where the segment ends, if positions count records."""
-    _mean = 200.0
+    _mean_record_bytes = 200.0
     """Bytes of a record."""
 
-    def __init__(self, unit: Unit) -> None:
-        self._name = unit.name
-        self._life = contextlib.ExitStack()
+    def __init__(self, input_file: InputFile) -> None:
+        self._name = input_file.name
+        self._exit_stack = contextlib.ExitStack()
 
     def close(self) -> None:
-        self._life.close()
+        self._exit_stack.close()
 
-    def take(self, most: int, size: int) -> Chunk:
-        """Read until about `most` records or `size` bytes, whichever comes first."""
-        chunk = Chunk()
-        while chunk.size < size and (left := most - len(chunk.records)) > 0:
-            count = max(1, min(self.at_once, left, int((size - chunk.size) / self._mean)))
+    def read_chunk(self, max_records: int, size: int) -> ReadResult:
+        """Read until about `max_records` records or `size` bytes, whichever comes first."""
+        chunk = ReadResult()
+        while chunk.size < size and (left := max_records - len(chunk.records)) > 0:
+            count = max(1, min(self.parse_rows, left, int((size - chunk.size) / self._mean_record_bytes)))
             if self._end is not None:
                 count = min(count, self._end - self.position)
-            scanned, held = chunk.scanned, chunk.size
+            scanned, size_before = chunk.scanned, chunk.size
             if count > 0:
-                self._read(count, chunk)
+                self._read_into(count, chunk)
             if chunk.scanned == scanned:
                 break
-            self._mean = max(1.0, (self._mean + (chunk.size - held) / (chunk.scanned - scanned)) / 2)
+            self._mean_record_bytes = max(
+                1.0, (self._mean_record_bytes + (chunk.size - size_before) / (chunk.scanned - scanned)) / 2
+            )
         return chunk
 
-    def _read(self, count: int, chunk: Chunk) -> None:
+    def _read_into(self, count: int, chunk: ReadResult) -> None:
         """Add up to `count` records to the chunk, and move the position. Adds nothing at the end."""
         raise NotImplementedError
 
-    def _keep(self, records: list[Record], chunk: Chunk) -> None:
+    def _add_selected(self, records: list[Record], chunk: ReadResult) -> None:
         """Add the records that the segment selects."""
         if self.selection is not None:
-            records, dropped = self.selection.kept(records)
+            records, dropped = self.selection.filter_records(records)
             chunk.dropped += dropped
         chunk.records += records
 
     @property
-    def _reports(self) -> bool:
+    def _reports_rejects(self) -> bool:
         """Whether to report what cannot be read. If several shards read the same records, only one reports."""
         return self.selection is None or self.selection.reports
 
 
-class PartitionReader(Reader):
+class PartitionReader(SegmentReader):
     """Adds the values of partition folders to the records of another reader.
 
-    `field`: the field by which `choose` selects records. If it is a partition column, the other reader does not see
-    it, so the records are selected here.
+    `field`: the field by which `make_filter` selects records. If it is a partition column, the other reader does not
+    see it, so the records are selected here.
     """
 
     def __init__(
         self,
-        open_reader: Callable[[Choose | None], Reader],
+        open_reader: Callable[[FilterFactory | None], SegmentReader],
         values: Record,
-        choose: Choose | None,
+        make_filter: FilterFactory | None,
         field: str,
     ) -> None:
         self._open_reader, self._values = open_reader, values
-        self._selects = choose is not None and field in values
-        if choose is not None and self._selects:
-            self.selection = choose(self._sample)
+        self._selects = make_filter is not None and field in values
+        if make_filter is not None and self._selects:
+            self.selection = make_filter(self._sample_field)
             self._reader = open_reader(None)
-            self._reader.selection = Selection(field, None, reports=self._reports)
+            self._reader.selection = RecordFilter(field, None, reports=self._reports_rejects)
         else:
-            self._reader = open_reader(choose)
+            self._reader = open_reader(make_filter)
             self.selection = self._reader.selection
         self.position = self._reader.position
 
     def close(self) -> None:
         self._reader.close()
 
-    def take(self, most: int, size: int) -> Chunk:
-        chunk = self._reader.take(most, size)
+    def read_chunk(self, max_records: int, size: int) -> ReadResult:
+        chunk = self._reader.read_chunk(max_records, size)
         self.position = self._reader.position
         chunk.dropped += add_partition_values(chunk.records, self._values)
         if self._selects:
             records, chunk.records = chunk.records, []
-            self._keep(records, chunk)
+            self._add_selected(records, chunk)
         return chunk
 
-    def _sample(self, field: str) -> list[Any]:
+    def _sample_field(self, field: str) -> list[Any]:
         with contextlib.closing(self._open_reader(None)) as reader:
-            records = reader.take(SAMPLE, 1 << 20).records
+            records = reader.read_chunk(SAMPLE_RECORDS, 1 << 20).records
         add_partition_values(records, self._values)
         return ordering.get_column(records, field)
 
 
 class FileSource(Source):
-    """Everything a file collector needs except the format. Subclasses implement `_reader` and `_cuts`."""
+    """Everything a file collector needs except the format. Subclasses implement `_open_reader` and
+    `_find_split_points`.
+    """
 
     modes = frozenset({"full", "incremental", "range"})
     counted_positions = True
     Options: ClassVar[type[Any]] = FileOptions
     suffixes: tuple[str, ...] = ()
     """The file suffixes that identify this format."""
-    default_batch_records = BATCH
+    default_batch_records = BATCH_RECORDS
     """Records of a batch."""
-    counted = False
+    counts_records = False
     """Whether positions are numbers of records in plain files too, because the format has no lines."""
-    typed = False
+    has_types = False
     """Whether the format has numbers. Partition columns are then integers if all their values are."""
     tracks_changes = True
     """How far the plan reads each file; see `plugins.files.reading.seen_files`."""
 
     def __init__(self) -> None:
-        self._open: list[Place] = []
+        self._open_locations: list[FileLocation] = []
         self._column_flags = ""
 
     @staticmethod
@@ -315,131 +324,139 @@ class FileSource(Source):
 
     @staticmethod
     def list_hosts(options: FileOptions) -> list[str]:
-        return hosts_of(options.path, options.s3)
+        return list_hosts(options.path, options.s3)
 
     @staticmethod
     def check_file(options: FileOptions, file: Path) -> None:
-        """Raises InvalidOption if the file is packed in an unsupported way; OSError if it cannot be read."""
+        """Raise InvalidOption if the file is packed in an unsupported way; OSError if it cannot be read."""
         if options.compression != "auto":
             return
         with file.open("rb", buffering=0) as stream:
             first = stream.read(16)
         try:
             detect_codec(file.name, first)
-        except Unsupported as error:
-            raise InvalidOption("path", str(error), allowed=READABLE, remedy=error.remedy) from None
+        except UnsupportedCompression as error:
+            raise InvalidOption("path", str(error), allowed=SUPPORTED_FORMATS, remedy=error.remedy) from None
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._clock = context.clock
-        self._place = await place_of(context)
-        self._open.append(self._place)
-        self._distant = is_url(context.options.path)
-        self._packing = Packing(
+        self._location = await open_location(context)
+        self._open_locations.append(self._location)
+        self._is_remote = is_url(context.options.path)
+        self._input_options = InputOptions(
             compression=context.options.compression,
             member=context.options.member,
             suffixes=self.suffixes,
             encoding=getattr(context.options, "encoding", "utf-8"),
-            counted=self.counted,
+            counts_records=self.counts_records,
         )
 
     async def check_connection(self) -> None:
-        """Raises CollectError if there is no file, or if the first one cannot be read."""
-        await asyncio.to_thread(self._first)
+        """Raise CollectError if there is no file, or if the first one cannot be read."""
+        await asyncio.to_thread(self._sample_records)
 
     async def discover(self) -> list[Stream]:
         """All files together, with the types that the values of the first records fit in."""
-        records = await asyncio.to_thread(self._first)
+        records = await asyncio.to_thread(self._sample_records)
         names = dict.fromkeys(itertools.chain.from_iterable(records))
-        fields = {name: kind_of(record.get(name) for record in records) for name in names}
+        fields = {name: infer_type(record.get(name) for record in records) for name in names}
         return [Stream(name=self.options.path, fields=fields)]
 
-    def _first(self) -> list[Record]:
-        """The first records of the first file that has any."""
-        inputs = units(self._place, self._packing)
+    def _sample_records(self) -> list[Record]:
+        """Return the first records of the first file that has any."""
+        inputs = list_inputs(self._location, self._input_options)
         flags = self._flag_columns(inputs)
-        for unit in inputs:
-            reader = self._open_segment(Segment(unit), None, "", flags)
+        for input_file in inputs:
+            reader = self._open_segment(Segment(input_file), None, "", flags)
             try:
-                if found := reader.take(SAMPLE, 1 << 20).records:
-                    return found
+                if records := reader.read_chunk(SAMPLE_RECORDS, 1 << 20).records:
+                    return records
             finally:
                 reader.close()
         return []
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        return await asyncio.to_thread(self._plan, request)
+        return await asyncio.to_thread(self._plan_run, request)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """The batches of the shard. If the shard selects rows, a batch may hold none and only move the position."""
         position = context.resume
-        bundle, most = isinstance(context.shard.end, list), context.batch_records
-        segments, flags = self._segments(context), flags_of(context.shard)
+        is_bundle, max_records = isinstance(context.shard.end, list), context.batch_records
+        segments, flags = self._list_remaining_segments(context), parse_flags(context.shard)
         bound = context.request.range or context.request.since
         field = bound.field if bound else ""
-        while found := await self._do(next, segments, None):
-            number, segment = found
-            reader = await self._do(self._open_segment, segment, self._choose(context), field, flags)
+        while numbered := await self._call_blocking(next, segments, None):
+            number, segment = numbered
+            reader = await self._call_blocking(
+                self._open_segment, segment, self._build_filter_factory(context), field, flags
+            )
             reader.structs = context.accepts_structs and reader.selection is None and not self.options.file_field
             try:
-                while (chunk := await self._do(reader.take, most, context.batch_bytes)).scanned:
-                    end = [number, reader.position] if bundle else reader.position
-                    yield self._batch(chunk, position, end, segment.unit.label, reader.selection)
+                while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
+                    end = [number, reader.position] if is_bundle else reader.position
+                    yield self._build_batch(chunk, position, end, segment.input_file.label, reader.selection)
                     position = end
                     del chunk  # the next one takes its place in the cache
                     await asyncio.sleep(0)
             finally:
                 reader.close()
-            await self._do(self._check_unchanged, segment)
+            await self._call_blocking(self._check_unchanged, segment)
             if (
                 context.request.mode == "incremental"
-                and segment.unit.plain
-                and await self._do(unfinished, segment.unit, segment.end)
+                and segment.input_file.is_plain
+                and await self._call_blocking(has_partial_line, segment.input_file, segment.end)
             ):
-                left = Dropped("the last line has no end yet; the next run reads it", expected=True)
-                yield Batch(self.options.stream, [], position, position, dropped=[left])
+                unfinished_line = Dropped("the last line has no end yet; the next run reads it", expected=True)
+                yield Batch(self.options.stream, [], position, position, dropped=[unfinished_line])
 
     async def shutdown(self) -> None:
-        for place in self._open:
-            place.close()
+        for location in self._open_locations:
+            location.close()
 
-    async def _do(self, work: Callable[..., Result], *arguments: Any) -> Result:
+    async def _call_blocking(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call a function that reads. For remote files it runs in a thread, because it blocks."""
-        return await asyncio.to_thread(work, *arguments) if self._distant else work(*arguments)
+        return await asyncio.to_thread(function, *arguments) if self._is_remote else function(*arguments)
 
-    def _open_segment(self, segment: Segment, choose: Choose | None, field: str, flags: str) -> Reader:
-        """A reader whose records include the partition columns. `field`: the field by which `choose` selects."""
-        values = self._partition_values(segment.unit, flags) if self.options.hive_partitioning else {}
-        open_reader = functools.partial(self._reader, segment)
-        return PartitionReader(open_reader, values, choose, field) if values else open_reader(choose)
+    def _open_segment(
+        self, segment: Segment, make_filter: FilterFactory | None, field: str, flags: str
+    ) -> SegmentReader:
+        """Open a reader that adds the partition columns. `field`: the field by which `make_filter` selects."""
+        values = self._parse_partition_values(segment.input_file, flags) if self.options.hive_partitioning else {}
+        open_reader = functools.partial(self._open_reader, segment)
+        return PartitionReader(open_reader, values, make_filter, field) if values else open_reader(make_filter)
 
-    def _partition_values(self, unit: Unit, flags: str) -> Record:
-        return convert_integer_columns(parse_folders(unit), flags)
+    def _parse_partition_values(self, input_file: InputFile, flags: str) -> Record:
+        return convert_integer_columns(parse_partition_path(input_file), flags)
 
-    def _flag_columns(self, inputs: Sequence[Unit]) -> str:
-        return flag_integer_columns(inputs) if self.typed and self.options.hive_partitioning else ""
+    def _flag_columns(self, inputs: Sequence[InputFile]) -> str:
+        return flag_integer_columns(inputs) if self.has_types and self.options.hive_partitioning else ""
 
-    def _reader(self, segment: Segment, choose: Choose | None) -> Reader:
+    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None) -> SegmentReader:
         """Open the segment. Raises CollectError."""
         raise NotImplementedError
 
-    def _cuts(self, segment: Segment, wanted: int) -> list[int]:
-        """Positions between records: the start of the first record, about `wanted - 1` cuts, the end."""
+    def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
+        """Return positions between records: the start of the first record, about `wanted - 1` cuts, the end."""
         raise NotImplementedError
 
-    def _end(self, unit: Unit) -> int:
-        """Where the records of a plain file end."""
-        return unit.size
+    def _find_data_end(self, input_file: InputFile) -> int:
+        """Return where the records of a plain file end."""
+        return input_file.size
 
-    def _choose(self, context: CollectContext) -> Choose | None:
-        request, flags = context.request, flags_of(context.shard)
+    def _build_filter_factory(self, context: CollectContext) -> FilterFactory | None:
+        request, flags = context.request, parse_flags(context.shard)
         if request.range is None and request.since is None:
             return None
         reports = request.range is None or "r" in flags
-        return lambda sample: selection_of(context, sample, self.options.formats, reports=reports, new="n" in flags)
+        return lambda sample: build_record_filter(
+            context, sample, self.options.formats, reports=reports, new="n" in flags
+        )
 
-    def _batch(self, chunk: Chunk, start: Any, end: Any, label: str, selection: Selection | None) -> Batch:
-        high = selection.high(chunk.records) if selection is not None else None
+    def _build_batch(
+        self, chunk: ReadResult, start: Any, end: Any, label: str, selection: RecordFilter | None
+    ) -> Batch:
+        max_cursor = selection.find_max_cursor(chunk.records) if selection is not None else None
         if field := self.options.file_field:
             for record in chunk.records:
                 record[field] = label
@@ -452,52 +469,53 @@ class FileSource(Source):
             bytes=chunk.size,
             rejected=chunk.rejected,
             dropped=[*chunk.dropped, *ignored],
-            max_cursor=high,
+            max_cursor=max_cursor,
         )
 
     # ---- planning
 
-    def _plan(self, request: CollectRequest) -> list[ShardPlan]:
-        found = units(self._place, self._packing)
-        self._column_flags = self._flag_columns(found)
+    def _plan_run(self, request: CollectRequest) -> list[ShardPlan]:
+        inputs = list_inputs(self._location, self._input_options)
+        self._column_flags = self._flag_columns(inputs)
         wanted = request.hints.get("shards")
-        size = sum(unit.size for unit in found) / wanted if wanted else PART
+        size = sum(input_file.size for input_file in inputs) / wanted if wanted else DEFAULT_SHARD_BYTES
         if request.mode == "full":
-            return self._shards([self._whole(unit) for unit in found], size)
-        new, replaced, _ = self._unread(found, request.source_state)
+            return self._plan_shards([self._pin_whole_file(input_file) for input_file in inputs], size)
+        new, replaced, _ = self._find_unread(inputs, request.source_state)
         if request.range is None:
-            plans = self._shards(replaced, size)
-            return plans + self._shards(new, size, first=len(plans), flags="n")
+            plans = self._plan_shards(replaced, size)
+            return plans + self._plan_shards(new, size, first=len(plans), flags="n")
         plans = []
         if request.ranges or not request.source_state:
-            plans = self._slices(request.range.field, range_slices(request), found, size)
-        late = self._shards(new, size, first=len(plans), flags="nr") if request.source_state else []
+            plans = self._plan_slices(request.range.field, slice_range(request), inputs, size)
+        late = self._plan_shards(new, size, first=len(plans), flags="nr") if request.source_state else []
         return plans + late
 
-    def _whole(self, unit: Unit) -> Segment:
-        return fixed(unit, None, self._end(unit) if unit.plain else None)
+    def _pin_whole_file(self, input_file: InputFile) -> Segment:
+        return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)
 
-    def _unread(self, found: list[Unit], notes: Mapping[str, Any]) -> Unread:
-        """What no earlier run has read, and what was replaced since, or may have been."""
-        result = unread(found, notes, self._end_of_lines, self._behind)
-        self.source_state = result.notes
-        if len(notes) + len(self.source_state) > MOST_KNOWN:
+    def _find_unread(self, inputs: list[InputFile], seen_files: Mapping[str, Any]) -> UnreadSegments:
+        """Find what no earlier run has read, and what was replaced since, or may have been."""
+        result = find_unread(inputs, seen_files, self._find_complete_end, self._offset_to_position)
+        self.source_state = result.seen_files
+        if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
             raise Permanent(
-                f"path {self.options.path!r}: more than {MOST_KNOWN:,} files were read; collect the next ones with a "
+                f"path {self.options.path!r}: more than {MAX_SEEN_FILES:,} files were read; "
+                "collect the next ones with a "
                 "new task, from another folder or with a longer name in the path",
                 code="too-many-files",
             )
         return result
 
-    def _behind(self, unit: Unit, size: int) -> int | None:  # noqa: ARG002 -- for subclasses
-        """The position after the first `size` unpacked bytes of a packed unit; None: the format cannot tell."""
+    def _offset_to_position(self, input_file: InputFile, size: int) -> int | None:  # noqa: ARG002 -- for subclasses
+        """Return the position after `size` decompressed bytes of a file, or None if the format cannot tell."""
         return None
 
-    def _end_of_lines(self, unit: Unit) -> int:
-        """Where the records of a plain file end, without a last line that somebody may still be writing."""
-        return self._end(unit)
+    def _find_complete_end(self, input_file: InputFile) -> int:
+        """Return where the records of a plain file end, without a last line that somebody may still be writing."""
+        return self._find_data_end(input_file)
 
-    def _shards(
+    def _plan_shards(
         self,
         segments: Sequence[Segment],
         size: float,
@@ -506,62 +524,71 @@ class FileSource(Source):
         flags: str = "",
         covers: tuple[Any, Any] | None = None,
     ) -> list[ShardPlan]:
-        """Shards of about `size` bytes. `first`: the number of the first one."""
+        """Plan shards of about `size` bytes. `first`: the number of the first one."""
         groups: list[list[Segment]] = []
         for large, neighbours in itertools.groupby(segments, lambda segment: 2 * segment.size > size):
-            some = list(neighbours)
-            groups += ([part] for one in some for part in self._parts(one, size)) if large else bundles(some, size)
+            alike = list(neighbours)
+            groups += (
+                ([part] for whole in alike for part in self._split_segment(whole, size))
+                if large
+                else bundle_segments(alike, size)
+            )
         return [
-            shard(number, group, flags=flags + self._column_flags, covers=covers, mean=size)
+            build_shard_plan(number, group, flags=flags + self._column_flags, covers=covers, mean_bytes=size)
             for number, group in enumerate(groups, first)
         ]
 
-    def _parts(self, segment: Segment, size: float) -> Iterator[Segment]:
-        unit = segment.unit
-        if unit.file.whole:
+    def _split_segment(self, segment: Segment, size: float) -> Iterator[Segment]:
+        input_file = segment.input_file
+        if input_file.file.unsplittable:
             yield segment
             return
         wanted = min(max(round(segment.size / size), 1), MAX_SHARDS) if size else 1
-        if not unit.plain and (wanted == 1 or segment.start is not None):
+        if not input_file.is_plain and (wanted == 1 or segment.start is not None):
             yield segment
             return
-        for start, end in itertools.pairwise(self._cuts(segment, wanted)):
-            yield fixed(unit, start, end)
+        for start, end in itertools.pairwise(self._find_split_points(segment, wanted)):
+            yield pin_segment(input_file, start, end)
 
-    def _slices(self, field: str, slices: list[tuple[Any, Any]], found: list[Unit], size: float) -> list[ShardPlan]:
-        whole = [self._whole(unit) for unit in found]
+    def _plan_slices(
+        self, field: str, slices: list[tuple[Any, Any]], inputs: list[InputFile], size: float
+    ) -> list[ShardPlan]:
+        whole = [self._pin_whole_file(input_file) for input_file in inputs]
         parts = [whole] * len(slices)
         if len(slices) >= MIN_SLICES_TO_SCAN:
             parts = [[] for _ in slices]
             for segment in whole:
-                for inner, (start, end) in self._spans(segment, field, slices):
-                    parts[inner].append(fixed(segment.unit, start, end))
+                for inner, (start, end) in self._find_slice_spans(segment, field, slices):
+                    parts[inner].append(pin_segment(segment.input_file, start, end))
         plans: list[ShardPlan] = []
         for number, covers in enumerate(slices):
-            some = parts[number] or [nothing_of(found[0])]  # a part without rows is covered too
-            plans += self._shards(some, size, first=len(plans), flags="" if number else "r", covers=covers)
+            slice_segments = parts[number] or [make_empty_segment(inputs[0])]  # a part without rows is covered too
+            plans += self._plan_shards(
+                slice_segments, size, first=len(plans), flags="" if number else "r", covers=covers
+            )
         return plans
 
-    def _spans(
+    def _find_slice_spans(
         self, segment: Segment, field: str, slices: list[tuple[Any, Any]]
     ) -> Iterator[tuple[int, tuple[int, int]]]:
-        """For each slice that has rows in the segment, the positions between which they lie, in up to `MOST_SPANS`
-        pieces. A packed file is unpacked from its beginning for each piece, so it gets only one piece.
+        """Yield the positions between which the rows of each slice lie, in up to `MAX_SPANS_PER_FILE` spans.
+
+        A compressed file gets only one span, because each would decompress it from its beginning.
         """
         finder = SliceFinder(field, slices, self.options.formats)
-        reader = self._open_segment(segment, finder.choose, field, self._column_flags)
-        most = MOST_SPANS if segment.unit.plain else 1
+        reader = self._open_segment(segment, finder.build_filter, field, self._column_flags)
+        max_spans = MAX_SPANS_PER_FILE if segment.input_file.is_plain else 1
         size = max(SCAN_BYTES[0], SCAN_BYTES[1] // max(16, len(slices)))
         first = reader.position
         spans: dict[int, list[tuple[int, int]]] = {}
         try:
-            while (chunk := reader.take(AT_ONCE, size)).scanned:
-                touched = finder.take()
+            while (chunk := reader.read_chunk(PARSE_ROWS, size)).scanned:
+                touched = finder.take_seen_slices()
                 if chunk.rejected:
                     touched.add(0)  # the first slice reports the unreadable records
                 for index in touched:
                     known = spans.setdefault(index, [])
-                    joined = known and (known[-1][1] == first or len(known) == most)
+                    joined = known and (known[-1][1] == first or len(known) == max_spans)
                     known.append((known.pop()[0] if joined else first, reader.position))
                 first = reader.position
         finally:
@@ -571,37 +598,37 @@ class FileSource(Source):
 
     # ---- shards
 
-    def _segments(self, context: CollectContext) -> Iterator[tuple[int, Segment]]:
-        """The segments that the shard still has to read, with their numbers."""
+    def _list_remaining_segments(self, context: CollectContext) -> Iterator[tuple[int, Segment]]:
+        """Yield the segments that the shard still has to read, with their numbers."""
         resume = context.resume
         at, position = resume if isinstance(resume, list | tuple) else (0, resume)
-        for number, (content, start, end) in enumerate(parts_of(context.shard)):
+        for number, (content, start, end) in enumerate(parse_segments(context.shard)):
             if number >= at:
                 resumed = position is not None and number == at
-                segment = self._find(content, position if resumed else start, end)
-                if resumed and segment.unit.file.whole:
-                    raise self._changed()
+                segment = self._find_segment(content, position if resumed else start, end)
+                if resumed and segment.input_file.file.unsplittable:
+                    raise self._build_changed_error()
                 yield number, segment
 
-    def _find(self, content: str, start: int | None, end: int | None) -> Segment:
+    def _find_segment(self, content: str, start: int | None, end: int | None) -> Segment:
         try:
-            unit = unit_of(self._place, self.options.path, self._packing, content.partition("-")[0])
+            input_file = find_input(self._location, self.options.path, self._input_options, content.partition("-")[0])
         except Permanent as error:
             if error.code != "source-missing":
                 raise
             raise Retryable(f"path {self.options.path!r}: the file is gone", code=error.code) from None
-        if unit is None:
-            raise self._changed()
-        segment = Segment(unit, start, end, content)
+        if input_file is None:
+            raise self._build_changed_error()
+        segment = Segment(input_file, start, end, content)
         self._check_unchanged(segment)
         return segment
 
     def _check_unchanged(self, segment: Segment) -> None:
-        """Raises Permanent if a plain file was replaced after the plan. It may have grown."""
-        if segment.content != content_of(segment.unit, segment.end):
-            raise self._changed()
+        """Raise Permanent if a plain file was replaced after the plan. It may have grown."""
+        if segment.content != identify_content(segment.input_file, segment.end):
+            raise self._build_changed_error()
 
-    def _changed(self) -> Permanent:
+    def _build_changed_error(self) -> Permanent:
         return Permanent(
             f"path {self.options.path!r}: the file is gone, or may have changed since the run was planned; submit the "
             "task again",
@@ -616,37 +643,37 @@ class SliceFinder:
         self._field, self._layouts = field, layouts
         self._slices = sorted((*ordering.parse_bounds(*ends), index) for index, ends in enumerate(slices))
         self._seen: set[Any] = set()
-        self._known: dict[Any, int | None] = {}
+        self._cache: dict[Any, int | None] = {}
 
-    def choose(self, sample: Sample) -> Selection:
-        """A selection that keeps nothing and notes all values."""
+    def build_filter(self, sample: Sample) -> RecordFilter:
+        """Build a filter that keeps nothing and records all values."""
         self._domain = self._slices[0][0][0]
-        read = layout_of(self._field, self._domain, sample, self._layouts).read
+        read = choose_layout(self._field, self._domain, sample, self._layouts).read
         self._read = ordering.adapt_parser(self._domain, read)
-        return Selection(self._field, self._note)
+        return RecordFilter(self._field, self._record_value)
 
-    def take(self) -> set[int]:
-        """The indexes of the slices that contain any of the values since the last call.
+    def take_seen_slices(self) -> set[int]:
+        """Return the indexes of the slices that contain any of the values since the last call.
 
         The first slice reports the values that cannot be compared.
         """
-        if len(self._known) > ordering.MAX_CACHED_VALUES:
-            self._known.clear()
-        found = {self._slice_of(value) for value in self._seen}
+        if len(self._cache) > ordering.MAX_CACHED_VALUES:
+            self._cache.clear()
+        indexes = {self._find_slice(value) for value in self._seen}
         self._seen.clear()
-        return {index for index in found if index is not None}
+        return {index for index in indexes if index is not None}
 
-    def _note(self, value: Any) -> bool:
+    def _record_value(self, value: Any) -> bool:
         self._seen.add(value if isinstance(value, str | int | float | Decimal) else None)
         return False
 
-    def _slice_of(self, value: Any) -> int | None:
+    def _find_slice(self, value: Any) -> int | None:
         key = (type(value), value)
-        if key not in self._known:
-            self._known[key] = self._search(self._read(value))
-        return self._known[key]
+        if key not in self._cache:
+            self._cache[key] = self._bisect_slices(self._read(value))
+        return self._cache[key]
 
-    def _search(self, key: ordering.SortKey | None) -> int | None:
+    def _bisect_slices(self, key: ordering.SortKey | None) -> int | None:
         if key is None or key[0] != self._domain:
             return 0
         at = bisect.bisect_right(self._slices, key, key=itemgetter(0)) - 1

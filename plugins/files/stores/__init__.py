@@ -7,7 +7,7 @@
     bucket        connects to an S3 bucket, and finds and reads its files
     web           reads a file at a URL
     ranged        reads a remote file in blocks, with range requests
-    store         the interface `Store` through which sinks write, and its implementation for a folder
+    store         the interface `FileStore` through which sinks write, and its implementation for a folder
     bucket_store  its implementation for a bucket
 
 The node's backups use the two stores too.

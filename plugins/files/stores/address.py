@@ -7,8 +7,8 @@ from collect_node.plugin import PluginContext
 from collect_node.plugin.options import InvalidOption, check_url, require_package
 from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network
 from plugins.files.stores.bucket_store import BucketStore
-from plugins.files.stores.inputs import LocalFiles, Place
-from plugins.files.stores.store import FolderStore, Store
+from plugins.files.stores.inputs import FileLocation, LocalFiles
+from plugins.files.stores.store import FileStore, FolderStore
 
 _BUCKET = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
 """The name becomes a part of each request's URL. Ceph writes `tenant:bucket`."""
@@ -19,9 +19,9 @@ def is_url(path: str) -> bool:
 
 
 def check_address(path: str, schemes: Sequence[str]) -> None:
-    """Raises InvalidOption if the plugin cannot reach what the path names."""
-    scheme, is_one, rest = path.partition("://")
-    if not is_one:
+    """Raise InvalidOption if the plugin cannot reach what the path names."""
+    scheme, separator, rest = path.partition("://")
+    if not separator:
         return
     if scheme not in schemes:
         raise InvalidOption(
@@ -39,14 +39,14 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
     require_package("path", "obstore", "s3")
 
 
-def hosts_of(path: str, s3: S3 | None) -> list[str]:
-    """The host that secrets go to."""
+def list_hosts(path: str, s3: S3 | None) -> list[str]:
+    """Return the host that secrets go to."""
     if path.startswith("s3://"):
         return [(s3 or S3()).url]
     return [path] if is_url(path) else []
 
 
-async def store_of(context: PluginContext, path: str, kept: str) -> Store:
+async def open_store(context: PluginContext, path: str, kept: str) -> FileStore:
     """Open the store of a sink. `kept`: see `BucketStore`. Raises CollectError if the node may not connect to it."""
     if not is_url(path):
         return FolderStore(context.roots, path)
@@ -54,8 +54,8 @@ async def store_of(context: PluginContext, path: str, kept: str) -> Store:
     return BucketStore(Bucket(path, s3, await check_network(context, s3)), kept)
 
 
-async def place_of(context: PluginContext) -> Place:
-    """Raises CollectError if the node may not connect to it."""
+async def open_location(context: PluginContext) -> FileLocation:
+    """Raise CollectError if the node may not connect to it."""
     options = context.options
     if options.path.startswith("s3://"):
         s3 = options.s3 or S3()

@@ -13,20 +13,20 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, Retryabl
 from collect_node.plugin.hosts import parse_hosts
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
-from plugins.files.stores.inputs import File, near
-from plugins.files.stores.ranged import ranged
-from plugins.net import address_of, certificate_error
+from plugins.files.stores.inputs import StoredFile, suggest_similar
+from plugins.files.stores.ranged import open_ranged
+from plugins.net import explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta
     from obstore.store import ClientConfig
 
 SCHEME = "s3://"
-TIMEOUT = timedelta(seconds=60)
+REQUEST_TIMEOUT = timedelta(seconds=60)
 """How long one request may take, and for how long a failed request is repeated."""
-_REGION = "us-east-1"
-_ELSEWHERE = ("AuthorizationHeaderMalformed", "PermanentRedirect", "IllegalLocationConstraintException")
-_ANSWER = re.compile(r"<Code>(?P<code>\w+)</Code>\s*<Message>(?P<message>[^<]*)", re.DOTALL)
+_DEFAULT_REGION = "us-east-1"
+_WRONG_REGION_CODES = ("AuthorizationHeaderMalformed", "PermanentRedirect", "IllegalLocationConstraintException")
+_ERROR_BODY = re.compile(r"<Code>(?P<code>\w+)</Code>\s*<Message>(?P<message>[^<]*)", re.DOTALL)
 _STATUS = re.compile(r"status code: (?P<status>\d+)")
 
 
@@ -34,7 +34,7 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """How to reach the bucket, if `path` has the form `s3://bucket/folder`."""
 
     endpoint: Annotated[str, about("The URL of the store, if it is not Amazon's.", "https://s3.example.org")] = ""
-    region: Annotated[str, about("The region of the bucket.", "eu-central-1")] = _REGION
+    region: Annotated[str, about("The region of the bucket.", "eu-central-1")] = _DEFAULT_REGION
     access_key: Annotated[
         MaybeSecret, about("The id of the access key. Without one the bucket must be public.", "AKIA0123")
     ] = ""
@@ -56,21 +56,21 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 async def check_network(context: PluginContext, options: S3) -> str:
-    """The checked address of a store without TLS. Raises Permanent if the node may not connect to the store.
+    """Return the checked IP address of a store without TLS. Raises Permanent if the node may not connect to it.
 
     With TLS it returns "": obstore cannot connect to an address separately from the host name, and the certificate
     authenticates the server.
     """
     parts, (host,) = urlsplit(options.url), parse_hosts(options.url)
     if parts.scheme == "http":
-        return await address_of(context.network, host, parts.port or 80)
+        return await resolve_host(context.network, host, parts.port or 80)
     if context.network is not None:
         await context.network.check_host(host, parts.port or 443)
     return ""
 
 
-def _only(url: str, address: str) -> "ClientConfig":
-    """Options that keep all requests at this store.
+def _pin_to_endpoint(url: str, address: str) -> "ClientConfig":
+    """Build client options that keep all requests at this store.
 
     obstore follows every redirect, even to a refused address, and has no option to stop that. So the store becomes the
     proxy for all other hosts. A proxy from the environment stays, and must guard the network itself.
@@ -102,39 +102,39 @@ class Bucket:
         keys: dict[str, Any] = {"skip_signature": True}
         if options.access_key:
             # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
-            found = {
+            credentials = {
                 "access_key_id": options.access_key,
                 "secret_access_key": options.secret_key,
                 "token": None,
                 "expires_at": None,
             }
-            keys = {"credential_provider": lambda: found}
+            keys = {"credential_provider": lambda: credentials}
         keys["aws_endpoint_url_s3"] = options.url  # the variable of this name overrides `endpoint`
         self.store = S3Store(
             self.name,
             endpoint=options.url,
             region=options.region,
             client_options={
-                **_only(options.url, address),
-                "timeout": TIMEOUT,
+                **_pin_to_endpoint(options.url, address),
+                "timeout": REQUEST_TIMEOUT,
                 "connect_timeout": timedelta(seconds=10),
             },
-            retry_config={"max_retries": 4, "retry_timeout": TIMEOUT},
+            retry_config={"max_retries": 4, "retry_timeout": REQUEST_TIMEOUT},
             **keys,
         )
 
-    def open(self, meta: "ObjectMeta") -> IO[bytes]:
-        """The content of an object. If the object is replaced, reading raises Permanent."""
+    def open_object(self, meta: "ObjectMeta") -> IO[bytes]:
+        """Open an object for reading. If the object is replaced, reading raises Permanent."""
 
-        def read(start: int, end: int) -> bytes:
-            with self.errors():
-                found = self.store.get(meta["path"], options={"range": (start, end), "if_match": meta["e_tag"]})
-                return bytes(found.bytes())
+        def read_range(start: int, end: int) -> bytes:
+            with self.translate_errors():
+                response = self.store.get(meta["path"], options={"range": (start, end), "if_match": meta["e_tag"]})
+                return bytes(response.bytes())
 
-        return ranged(meta["size"], read)
+        return open_ranged(meta["size"], read_range)
 
     @contextlib.contextmanager
-    def errors(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Turn the errors of the store into plugin errors, except FileNotFoundError and AlreadyExistsError."""
         from obstore.exceptions import AlreadyExistsError, BaseError
 
@@ -144,31 +144,33 @@ class Bucket:
             raise
         except (BaseError, FileNotFoundError) as error:
             text, _, details = str(error).partition("Debug source")
-            problem = certificate_error(f"bucket {self.name!r} at {self._options.url}", details) or self._problem(text)
+            problem = explain_certificate_error(
+                f"bucket {self.name!r} at {self._options.url}", details
+            ) or self._parse_error(text)
             if problem is None:
                 raise
             raise problem from None
 
-    def _problem(self, text: str) -> CollectError | None:
-        """`text`: from obstore, with the server's answer in it. None: there is no such object."""
+    def _parse_error(self, text: str) -> CollectError | None:
+        """Parse an error of obstore, which quotes the server's response. Returns None if there is no such object."""
         where = f"bucket {self.name!r} at {self._options.url}"
-        match, answer = _STATUS.search(text), _ANSWER.search(text)
+        match, body = _STATUS.search(text), _ERROR_BODY.search(text)
         status = match["status"] if match else ""
-        code, message = (answer["code"], answer["message"].strip()) if answer else ("", "")
+        code, message = (body["code"], body["message"].strip()) if body else ("", "")
         if code == "NoSuchBucket":
             return Permanent(f"{where}: there is no such bucket; check its name and the endpoint", code="bucket")
-        if code in _ELSEWHERE or "configured region" in text:
+        if code in _WRONG_REGION_CODES or "configured region" in text:
             region = f"the bucket is not in the region {self._options.region!r}"
             return Permanent(f"{where}: {region}; set the region in the table s3", code="bucket")
         if status == "412":
             return Permanent(f"{where}: a file has changed; submit the task again", code="source-changed")
         if status in ("401", "403"):
             remedy = "check access_key and secret_key in the table s3, and what that key may do"
-            said = f" ({message})" if message else ""
-            return Permanent(f"{where}: access is refused{said}; {remedy}", code="access")
+            detail = f" ({message})" if message else ""
+            return Permanent(f"{where}: access is refused{detail}; {remedy}", code="access")
         if status and status != "404":
-            said = f"{where}: the store answers {status} {message}".rstrip()
-            return (Retryable if status >= "500" else Permanent)(said, code="store")
+            detail = f"{where}: the store answers {status} {message}".rstrip()
+            return (Retryable if status >= "500" else Permanent)(detail, code="store")
         return None if status else Retryable(f"{where}: cannot be reached; check the endpoint", code="unreachable")
 
 
@@ -178,46 +180,50 @@ class BucketFiles:
     def __init__(self, path: str, options: S3, address: str = "") -> None:
         self._path, self._bucket = path, Bucket(path, options, address)
         self._pattern = self._bucket.path
-        self._fixed = get_fixed_prefix(self._pattern)
+        self._prefix = get_fixed_prefix(self._pattern)
 
-    def find(self) -> list[File]:
+    def list_files(self) -> list[StoredFile]:
         if is_pattern(self._pattern):
-            found = self._listed()
+            files = self._list_matching()
         else:
-            only = self.file(self._path) if self._pattern else None
-            found = [] if only is None else [only]
-        if not found:
-            with self._bucket.errors():
-                beside = next(iter(self._bucket.store.list(self._fixed, chunk_size=1000)), [])
-            hint = near(self._pattern, (meta["path"] for meta in beside))
+            only = self.find_file(self._path) if self._pattern else None
+            files = [] if only is None else [only]
+        if not files:
+            with self._bucket.translate_errors():
+                siblings = next(iter(self._bucket.store.list(self._prefix, chunk_size=1000)), [])
+            hint = suggest_similar(self._pattern, (meta["path"] for meta in siblings))
             raise Permanent(f"path {self._path!r}: no such file{hint}", code="source-missing")
-        return found
+        return files
 
-    def _listed(self) -> list[File]:
-        with self._bucket.errors():
-            pages = self._bucket.store.list(self._fixed, chunk_size=1000)
+    def _list_matching(self) -> list[StoredFile]:
+        with self._bucket.translate_errors():
+            pages = self._bucket.store.list(self._prefix, chunk_size=1000)
             metas = [meta for page in pages for meta in page]
         exact = [meta for meta in metas if meta["path"] == self._pattern]
-        return [self._file(meta) for meta in exact or metas if exact or matches_pattern(meta["path"], self._pattern)]
+        return [
+            self._describe_object(meta)
+            for meta in exact or metas
+            if exact or matches_pattern(meta["path"], self._pattern)
+        ]
 
-    def file(self, name: str) -> File | None:
+    def find_file(self, name: str) -> StoredFile | None:
         path = name.removeprefix(f"{SCHEME}{self._bucket.name}/")
         try:
-            with self._bucket.errors():
-                return self._file(self._bucket.store.head(path))
+            with self._bucket.translate_errors():
+                return self._describe_object(self._bucket.store.head(path))
         except FileNotFoundError:
             return None
 
     def close(self) -> None:
         """Nothing is open."""
 
-    def _file(self, meta: "ObjectMeta") -> File:
+    def _describe_object(self, meta: "ObjectMeta") -> StoredFile:
         changed = meta["last_modified"].timestamp()
-        return File(
+        return StoredFile(
             name=f"{SCHEME}{self._bucket.name}/{meta['path']}",
-            label=meta["path"].removeprefix(self._fixed),
+            label=meta["path"].removeprefix(self._prefix),
             size=meta["size"],
             version=meta["e_tag"] or str(changed),
-            changed=changed,
-            open=lambda: self._bucket.open(meta),
+            modified_at=changed,
+            open=lambda: self._bucket.open_object(meta),
         )

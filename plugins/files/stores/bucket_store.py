@@ -1,7 +1,7 @@
 """Where file sinks write in a bucket. Objects appear atomically. If writers race to create a name, exactly one wins.
 
-Requests are slow, so `look` lists everything at once, and commit records are read once and then kept in memory. A
-folder exists if it has an object; `make_folder` creates one with the name MARK.
+Requests are slow, so `refresh_listing` lists everything at once, and commit records are read once and then kept in
+memory. A folder exists if it has an object; `make_folder` creates one with the name MARK.
 """
 
 import contextlib
@@ -12,36 +12,36 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import IO
 
 from plugins.files.stores.bucket import Bucket
-from plugins.files.stores.inputs import AT_ONCE
+from plugins.files.stores.inputs import MAX_PARALLEL_REQUESTS
 
-MARK = ".folder"
-CHUNK = 8 << 20
+FOLDER_MARKER = ".folder"
+UPLOAD_PART_BYTES = 8 << 20
 """Bytes of a part of a large upload."""
 
 
-class Listing:
+class BucketListing:
     """The files of all folders, with their sizes."""
 
-    def __init__(self, found: Mapping[str, int]) -> None:
+    def __init__(self, sizes: Mapping[str, int]) -> None:
         self.sizes: dict[str, int] = {}
         self.folders: dict[str, set[str]] = {"": set()}
         self.files: dict[str, set[str]] = {"": set()}
-        for name, size in found.items():
+        for name, size in sizes.items():
             self.add(name, size)
 
     def add(self, name: str, size: int) -> None:
         self.sizes[name] = size
         folder, _, last = name.rpartition("/")
         if folder not in self.files:
-            self._make(folder)
+            self._add_folder(folder)
         self.files[folder].add(last)
 
-    def _make(self, folder: str) -> None:
+    def _add_folder(self, folder: str) -> None:
         self.files[folder], self.folders[folder] = set(), set()
-        above, _, last = folder.rpartition("/")
-        if above not in self.files:
-            self._make(above)
-        self.folders[above].add(last)
+        parent, _, last = folder.rpartition("/")
+        if parent not in self.files:
+            self._add_folder(parent)
+        self.folders[parent].add(last)
 
     def discard(self, name: str) -> None:
         if self.sizes.pop(name, None) is None:
@@ -55,40 +55,40 @@ class Listing:
 
 
 class BucketStore:
-    def __init__(self, bucket: Bucket, kept: str | None = None) -> None:
-        """`kept`: files in this folder never change, so they are read only once."""
+    def __init__(self, bucket: Bucket, immutable_prefix: str | None = None) -> None:
+        """`immutable_prefix`: files in this folder never change, so they are read only once."""
         self._bucket = bucket
         self._prefix = f"{self._bucket.path.strip('/')}/".lstrip("/")
-        self._kept = kept
-        self._read: dict[str, bytes] = {}
-        self._listing: Listing | None = None
+        self._immutable_prefix = immutable_prefix
+        self._cache: dict[str, bytes] = {}
+        self._listing: BucketListing | None = None
 
-    def look(self) -> None:
-        self._listing = Listing(self.list_tree(""))
+    def refresh_listing(self) -> None:
+        self._listing = BucketListing(self.list_tree(""))
 
-    def load(self, folders: Iterable[str]) -> None:
-        names = (f"{folder}/{name}" for folder in folders for name in self.files(folder))
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            list(pool.map(self.read, [name for name in names if name not in self._read]))
+    def prefetch_folders(self, folders: Iterable[str]) -> None:
+        names = (f"{folder}/{name}" for folder in folders for name in self.list_files(folder))
+        with ThreadPoolExecutor(MAX_PARALLEL_REQUESTS) as pool:
+            list(pool.map(self.read_file, [name for name in names if name not in self._cache]))
 
-    def read(self, name: str) -> bytes | None:
-        if (known := self._read.get(name)) is not None:
+    def read_file(self, name: str) -> bytes | None:
+        if (known := self._cache.get(name)) is not None:
             return known
         try:
-            with self._bucket.errors():
+            with self._bucket.translate_errors():
                 data = bytes(self._bucket.store.get(self._prefix + name).bytes())
         except FileNotFoundError:
             return None
-        if self._kept and name.startswith(self._kept):
-            self._read[name] = data
+        if self._immutable_prefix and name.startswith(self._immutable_prefix):
+            self._cache[name] = data
         return data
 
-    def create(self, name: str, data: bytes) -> bool:
+    def create_exclusive(self, name: str, data: bytes) -> bool:
         if not self.put_if_absent(name, data):
-            return self.read(name) == data  # the answer to the first attempt may have been lost
+            return self.read_file(name) == data  # the answer to the first attempt may have been lost
         folder = name.rpartition("/")[0]
-        if folder.count("/") > 1 and self._size(f"{folder}/{MARK}") is None:
-            self.remove([name])
+        if folder.count("/") > 1 and self._fetch_size(f"{folder}/{FOLDER_MARKER}") is None:
+            self.remove_files([name])
             raise FileNotFoundError(folder)
         return True
 
@@ -97,105 +97,105 @@ class BucketStore:
         from obstore.exceptions import AlreadyExistsError
 
         try:
-            self._put(name, data, new=True)
+            self._put_object(name, data, new=True)
         except AlreadyExistsError:
             return False
         return True
 
-    def replace(self, name: str, data: bytes) -> None:
-        self._read.pop(name, None)
-        self._put(name, data)
+    def replace_file(self, name: str, data: bytes) -> None:
+        self._cache.pop(name, None)
+        self._put_object(name, data)
 
-    def aside(self, data: bytes) -> str:
+    def write_temp(self, data: bytes) -> str:
         name = f".{secrets.token_hex(8)}.new"
-        self._put(name, data)
+        self._put_object(name, data)
         return name
 
-    def new(self, name: str) -> "NewObject":
+    def start_file(self, name: str) -> "NewObject":
         return NewObject(self, name)
 
-    def upload(self, name: str, file: IO[bytes]) -> None:
+    def upload_file(self, name: str, file: IO[bytes]) -> None:
         size = file.seek(0, 2)
         file.seek(0)
-        with self._bucket.errors():
-            self._bucket.store.put(self._prefix + name, file, chunk_size=CHUNK, max_concurrency=2)
-        self._note(name, size)
+        with self._bucket.translate_errors():
+            self._bucket.store.put(self._prefix + name, file, chunk_size=UPLOAD_PART_BYTES, max_concurrency=2)
+        self._update_listing(name, size)
 
-    def open(self, name: str) -> IO[bytes]:
-        with self._bucket.errors():
-            return self._bucket.open(self._bucket.store.head(self._prefix + name))
+    def open_file(self, name: str) -> IO[bytes]:
+        with self._bucket.translate_errors():
+            return self._bucket.open_object(self._bucket.store.head(self._prefix + name))
 
-    def size(self, name: str) -> int | None:
-        return self._size(name) if self._listing is None else self._listing.sizes.get(name)
+    def get_size(self, name: str) -> int | None:
+        return self._fetch_size(name) if self._listing is None else self._listing.sizes.get(name)
 
-    def has(self, name: str) -> bool:
-        return self.size(name) is not None
+    def has_file(self, name: str) -> bool:
+        return self.get_size(name) is not None
 
-    def files(self, folder: str = "") -> list[str]:
-        known = self._listing
-        found = self._near(folder)[0] if known is None else known.files.get(folder, set())
-        return sorted(found - {MARK})
+    def list_files(self, folder: str = "") -> list[str]:
+        listing = self._listing
+        names = self._list_children(folder)[0] if listing is None else listing.files.get(folder, set())
+        return sorted(names - {FOLDER_MARKER})
 
-    def folders(self, folder: str = "") -> list[str]:
-        known = self._listing
-        return sorted(self._near(folder)[1] if known is None else known.folders.get(folder, set()))
+    def list_folders(self, folder: str = "") -> list[str]:
+        listing = self._listing
+        return sorted(self._list_children(folder)[1] if listing is None else listing.folders.get(folder, set()))
 
     def make_folder(self, folder: str) -> None:
-        if folder and not self.has(f"{folder}/{MARK}"):
-            self._put(f"{folder}/{MARK}", b"")
+        if folder and not self.has_file(f"{folder}/{FOLDER_MARKER}"):
+            self._put_object(f"{folder}/{FOLDER_MARKER}", b"")
 
-    def move(self, name: str, to: str) -> bool:
+    def move_file(self, name: str, to: str) -> bool:
         try:
-            with self._bucket.errors():
+            with self._bucket.translate_errors():
                 self._bucket.store.copy(self._prefix + name, self._prefix + to)
         except FileNotFoundError:
             return False
-        self._note(to, self.size(name) or 0)
-        self.remove([name])
+        self._update_listing(to, self.get_size(name) or 0)
+        self.remove_files([name])
         return True
 
-    def remove(self, names: Iterable[str]) -> None:
-        gone = list(filter(None, names))
-        if gone:
-            with contextlib.suppress(FileNotFoundError), self._bucket.errors():
-                self._bucket.store.delete([self._prefix + name for name in gone])
-        for name in gone:
-            self._read.pop(name, None)
+    def remove_files(self, names: Iterable[str]) -> None:
+        removed = list(filter(None, names))
+        if removed:
+            with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
+                self._bucket.store.delete([self._prefix + name for name in removed])
+        for name in removed:
+            self._cache.pop(name, None)
             if self._listing is not None:
                 self._listing.discard(name)
 
     def remove_folder(self, folder: str) -> None:
-        self.remove(self.list_tree(folder))
+        self.remove_files(self.list_tree(folder))
 
     def close(self) -> None:
         self._listing = None
 
-    def _put(self, name: str, data: bytes, *, new: bool = False) -> None:
-        with self._bucket.errors():
+    def _put_object(self, name: str, data: bytes, *, new: bool = False) -> None:
+        with self._bucket.translate_errors():
             self._bucket.store.put(self._prefix + name, data, mode="create" if new else "overwrite")
-        self._note(name, len(data))
+        self._update_listing(name, len(data))
 
-    def _note(self, name: str, size: int) -> None:
+    def _update_listing(self, name: str, size: int) -> None:
         if self._listing is not None:
             self._listing.add(name, size)
 
-    def _size(self, name: str) -> int | None:
-        with contextlib.suppress(FileNotFoundError), self._bucket.errors():
+    def _fetch_size(self, name: str) -> int | None:
+        with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
             return int(self._bucket.store.head(self._prefix + name)["size"])
         return None
 
-    def _near(self, folder: str) -> tuple[set[str], set[str]]:
-        """The names of the files in a folder, and of the folders."""
-        above = f"{self._prefix}{folder}".strip("/")
-        with self._bucket.errors():
-            found = self._bucket.store.list_with_delimiter(above or None)
-        files = {meta["path"].rpartition("/")[2] for meta in found["objects"]}
-        return files, {path.rpartition("/")[2] for path in found["common_prefixes"]}
+    def _list_children(self, folder: str) -> tuple[set[str], set[str]]:
+        """List the names of the files and of the subfolders in a folder."""
+        prefix = f"{self._prefix}{folder}".strip("/")
+        with self._bucket.translate_errors():
+            listing = self._bucket.store.list_with_delimiter(prefix or None)
+        files = {meta["path"].rpartition("/")[2] for meta in listing["objects"]}
+        return files, {path.rpartition("/")[2] for path in listing["common_prefixes"]}
 
     def list_tree(self, folder: str) -> dict[str, int]:
         """List the files in a folder and in its subfolders, with their sizes."""
         above = (self._prefix + folder).rstrip("/")
-        with self._bucket.errors():
+        with self._bucket.translate_errors():
             pages = self._bucket.store.list(above or None, chunk_size=1000)
             return {meta["path"].removeprefix(self._prefix): meta["size"] for page in pages for meta in page}
 
@@ -212,7 +212,7 @@ class NewObject:
 
     def finish(self) -> None:
         with self._file:
-            self._store.upload(self._name, self._file)
+            self._store.upload_file(self._name, self._file)
 
     def discard(self) -> None:
         self._file.close()

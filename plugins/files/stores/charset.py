@@ -11,7 +11,7 @@ from typing import IO, Any
 
 UTF8 = "utf-8"
 _ASCII = bytes(range(128))
-_MARKS = (  # UTF-32 first, because its mark begins with the UTF-16 mark
+_BYTE_ORDER_MARKS = (  # UTF-32 first, because its mark begins with the UTF-16 mark
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -19,37 +19,36 @@ _MARKS = (  # UTF-32 first, because its mark begins with the UTF-16 mark
 )
 
 
-def _lost(error: UnicodeError) -> tuple[str, int]:
+def _replace_undecodable(error: UnicodeError) -> tuple[str, int]:
     """Replace bytes that do not decode by a byte that is invalid in UTF-8, so that the record becomes a dead letter."""
     assert isinstance(error, UnicodeDecodeError)
     return "\udcff", error.end
 
 
-codecs.register_error("collect.lost", _lost)
+codecs.register_error("collect.lost", _replace_undecodable)
 
 
-def is_text(encoding: str) -> bool:
-    """Whether there is a text encoding of this name."""
+def is_text_encoding(encoding: str) -> bool:
     try:
         return bool("a".encode(encoding))
     except (LookupError, UnicodeError):
         return False
 
 
-def wide(encoding: str, first: bytes) -> str:
-    """The encoding of a text that must be recoded before it is cut into lines; "" if there is no need.
+def detect_wide_encoding(encoding: str, first: bytes) -> str:
+    """Return the encoding of a text that must be transcoded before it is split into lines, else "".
 
     `first`: the first bytes. A byte order mark overrides `encoding`.
     """
-    for mark, name in _MARKS:
+    for mark, name in _BYTE_ORDER_MARKS:
         if first.startswith(mark):
             return name
-    return "" if _holds_ascii(encoding) else encoding
+    return "" if _is_ascii_compatible(encoding) else encoding
 
 
 @functools.lru_cache(maxsize=64)
-def _holds_ascii(encoding: str) -> bool:
-    """Whether an ASCII byte always means that character. In ISO 2022 an escape character changes its meaning."""
+def _is_ascii_compatible(encoding: str) -> bool:
+    """Check whether an ASCII byte always means that character. In ISO 2022 an escape character changes its meaning."""
     try:
         return _ASCII.decode(encoding) == _ASCII.decode("ascii") and b"\x1b" not in "\u65e5\uac00".encode(
             encoding, "ignore"
@@ -58,15 +57,19 @@ def _holds_ascii(encoding: str) -> bool:
         return False
 
 
-def recoded(stream: IO[bytes], encoding: str) -> tuple[IO[bytes], str]:
-    """The stream, in UTF-8 if it has to be recoded, and its encoding now."""
-    found = wide(encoding, stream.read(4))
+def transcode_if_needed(stream: IO[bytes], encoding: str) -> tuple[IO[bytes], str]:
+    """Return the stream, transcoded to UTF-8 if necessary, and its resulting encoding."""
+    wide_encoding = detect_wide_encoding(encoding, stream.read(4))
     stream.seek(0)
-    return (io.BufferedReader(Recoded(stream, found), 1 << 16), UTF8) if found else (stream, encoding)
+    return (
+        (io.BufferedReader(Utf8Transcoder(stream, wide_encoding), 1 << 16), UTF8)
+        if wide_encoding
+        else (stream, encoding)
+    )
 
 
-class Recoded(io.RawIOBase):
-    """`stream` in UTF-8."""
+class Utf8Transcoder(io.RawIOBase):
+    """Reads `stream` as UTF-8."""
 
     def __init__(self, stream: IO[bytes], encoding: str) -> None:
         self._stream = stream

@@ -33,12 +33,12 @@ UNSUPPORTED = {
     ".tbz2": "tar",
     ".txz": "tar",
 }
-FIRST_BYTES: tuple[tuple[Compression, re.Pattern[bytes]], ...] = (
+MAGIC_BYTES: tuple[tuple[Compression, re.Pattern[bytes]], ...] = (
     ("gzip", re.compile(rb"\x1f\x8b\x08")),
     ("bz2", re.compile(rb"BZh[1-9]1AY&SY")),  # the first four bytes alone could be text
     ("xz", re.compile(rb"\xfd7zXZ\x00")),
 )
-ZIP = b"PK\x03\x04"
+ZIP_MAGIC = b"PK\x03\x04"
 """Spreadsheets and programs begin with these bytes too, so these bytes alone do not mark a file as an archive."""
 UNSUPPORTED_BYTES = (
     (b"\x28\xb5\x2f\xfd", "Zstandard"),
@@ -49,12 +49,12 @@ UNSUPPORTED_BYTES = (
     (b"7z\xbc\xaf\x27\x1c", "7-Zip"),
     (b"Rar!\x1a\x07", "RAR"),
 )
-READABLE = "plain text, .gz, .bz2, .xz, .lzma, .zip"
+SUPPORTED_FORMATS = "plain text, .gz, .bz2, .xz, .lzma, .zip"
 REMEDY = 'unpack it, or compress it with gzip, bzip2 or xz; to read its raw bytes, set compression = "none"'
 ZIP_REMEDY = 'to read its members, set compression = "zip"'
 
 
-class Unsupported(ValueError):
+class UnsupportedCompression(ValueError):
     """No collector reads this format, or only on request. `remedy`: what the user can do."""
 
     def __init__(self, message: str, remedy: str = REMEDY) -> None:
@@ -62,26 +62,26 @@ class Unsupported(ValueError):
         self.remedy = remedy
 
 
-def codec_by_suffix(name: str) -> Compression | None:
-    """The compression that the suffix names; None if it names none. Raises Unsupported."""
+def detect_codec_by_suffix(name: str) -> Compression | None:
+    """Return the compression that the suffix names; None if it names none. Raises Unsupported."""
     suffixes = [suffix.lower() for suffix in PurePath(name).suffixes]
     last = suffixes[-1] if suffixes else ""
     format_name = "tar" if suffixes[-2:-1] == [".tar"] and last in SUFFIXES else UNSUPPORTED.get(last)
     if format_name is not None:
-        raise Unsupported(f"is packed with {format_name}, which is not supported")
+        raise UnsupportedCompression(f"is packed with {format_name}, which is not supported")
     return SUFFIXES.get(last)
 
 
 def detect_codec(name: str, first: bytes) -> Compression:
-    """The compression of a file that begins with these bytes; "none" for a plain file. Raises Unsupported."""
-    if (named := codec_by_suffix(name)) is not None:
+    """Detect the compression of a file that begins with these bytes; "none" for a plain file. Raises Unsupported."""
+    if (named := detect_codec_by_suffix(name)) is not None:
         return named
-    for mark, format_name in UNSUPPORTED_BYTES:
-        if first.startswith(mark):
-            raise Unsupported(f"is packed with {format_name}, which is not supported")
-    if first.startswith(ZIP):
-        raise Unsupported("is a zip archive without the suffix .zip", ZIP_REMEDY)
-    for codec, begins in FIRST_BYTES:
-        if begins.match(first):
+    for magic, format_name in UNSUPPORTED_BYTES:
+        if first.startswith(magic):
+            raise UnsupportedCompression(f"is packed with {format_name}, which is not supported")
+    if first.startswith(ZIP_MAGIC):
+        raise UnsupportedCompression("is a zip archive without the suffix .zip", ZIP_REMEDY)
+    for codec, pattern in MAGIC_BYTES:
+        if pattern.match(first):
             return codec
     return "none"

@@ -1,8 +1,8 @@
-"""Finds the units that a path names: plain files, compressed files and members of zip archives.
+"""Finds the input files that a path names: plain files, compressed files and members of zip archives.
 
-A *unit* is one stream of records. Units are ordered by name. A unit's `mark` identifies it in shard keys. The mark of
-a packed unit also covers its size and checksum, because record numbers are meaningless after its content changes. A
-plain file may grow, so its mark covers the name only.
+An `InputFile` is one stream of records. They are ordered by name. Its `version_id` identifies it in shard keys. For a
+compressed file that covers size and checksum too, because record numbers are meaningless after its content changes. A
+plain file may grow, so its `version_id` covers the name only.
 """
 
 import bz2
@@ -27,24 +27,23 @@ import msgspec
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.context import Roots
 from collect_node.plugin.tree import OutsideRoot, get_fixed_prefix
-from plugins.files.stores.charset import wide
-from plugins.files.stores.compression import Compression, Unsupported, detect_codec
+from plugins.files.stores.charset import detect_wide_encoding
+from plugins.files.stores.compression import Compression, UnsupportedCompression, detect_codec
 
-CORRUPT = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError)
+CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError)
 """What the standard library raises for damaged or encrypted content. For bz2 it raises OSError."""
 
 
-AT_ONCE = 16
+MAX_PARALLEL_REQUESTS = 16
 """The number of remote files that are examined in parallel."""
 
 
-class File(msgspec.Struct, frozen=True, kw_only=True):
+class StoredFile(msgspec.Struct, frozen=True, kw_only=True):
     """One file of a source. `open`: its bytes; raises OSError.
 
     `name`: as the task would name it. `label`: the name without the fixed folders of the task's path, for the records.
-    `version`: changes with the content, if the place reports one. `changed`: when it was last written, in seconds since
-    1970. `inode`: stays the same if the file is renamed. `head`: the first bytes, if the place knows them.
-    `whole`: it cannot be read in parts.
+    `version`: an ETag or the like, if the location reports one. `modified_at`: in seconds since 1970. `inode`: stays
+    the same if the file is renamed. `head`: the first bytes, if known. `unsplittable`: it cannot be read in parts.
     """
 
     name: str
@@ -52,31 +51,31 @@ class File(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     open: Callable[[], IO[bytes]]
     version: str = ""
-    changed: float = 0.0
+    modified_at: float = 0.0
     inode: int = 0
     head: bytes = b""
-    whole: bool = False
+    unsplittable: bool = False
 
 
-class Place(Protocol):
+class FileLocation(Protocol):
     """Where the files of a source are. Both methods raise CollectError."""
 
-    def find(self) -> list[File]:
-        """The files that the source's path names. Raises Permanent if there are none."""
+    def list_files(self) -> list[StoredFile]:
+        """List the files that the source's path names. Raises Permanent if there are none."""
         ...
 
-    def file(self, name: str) -> File | None:
-        """One file by name. None if it is gone."""
+    def find_file(self, name: str) -> StoredFile | None:
+        """Find one file by name. Returns None if it no longer exists."""
         ...
 
     def close(self) -> None: ...
 
 
-def near(name: str, others: Iterable[str]) -> str:
-    """The end of a message about a missing file: what the user may have meant."""
-    there = {other.lower(): other for other in others}
-    found = difflib.get_close_matches(name.lower(), sorted(there), n=1, cutoff=0.7)
-    return f"; did you mean {there[found[0]]!r}?" if found else "; check the path"
+def suggest_similar(name: str, others: Iterable[str]) -> str:
+    """Return the end of a message about a missing file: what the user may have meant."""
+    by_lowercase = {other.lower(): other for other in others}
+    matches = difflib.get_close_matches(name.lower(), sorted(by_lowercase), n=1, cutoff=0.7)
+    return f"; did you mean {by_lowercase[matches[0]]!r}?" if matches else "; check the path"
 
 
 class LocalFiles:
@@ -86,9 +85,9 @@ class LocalFiles:
         self._path = path
         self._tree, self._pattern = roots.open_tree(path)
         self._root = path.removesuffix(self._pattern)
-        self._fixed = get_fixed_prefix(self._pattern)
+        self._prefix = get_fixed_prefix(self._pattern)
 
-    def find(self) -> list[File]:
+    def list_files(self) -> list[StoredFile]:
         try:
             names = [self._pattern] if self._is_file(self._pattern) else self._tree.find_files(self._pattern)
         except TimeoutError as error:
@@ -96,12 +95,12 @@ class LocalFiles:
                 f"path {self._path!r}: {error.strerror}; name the folders instead of `**`", code="path"
             ) from None
         except OSError as error:
-            raise failure(self._path, error) from error
+            raise translate_read_error(self._path, error) from error
         if not names:
-            raise Permanent(f"path {self._path!r}: no such file{self._hint()}", code="source-missing")
-        return [file for name in names if (file := self.file(f"{self._root}{name}")) is not None]
+            raise Permanent(f"path {self._path!r}: no such file{self._suggest_path()}", code="source-missing")
+        return [file for name in names if (file := self.find_file(f"{self._root}{name}")) is not None]
 
-    def file(self, name: str) -> File | None:
+    def find_file(self, name: str) -> StoredFile | None:
         relative = name.removeprefix(self._root)
         try:
             with self._tree.open(relative) as file:
@@ -109,15 +108,15 @@ class LocalFiles:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise failure(name, error) from error
-        label = relative.removeprefix(self._fixed)
+            raise translate_read_error(name, error) from error
+        label = relative.removeprefix(self._prefix)
         changed = max(status.st_mtime, status.st_ctime)  # a copy may keep the time of the original
-        return File(
+        return StoredFile(
             name=name,
             label=label,
             size=status.st_size,
             open=lambda: self._tree.open(relative),
-            changed=changed,
+            modified_at=changed,
             inode=status.st_ino,
         )
 
@@ -135,26 +134,25 @@ class LocalFiles:
             raise
         return True
 
-    def _hint(self) -> str:
-        """What the user may have meant."""
+    def _suggest_path(self) -> str:
         folder, _, name = self._pattern.rpartition("/")
         with contextlib.suppress(OSError):
-            return near(name, (entry.name for entry in self._tree.open_folder(folder).list_entries()))
+            return suggest_similar(name, (entry.name for entry in self._tree.open_folder(folder).list_entries()))
         return "; check the path and the root"
 
 
-class Unit(msgspec.Struct, frozen=True, kw_only=True):
-    """One stream of records. `size`: in bytes; for a zip member, the unpacked size.
+class InputFile(msgspec.Struct, frozen=True, kw_only=True):
+    """One stream of records. `size`: in bytes; for a zip member, the uncompressed size.
 
-    `plain`: positions are byte offsets. In all other units they are numbers of records.
+    `is_plain`: positions are byte offsets. In all other files they are numbers of records.
     """
 
-    file: File
+    file: StoredFile
     codec: Compression
     size: int
     member: str | None = None
     checksum: int = 0
-    plain: bool = True
+    is_plain: bool = True
 
     @property
     def name(self) -> str:
@@ -167,207 +165,214 @@ class Unit(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def id(self) -> str:
-        """Identifies the unit by its name."""
-        return id_of(self.name)
+        """Identify the file by its name."""
+        return hash_text(self.name)
 
     @property
-    def content(self) -> str:
-        """Identifies the content; "" if the place cannot tell. A plain file may grow: `fingerprint` identifies it."""
-        if self.file.whole or (self.plain and not self.file.version):
+    def content_id(self) -> str:
+        """Identify the content; "" if unknown. A plain file may grow, so `compute_fingerprint` identifies it."""
+        if self.file.unsplittable or (self.is_plain and not self.file.version):
             return ""
-        return id_of(f"{self.file.version}\0{self.size}\0{self.checksum}")
+        return hash_text(f"{self.file.version}\0{self.size}\0{self.checksum}")
 
     @property
-    def mark(self) -> str:
-        """Identifies the unit by its name and content."""
-        return id_of(f"{self.name}\0{self.content}")
+    def version_id(self) -> str:
+        """Identify the file by its name and content."""
+        return hash_text(f"{self.name}\0{self.content_id}")
 
     @contextlib.contextmanager
     def open(self) -> Iterator[IO[bytes]]:
-        """The unpacked bytes of the unit. Raises CollectError."""
-        with contextlib.ExitStack() as life:
+        """Open the decompressed bytes for reading. Raises CollectError."""
+        with contextlib.ExitStack() as exit_stack:
             try:
-                stream = self._opened(life)
+                stream = self._open_decompressed(exit_stack)
             except KeyError:
                 raise Permanent(
                     f"{self.name}: the archive no longer has this member; submit the task again",
                     code="source-changed",
                 ) from None
-            except (OSError, RuntimeError, *CORRUPT) as error:  # RuntimeError: an encrypted member
-                raise failure(self.name, error) from error
+            except (OSError, RuntimeError, *CORRUPTION_ERRORS) as error:  # RuntimeError: an encrypted member
+                raise translate_read_error(self.name, error) from error
             yield stream
 
-    def _opened(self, life: contextlib.ExitStack) -> IO[bytes]:
-        file = life.enter_context(self.file.open())
+    def _open_decompressed(self, exit_stack: contextlib.ExitStack) -> IO[bytes]:
+        file = exit_stack.enter_context(self.file.open())
         match self.codec:
             case "gzip":
-                return cast("IO[bytes]", life.enter_context(gzip.open(file, "rb")))
+                return cast("IO[bytes]", exit_stack.enter_context(gzip.open(file, "rb")))
             case "bz2":
-                return cast("IO[bytes]", life.enter_context(bz2.open(file, "rb")))
+                return cast("IO[bytes]", exit_stack.enter_context(bz2.open(file, "rb")))
             case "xz":
-                return cast("IO[bytes]", life.enter_context(lzma.open(file, "rb")))
+                return cast("IO[bytes]", exit_stack.enter_context(lzma.open(file, "rb")))
             case "zip":
-                archive = life.enter_context(zipfile.ZipFile(file))
-                return life.enter_context(archive.open(self.member or ""))
+                archive = exit_stack.enter_context(zipfile.ZipFile(file))
+                return exit_stack.enter_context(archive.open(self.member or ""))
             case _:
                 return file
 
 
-def id_of(text: str) -> str:
+def hash_text(text: str) -> str:
     return hashlib.blake2b(text.encode("utf-8", "surrogateescape"), digest_size=5).hexdigest()
 
 
-class Packing(msgspec.Struct, frozen=True, kw_only=True):
-    """What decides the units of a file.
+class InputOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """The options that turn a stored file into input files.
 
-    `member`: a pattern for the members of zip archives. `suffixes`: the suffixes of the collector's own format, to
-    choose among several members. `encoding`: the text encoding; "" for binary formats.
+    `member`: a pattern for the members of zip archives. `suffixes`: the suffixes of the source's own format, to choose
+    among several members. `encoding`: the text encoding; "" for binary formats.
     """
 
     compression: Compression = "auto"
     member: str = ""
     suffixes: tuple[str, ...] = ()
     encoding: str = "utf-8"
-    counted: bool = False
+    counts_records: bool = False
 
 
-def units(place: Place, packing: Packing) -> list[Unit]:
-    """The units of a source, by name. Raises Permanent if there are none, or if a file is packed in an unsupported
-    way.
-    """
-    files = place.find()
+def list_inputs(location: FileLocation, options: InputOptions) -> list[InputFile]:
+    """List the input files by name. Raises Permanent if there are none, or if a compression is unsupported."""
+    files = location.list_files()
     if len(files) > 1 and files[0].version:
-        with ThreadPoolExecutor(AT_ONCE) as pool:
-            found = list(pool.map(units_of, files, itertools.repeat(packing)))
+        with ThreadPoolExecutor(MAX_PARALLEL_REQUESTS) as pool:
+            per_file = list(pool.map(inspect_file, files, itertools.repeat(options)))
     else:
-        found = [units_of(file, packing) for file in files]
-    return sorted(itertools.chain.from_iterable(found), key=lambda unit: unit.name)
+        per_file = [inspect_file(file, options) for file in files]
+    return sorted(itertools.chain.from_iterable(per_file), key=lambda input_file: input_file.name)
 
 
-def units_of(file: File, packing: Packing) -> list[Unit]:
+def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
     try:
-        first = file.head or _bytes(file, 0, 16)
-        codec = detect_codec(file.name, first) if packing.compression == "auto" else packing.compression
+        first = file.head or _read_range(file, 0, 16)
+        codec = detect_codec(file.name, first) if options.compression == "auto" else options.compression
         if codec == "zip":
             with file.open() as stream, zipfile.ZipFile(stream) as archive:
-                members = _chosen(archive.infolist(), packing, file.name)
+                members = _choose_members(archive.infolist(), options, file.name)
             return [
-                Unit(
+                InputFile(
                     file=file,
                     codec="zip",
                     size=member.file_size,
                     member=member.filename,
                     checksum=member.CRC,
-                    plain=False,
+                    is_plain=False,
                 )
                 for member in members
             ]
-        plain = codec == "none" and not (packing.counted or file.whole or wide(packing.encoding, first))
-        # packed files end with a checksum of their content
-        checksum = 0 if plain or file.version or file.whole else zlib.crc32(_bytes(file, max(file.size - 64, 0), 64))
-    except Unsupported as error:
+        plain = codec == "none" and not (
+            options.counts_records or file.unsplittable or detect_wide_encoding(options.encoding, first)
+        )
+        # compressed files end with a checksum of their content
+        checksum = (
+            0
+            if plain or file.version or file.unsplittable
+            else zlib.crc32(_read_range(file, max(file.size - 64, 0), 64))
+        )
+    except UnsupportedCompression as error:
         raise Permanent(f"{file.name}: {error}; {error.remedy}", code="compression") from None
-    except (OSError, *CORRUPT) as error:
-        raise failure(file.name, error) from error
-    return [Unit(file=file, codec=codec, size=file.size, checksum=checksum, plain=plain)]
+    except (OSError, *CORRUPTION_ERRORS) as error:
+        raise translate_read_error(file.name, error) from error
+    return [InputFile(file=file, codec=codec, size=file.size, checksum=checksum, is_plain=plain)]
 
 
-def _bytes(file: File, start: int, count: int) -> bytes:
+def _read_range(file: StoredFile, start: int, count: int) -> bytes:
     with file.open() as stream:
         stream.seek(start)
         return stream.read(count)
 
 
-def _chosen(members: Sequence[zipfile.ZipInfo], packing: Packing, name: str) -> list[zipfile.ZipInfo]:
-    """The members to read. Raises Permanent if it is not clear which."""
-    found = [
+def _choose_members(members: Sequence[zipfile.ZipInfo], options: InputOptions, name: str) -> list[zipfile.ZipInfo]:
+    """Choose the members to read. Raises Permanent if it is not clear which."""
+    candidates = [
         member
         for member in members
         if not (member.is_dir() or member.filename.startswith("__MACOSX/") or "/." in f"/{member.filename}")
     ]
-    names = [member.filename for member in found]
-    if packing.member:
-        found = [member for member in found if fnmatch.fnmatchcase(member.filename, packing.member)]
-        if not found:
+    names = [member.filename for member in candidates]
+    if options.member:
+        candidates = [member for member in candidates if fnmatch.fnmatchcase(member.filename, options.member)]
+        if not candidates:
             raise Permanent(
-                f"{name}: no member matches {packing.member!r}; it has {', '.join(names[:10])}",
+                f"{name}: no member matches {options.member!r}; it has {', '.join(names[:10])}",
                 code="source-missing",
             )
-        return found
-    own = [member for member in found if member.filename.lower().endswith(packing.suffixes)] if packing.suffixes else []
-    if len(found) > 1 and not own and len({PurePosixPath(one).suffix for one in names}) > 1:
+        return candidates
+    by_suffix = (
+        [member for member in candidates if member.filename.lower().endswith(options.suffixes)]
+        if options.suffixes
+        else []
+    )
+    if len(candidates) > 1 and not by_suffix and len({PurePosixPath(member_name).suffix for member_name in names}) > 1:
         raise Permanent(
             f"{name}: it is not clear which members are meant; it has {', '.join(names[:10])}; name them in the "
             'option member, for example member = "*.dat"',
             code="members",
         )
-    return own or found
+    return by_suffix or candidates
 
 
-_known: dict[tuple[str, Packing], dict[str, str]] = {}
-"""A cache for the latest paths with wildcards: mark -> name of the file. Without it each shard would look at all
-files: with ten thousand small files that takes hours.
+_name_cache: dict[tuple[str, InputOptions], dict[str, str]] = {}
+"""A cache for the latest paths with wildcards: `version_id` -> name of the file. Without it each shard would inspect
+all files: with ten thousand small files that takes hours.
 """
-MAX_KNOWN = 4
+MAX_CACHED_PATHS = 4
 
 
-def unit_of(place: Place, key: str, packing: Packing, mark: str) -> Unit | None:
-    """The unit with this mark; None if the source has none. Raises as `units` does. `key`: identifies the place."""
-    if (name := _known.get((key, packing), {}).get(mark)) is not None:
+def find_input(location: FileLocation, key: str, options: InputOptions, version_id: str) -> InputFile | None:
+    """Find the file with this `version_id`, or None. Raises as `list_inputs` does. `key`: identifies the location."""
+    if (name := _name_cache.get((key, options), {}).get(version_id)) is not None:
         with contextlib.suppress(CollectError):  # the file may be gone; then look at all files
-            file = place.file(name)
-            for unit in units_of(file, packing) if file is not None else ():
-                if unit.mark == mark:
-                    return unit
-    found = units(place, packing)
-    _known.pop((key, packing), None)
-    while len(_known) >= MAX_KNOWN:
-        del _known[next(iter(_known))]
-    _known[key, packing] = {unit.mark: unit.file.name for unit in found}
-    return next((unit for unit in found if unit.mark == mark), None)
+            file = location.find_file(name)
+            for input_file in inspect_file(file, options) if file is not None else ():
+                if input_file.version_id == version_id:
+                    return input_file
+    inputs = list_inputs(location, options)
+    _name_cache.pop((key, options), None)
+    while len(_name_cache) >= MAX_CACHED_PATHS:
+        del _name_cache[next(iter(_name_cache))]
+    _name_cache[key, options] = {input_file.version_id: input_file.file.name for input_file in inputs}
+    return next((input_file for input_file in inputs if input_file.version_id == version_id), None)
 
 
-def unfinished(unit: Unit, end: int | None) -> bool:
-    """Whether a plain file has only an unfinished line after `end`."""
-    if end is None or not 0 < unit.size - end < 1 << 16:
+def has_partial_line(input_file: InputFile, end: int | None) -> bool:
+    """Check whether a plain file has only an unfinished line after `end`."""
+    if end is None or not 0 < input_file.size - end < 1 << 16:
         return False
-    with unit.open() as stream:
+    with input_file.open() as stream:
         stream.seek(end)
-        rest = stream.read(unit.size - end)
+        rest = stream.read(input_file.size - end)
     return b"\n" not in rest and b"\r" not in rest
 
 
-def fingerprint(unit: Unit, end: int) -> str:
-    """Identifies the content up to `end`: by its version, else by its first and last bytes."""
-    if unit.file.version:
-        return unit.content
-    with _reading(unit) as stream:
+def compute_fingerprint(input_file: InputFile, end: int) -> str:
+    """Identify the content up to `end`: by its version, else by a hash of its first and last bytes."""
+    if input_file.file.version:
+        return input_file.content_id
+    with _open_for_reading(input_file) as stream:
         first = stream.read(min(end, 4096))
         stream.seek(max(end - 512, 0))
         last = stream.read(min(end, 512))
     return hashlib.blake2b(first + last, digest_size=5).hexdigest()
 
 
-def digest(unit: Unit) -> str:
-    """Identifies the content by all its bytes."""
-    found = hashlib.blake2b(digest_size=5)
-    with _reading(unit) as stream:
+def hash_content(input_file: InputFile) -> str:
+    hasher = hashlib.blake2b(digest_size=5)
+    with _open_for_reading(input_file) as stream:
         while block := stream.read(1 << 20):
-            found.update(block)
-    return found.hexdigest()
+            hasher.update(block)
+    return hasher.hexdigest()
 
 
 @contextlib.contextmanager
-def _reading(unit: Unit) -> Iterator[IO[bytes]]:
+def _open_for_reading(input_file: InputFile) -> Iterator[IO[bytes]]:
     try:
-        with unit.open() as stream:
+        with input_file.open() as stream:
             yield stream
-    except (OSError, *CORRUPT) as error:
-        raise failure(unit.name, error) from error
+    except (OSError, *CORRUPTION_ERRORS) as error:
+        raise translate_read_error(input_file.name, error) from error
 
 
-def failure(name: str, error: BaseException) -> CollectError:
-    """The CollectError for an error of the system or a codec while reading `name`."""
+def translate_read_error(name: str, error: BaseException) -> CollectError:
+    """Return the CollectError for an error of the system or a codec while reading `name`."""
     if isinstance(error, CollectError):
         return error
     if isinstance(error, OutsideRoot):

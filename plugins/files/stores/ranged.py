@@ -5,24 +5,24 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import IO, cast
 
-FIRST, LARGEST = 1 << 16, 1 << 23
+MIN_BLOCK_BYTES, MAX_BLOCK_BYTES = 1 << 16, 1 << 23
 """Bytes of a block. Blocks grow while a file is read in order. A short read fetches a small block."""
 
-Fetch = Callable[[int, int], bytes]
+FetchRange = Callable[[int, int], bytes]
 """Gives the bytes of the file between two offsets."""
 
 
-def ranged(size: int, fetch: Fetch) -> IO[bytes]:
-    return cast("IO[bytes]", Ranged(size, fetch))
+def open_ranged(size: int, fetch: FetchRange) -> IO[bytes]:
+    return cast("IO[bytes]", RangeReader(size, fetch))
 
 
-class Ranged(io.RawIOBase):
-    def __init__(self, size: int, fetch: Fetch) -> None:
+class RangeReader(io.RawIOBase):
+    def __init__(self, size: int, fetch: FetchRange) -> None:
         self._size, self._fetch = size, fetch
-        self._at = self._start = 0
+        self._offset = self._start = 0
         self._block = b""
-        self._length = FIRST
-        self._ahead: Future[bytes] | None = None
+        self._length = MIN_BLOCK_BYTES
+        self._prefetch: Future[bytes] | None = None
         self._thread = ThreadPoolExecutor(1)
 
     def readable(self) -> bool:
@@ -32,24 +32,24 @@ class Ranged(io.RawIOBase):
         return True
 
     def tell(self) -> int:
-        return self._at
+        return self._offset
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._at = max({io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: self._size}[whence] + offset, 0)
-        return self._at
+        self._offset = max({io.SEEK_SET: 0, io.SEEK_CUR: self._offset, io.SEEK_END: self._size}[whence] + offset, 0)
+        return self._offset
 
     def read(self, size: int | None = -1) -> bytes:
         """Returns all requested bytes, unless the file ends first."""
-        rest = max(self._size - self._at, 0)
+        rest = max(self._size - self._offset, 0)
         wanted = rest if size is None or size < 0 else min(size, rest)
         pieces = []
         while wanted:
-            if not 0 <= self._at - self._start < len(self._block):
-                self._load(wanted)
-            first = self._at - self._start
+            if not 0 <= self._offset - self._start < len(self._block):
+                self._load_block(wanted)
+            first = self._offset - self._start
             piece = self._block[first : first + wanted]
             pieces.append(piece)
-            self._at += len(piece)
+            self._offset += len(piece)
             wanted -= len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
@@ -62,24 +62,24 @@ class Ranged(io.RawIOBase):
         self._thread.shutdown(wait=False, cancel_futures=True)
         super().close()
 
-    def _load(self, wanted: int) -> None:
+    def _load_block(self, wanted: int) -> None:
         """Get the block that begins at the current offset, and ask for the next one if the file is read in order."""
-        behind = self._start + len(self._block)
-        ahead, self._ahead = self._ahead, None
-        in_order = self._at == behind and self._at > 0
-        if in_order and ahead is not None:
-            self._block = ahead.result()
+        block_end = self._start + len(self._block)
+        prefetch, self._prefetch = self._prefetch, None
+        in_order = self._offset == block_end and self._offset > 0
+        if in_order and prefetch is not None:
+            self._block = prefetch.result()
         else:
-            self._length = min(2 * self._length, LARGEST) if in_order else FIRST
-            self._block = self._get(self._at, max(self._length, min(wanted, LARGEST)))
-        self._start = self._at
+            self._length = min(2 * self._length, MAX_BLOCK_BYTES) if in_order else MIN_BLOCK_BYTES
+            self._block = self._fetch_block(self._offset, max(self._length, min(wanted, MAX_BLOCK_BYTES)))
+        self._start = self._offset
         if in_order:
-            self._length = min(2 * self._length, LARGEST)
-            behind = self._start + len(self._block)
-            if behind < self._size:
-                self._ahead = self._thread.submit(self._get, behind, self._length)
+            self._length = min(2 * self._length, MAX_BLOCK_BYTES)
+            block_end = self._start + len(self._block)
+            if block_end < self._size:
+                self._prefetch = self._thread.submit(self._fetch_block, block_end, self._length)
 
-    def _get(self, start: int, length: int) -> bytes:
+    def _fetch_block(self, start: int, length: int) -> bytes:
         end = min(start + length, self._size)
         data = self._fetch(start, end)
         if len(data) != end - start:

@@ -21,21 +21,21 @@ import msgspec
 
 from collect_node.plugin import Permanent, Position
 from collect_node.plugin.data import Token
-from plugins.files.stores.store import Store
+from plugins.files.stores.store import FileStore
 from plugins.positions import encode_position
 from plugins.runs import PublishedResult
 
-OWNER = ".collect-owner"
-MANIFEST = "_manifest.json"
-COMMITS = "_commits"
-OPENED = "@run"
-PUBLISHED = "@published="
-_SAFE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._:+-]{0,63}")
+OWNER_FILE = ".collect-owner"
+MANIFEST_FILE = "_manifest.json"
+COMMITS_FOLDER = "_commits"
+OPENED_FILE = "@run"
+PUBLISHED_PREFIX = "@published="
+_SAFE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._:+-]{0,63}")
 
-Stored = TypeVar("Stored", bound=msgspec.Struct)
+StoredRecord = TypeVar("StoredRecord", bound=msgspec.Struct)
 
 
-class Owner(msgspec.Struct, kw_only=True):
+class FolderOwner(msgspec.Struct, kw_only=True):
     """The task that owns the folder. `identity`: tells it from other tasks with the same id."""
 
     version: int = 1
@@ -53,7 +53,7 @@ class PartFile(msgspec.Struct, frozen=True, kw_only=True):
     sha256: str
 
 
-class Commit(msgspec.Struct, frozen=True, kw_only=True, rename={"from_": "from"}):
+class CommitRecord(msgspec.Struct, frozen=True, kw_only=True, rename={"from_": "from"}):
     """One record of a chain. `parts`: the files with its records.
 
     `columns`: the columns of a CSV part. `high`: the highest value so far of the field that becomes the task's
@@ -79,7 +79,7 @@ class Commit(msgspec.Struct, frozen=True, kw_only=True, rename={"from_": "from"}
         return self.erased + sum(part.records for part in self.parts)
 
 
-class Opened(msgspec.Struct, frozen=True, kw_only=True):
+class OpenedRun(msgspec.Struct, frozen=True, kw_only=True):
     """A run that was opened on this folder."""
 
     version: int = 1
@@ -87,7 +87,7 @@ class Opened(msgspec.Struct, frozen=True, kw_only=True):
     generation: int
 
 
-class Marker(msgspec.Struct, frozen=True, kw_only=True):
+class PublishMarker(msgspec.Struct, frozen=True, kw_only=True):
     """A published run and its published shards. The run may be published again with more shards."""
 
     version: int = 1
@@ -98,16 +98,16 @@ class Marker(msgspec.Struct, frozen=True, kw_only=True):
     shards: list[str]
 
 
-def safe(text: str) -> str:
-    """The text as a file name: unchanged if possible, else a readable part and a hash."""
-    if _SAFE.fullmatch(text):
+def to_file_name(text: str) -> str:
+    """Return the text as a file name: unchanged if possible, else a readable part and a hash."""
+    if _SAFE_NAME.fullmatch(text):
         return text
     digest = hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).hexdigest()
     return f"{re.sub('[^A-Za-z0-9_-]+', '_', text)[:32]}={digest}"
 
 
-def position_name(position: Position) -> str:
-    """The file name of the commit that starts from this position. Different JSON values have different names."""
+def format_position(position: Position) -> str:
+    """Return the file name of the commit that starts from this position. Different JSON values have different names."""
     if position is None:
         return "start"
     if isinstance(position, int) and not isinstance(position, bool) and abs(position) < 10**30:
@@ -115,111 +115,110 @@ def position_name(position: Position) -> str:
     return f"h={hashlib.blake2b(encode_position(position).encode(), digest_size=16).hexdigest()}"
 
 
-class Chain:
+class CommitChain:
     """The commit chain of one shard."""
 
-    def __init__(self, store: Store, folder: str) -> None:
+    def __init__(self, store: FileStore, folder: str) -> None:
         self._store, self.folder = store, folder
         self._run, _, self._shard = folder.rpartition("/")
 
     @classmethod
-    def of(cls, store: Store, run: str, shard: str) -> "Chain":
-        return cls(store, f"{COMMITS}/{safe(run)}/{safe(shard)}")
+    def for_shard(cls, store: FileStore, run: str, shard: str) -> "CommitChain":
+        return cls(store, f"{COMMITS_FOLDER}/{to_file_name(run)}/{to_file_name(shard)}")
 
-    def make(self, run: str, generation: int) -> None:
-        """Create the folder of the chain. From then on `runs` lists the run."""
+    def create_folder(self, run: str, generation: int) -> None:
+        """Create the folder of the chain. From then on `list_runs` lists the run."""
         self._store.make_folder(self.folder)
-        opened = f"{self._run}/{OPENED}"
-        if not self._store.has(opened):
-            self._store.create(opened, msgspec.json.encode(Opened(run=run, generation=generation)))
+        opened = f"{self._run}/{OPENED_FILE}"
+        if not self._store.has_file(opened):
+            self._store.create_exclusive(opened, msgspec.json.encode(OpenedRun(run=run, generation=generation)))
 
-    def exists(self) -> bool:
+    def has_records(self) -> bool:
         """Tell whether the chain has its first record."""
-        return self._store.has(self._record(None))
+        return self._store.has_file(self._get_record_path(None))
 
-    def read(self) -> list[Commit]:
-        """The records in order. The seal, if there is one, is last."""
-        commits: list[Commit] = []
+    def read(self) -> list[CommitRecord]:
+        """Read the records in order. The seal, if there is one, is last."""
+        commits: list[CommitRecord] = []
         seen: set[str] = set()
         position: Position = None
-        while (commit := _load(self._store, self._record(position), Commit)) is not None:
+        while (commit := _load_record(self._store, self._get_record_path(position), CommitRecord)) is not None:
             commits.append(commit)
             if commit.sealed:
                 break
             position = commit.to
-            seen.add(position_name(commit.from_))
-            if position_name(position) in seen:
+            seen.add(format_position(commit.from_))
+            if format_position(position) in seen:
                 raise Permanent(f"{self.folder}: the commit chain forms a circle", code="sink-damaged")
         return commits
 
-    def add(self, commit: Commit) -> bool:
+    def add(self, commit: CommitRecord) -> bool:
         """Add a commit. Returns False if another commit from the same position exists.
 
         Raises FileNotFoundError if the run was removed.
         """
-        return self._store.create(self._record(commit.from_), msgspec.json.encode(commit))
+        return self._store.create_exclusive(self._get_record_path(commit.from_), msgspec.json.encode(commit))
 
-    def change(self, commit: Commit) -> None:
+    def replace_commit(self, commit: CommitRecord) -> None:
         """Replace a record; see `plugins.files.writing.parts`."""
-        self._store.replace(self._record(commit.from_), msgspec.json.encode(commit))
+        self._store.replace_file(self._get_record_path(commit.from_), msgspec.json.encode(commit))
 
-    def seal(self, task: str, run: str, generation: int) -> list[Commit]:
+    def seal_chain(self, task: str, run: str, generation: int) -> list[CommitRecord]:
         """Seal the chain, so that it never changes again. Returns its commits without the seal."""
         while True:
             commits = self.read()
             if commits and commits[-1].sealed:
                 return commits[:-1]
-            last = Commit(
+            last = CommitRecord(
                 task=task,
                 run=run,
                 shard=self._shard,
                 generation=generation,
-                from_=end_of(commits),
+                from_=get_end_position(commits),
                 to=None,
                 sealed=True,
             )
             self.add(last)
 
-    def _record(self, position: Position) -> str:
-        return f"{self.folder}/{position_name(position)}"
+    def _get_record_path(self, position: Position) -> str:
+        return f"{self.folder}/{format_position(position)}"
 
 
-def end_of(commits: list[Commit]) -> Position:
-    """The position at the end of a chain."""
+def get_end_position(commits: list[CommitRecord]) -> Position:
     ends = [commit.to for commit in commits if not commit.sealed]
     return ends[-1] if ends else None
 
 
-def mark_published(store: Store, marker: Marker) -> None:
-    run = f"{COMMITS}/{safe(marker.run)}"
+def mark_published(store: FileStore, marker: PublishMarker) -> None:
+    run = f"{COMMITS_FOLDER}/{to_file_name(marker.run)}"
     store.make_folder(run)
     content = msgspec.json.encode(marker)
-    store.create(f"{run}/{PUBLISHED}{hashlib.blake2b(content, digest_size=8).hexdigest()}", content)
+    store.create_exclusive(f"{run}/{PUBLISHED_PREFIX}{hashlib.blake2b(content, digest_size=8).hexdigest()}", content)
 
 
-def markers(store: Store) -> list[Marker]:
-    """The published runs, one combined marker for each."""
-    store.look()
-    store.load(f"{COMMITS}/{run}" for run in store.folders(COMMITS))
-    return [marker for run in store.folders(COMMITS) if (marker := read_marker(store, run))]
+def list_markers(store: FileStore) -> list[PublishMarker]:
+    """List the published runs, one combined marker for each."""
+    store.refresh_listing()
+    store.prefetch_folders(f"{COMMITS_FOLDER}/{run}" for run in store.list_folders(COMMITS_FOLDER))
+    return [marker for run in store.list_folders(COMMITS_FOLDER) if (marker := read_marker(store, run))]
 
 
-def read_marker(store: Store, folder: str) -> Marker | None:
-    """Read the combined marker of the run in this folder of `COMMITS`. None: the run is not published."""
-    names = [name for name in store.files(f"{COMMITS}/{folder}") if name.startswith(PUBLISHED)]
-    parts = [_load(store, f"{COMMITS}/{folder}/{name}", Marker) for name in names]
+def read_marker(store: FileStore, folder: str) -> PublishMarker | None:
+    """Read the combined marker of the run in this folder of `COMMITS_FOLDER`. None: the run is not published."""
+    names = [name for name in store.list_files(f"{COMMITS_FOLDER}/{folder}") if name.startswith(PUBLISHED_PREFIX)]
+    parts = [_load_record(store, f"{COMMITS_FOLDER}/{folder}/{name}", PublishMarker) for name in names]
     marks = [mark for mark in parts if mark is not None]
-    return _sum_of(marks) if marks else None
+    return _combine_markers(marks) if marks else None
 
 
-def with_marker(done: list[Marker], marker: Marker) -> list[Marker]:
-    """What `markers` will return after this marker is written."""
-    same_run = [mark for mark in done if mark.run == marker.run]
-    return [*(mark for mark in done if mark.run != marker.run), _sum_of([*same_run, marker])]
+def merge_marker(published: list[PublishMarker], marker: PublishMarker) -> list[PublishMarker]:
+    """Return what `list_markers` will give after this marker is written."""
+    same_run = [mark for mark in published if mark.run == marker.run]
+    return [*(mark for mark in published if mark.run != marker.run), _combine_markers([*same_run, marker])]
 
 
-def _sum_of(marks: list[Marker]) -> Marker:
-    return Marker(
+def _combine_markers(marks: list[PublishMarker]) -> PublishMarker:
+    return PublishMarker(
         run=marks[0].run,
         generation=max(mark.generation for mark in marks),
         complete=any(mark.complete for mark in marks),
@@ -228,29 +227,32 @@ def _sum_of(marks: list[Marker]) -> Marker:
     )
 
 
-def runs(store: Store) -> list[Opened]:
-    """All runs that were opened on this folder."""
-    return [opened for opened in openings(store) if opened is not None]
+def list_runs(store: FileStore) -> list[OpenedRun]:
+    """List all runs that were opened on this folder."""
+    return [opened for opened in read_run_records(store) if opened is not None]
 
 
-def openings(store: Store) -> list[Opened | None]:
-    """Like `runs`, but with None for each run that has no chain, such as a published run without shards."""
-    return [_load(store, f"{COMMITS}/{run}/{OPENED}", Opened) for run in store.folders(COMMITS)]
+def read_run_records(store: FileStore) -> list[OpenedRun | None]:
+    """Like `list_runs`, but with None for each run that has no chain, such as a published run without shards."""
+    return [
+        _load_record(store, f"{COMMITS_FOLDER}/{run}/{OPENED_FILE}", OpenedRun)
+        for run in store.list_folders(COMMITS_FOLDER)
+    ]
 
 
-def chains_of(store: Store, run: str) -> list[Chain]:
-    """The chains of a run, ordered by shard."""
-    folder = f"{COMMITS}/{safe(run)}"
-    return [Chain(store, f"{folder}/{shard}") for shard in store.folders(folder)]
+def list_chains(store: FileStore, run: str) -> list[CommitChain]:
+    """List the chains of a run, ordered by shard."""
+    folder = f"{COMMITS_FOLDER}/{to_file_name(run)}"
+    return [CommitChain(store, f"{folder}/{shard}") for shard in store.list_folders(folder)]
 
 
-def remove_run(store: Store, run: str) -> None:
+def remove_run(store: FileStore, run: str) -> None:
     """Remove the chains of a run. A writer that still works on it finds its folder missing."""
-    store.remove_folder(f"{COMMITS}/{safe(run)}")
+    store.remove_folder(f"{COMMITS_FOLDER}/{to_file_name(run)}")
 
 
-def _load(store: Store, name: str, kind: type[Stored]) -> Stored | None:
-    data = store.read(name)
+def _load_record(store: FileStore, name: str, kind: type[StoredRecord]) -> StoredRecord | None:
+    data = store.read_file(name)
     if data is None:
         return None
     try:
@@ -259,7 +261,7 @@ def _load(store: Store, name: str, kind: type[Stored]) -> Stored | None:
         raise Permanent(f"{name}: the record is damaged ({error})", code="sink-damaged") from error
 
 
-def encode_manifest(task: str, result: PublishedResult, chains: list[list[Commit]]) -> bytes:
+def encode_manifest(task: str, result: PublishedResult, chains: list[list[CommitRecord]]) -> bytes:
     """Return the content of `_manifest.json`."""
     rank = {run: index for index, run in enumerate(result.runs)}
     listed = sorted(

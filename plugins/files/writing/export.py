@@ -8,8 +8,8 @@ from typing import NamedTuple
 from collect_node.plugin import Permanent
 from collect_node.plugin.context import Roots
 from collect_node.plugin.data import ExportPiece
-from plugins.files.stores.store import FolderStore, Store
-from plugins.files.writing.commits import MANIFEST
+from plugins.files.stores.store import FileStore, FolderStore
+from plugins.files.writing.commits import MANIFEST_FILE
 
 PIECE_BYTES = 1 << 20
 MAX_CACHED_MANIFESTS = 8
@@ -47,7 +47,7 @@ def read_piece(
     `joined`: the folder and name of the sink's single file, if it has one. `has_header`: each part has a CSV header.
     """
     try:
-        store: Store = FolderStore(roots, folder)
+        store: FileStore = FolderStore(roots, folder)
         files, hashes = _load_parts(store, folder)
         if joined:
             store, files, hashes = FolderStore(roots, joined[0]), [joined[1]], ["", hashes[-1]]
@@ -56,11 +56,11 @@ def read_piece(
             raise _CannotExport(_REPLACED, code="replaced")
         if index >= len(files):
             return ExportPiece(b"", None)
-        if at == (0, 0) and (lost := next((name for name in files if not store.has(name)), None)):
+        if at == (0, 0) and (lost := next((name for name in files if not store.has_file(name)), None)):
             raise _CannotExport(f"{path}/{lost} is missing; `collect verify` says what to do about it", code="missing")
         if has_header and not offset:
             offset = _skip_header(store, files, index)
-        with store.open(files[index]) as file:
+        with store.open_file(files[index]) as file:
             file.seek(offset)
             data = file.read(PIECE_BYTES)
     except _CannotExport:
@@ -74,10 +74,10 @@ def read_piece(
     return ExportPiece(data, following if following[0] < len(files) else None, hashes[index + 1])
 
 
-def _load_parts(store: Store, folder: str) -> _PartList:
+def _load_parts(store: FileStore, folder: str) -> _PartList:
     """Read the manifest, unless the cached one is still current. A manifest is replaced, never changed."""
     try:
-        with store.open(MANIFEST) as file:
+        with store.open_file(MANIFEST_FILE) as file:
             status = os.fstat(file.fileno())
             version = status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size
             cached = _cache.pop(folder, None)
@@ -98,7 +98,7 @@ def _parse_manifest(manifest: bytes) -> _PartList:
     return _PartList(files, hashes)
 
 
-def _skip_header(store: Store, files: list[str], index: int) -> int:
+def _skip_header(store: FileStore, files: list[str], index: int) -> int:
     """Return the offset at which to read a CSV part, so that the export has one header. All headers must be equal."""
     if index:
         return len(_read_header(store, files[index]))
@@ -110,9 +110,9 @@ def _skip_header(store: Store, files: list[str], index: int) -> int:
     return 0
 
 
-def _read_header(store: Store, name: str) -> bytes:
+def _read_header(store: FileStore, name: str) -> bytes:
     """Read the first record of a CSV file. Column names may contain line breaks."""
-    with store.open(name) as file:
+    with store.open_file(name) as file:
         header = file.readline()
         while header.count(b'"') % 2 and (line := file.readline()):
             header += line

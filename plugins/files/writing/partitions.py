@@ -14,13 +14,13 @@ from urllib.parse import unquote
 from collect_node.plugin import Dropped, Permanent, Record, RecordError, ordering
 from collect_node.plugin.exact_json import to_json, to_text
 from collect_node.plugin.options import InvalidOption
-from plugins.files.stores.inputs import Unit
+from plugins.files.stores.inputs import InputFile
 
-UNITS = {"year": 4, "month": 7, "day": 10, "hour": 13}
+TIME_UNITS = {"year": 4, "month": 7, "day": 10, "hour": 13}
 """Time unit -> the length of an instant's text up to that unit."""
-NULL = "__HIVE_DEFAULT_PARTITION__"
-LONGEST = 200
-MOST_FOLDERS = 10_000
+NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+MAX_VALUE_BYTES = 200
+MAX_PARTITIONS = 10_000
 _SPECIAL = re.compile(r'[\x00-\x1f\x7f"#%\'*/:=?\\{\[\]^]|^\.')
 _ROOT = re.compile(r"^(?:\w+://[^/]*/|[^/:]*:)")
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
@@ -28,16 +28,20 @@ INTEGER_FLAGS = "abcdefghijklm"
 """The flags in the key of a shard which say that the first, second, ... partition column holds integers."""
 
 
-def parse_folders(unit: Unit) -> dict[str, Any]:
-    """The partition columns in the path of a file, with their values as text or None."""
-    folders = [*_ROOT.sub("", unit.file.name).split("/")[:-1], *(unit.member or "").split("/")[:-1]]
+def parse_partition_path(input_file: InputFile) -> dict[str, Any]:
+    """Return the partition columns in the path of a file, with their values as text or None."""
+    folders = [*_ROOT.sub("", input_file.file.name).split("/")[:-1], *(input_file.member or "").split("/")[:-1]]
     pairs = (folder.partition("=") for folder in folders)
-    return {unquote(name): None if value == NULL else unquote(value) for name, sign, value in pairs if name and sign}
+    return {
+        unquote(name): None if value == NULL_PARTITION else unquote(value)
+        for name, separator, value in pairs
+        if name and separator
+    }
 
 
-def flag_integer_columns(units: Iterable[Unit]) -> str:
-    """The flags of the partition columns that hold integers in all files. `007` is text, to keep its zeros."""
-    columns = itertools.zip_longest(*(parse_folders(unit).values() for unit in units))
+def flag_integer_columns(inputs: Iterable[InputFile]) -> str:
+    """Return the flags of the partition columns that hold integers in all files. `007` is text, to keep its zeros."""
+    columns = itertools.zip_longest(*(parse_partition_path(input_file).values() for input_file in inputs))
     return "".join(
         flag
         for flag, values in zip(INTEGER_FLAGS, columns, strict=False)
@@ -46,7 +50,7 @@ def flag_integer_columns(units: Iterable[Unit]) -> str:
 
 
 def convert_integer_columns(values: Mapping[str, Any], flags: str) -> dict[str, Any]:
-    """The partition values of a file, with integers in the columns that `flags` names."""
+    """Return the partition values of a file, with integers in the columns that `flags` names."""
     integers = {name for flag, name in zip(INTEGER_FLAGS, values, strict=False) if flag in flags}
     return {name: int(value) if value and name in integers else value for name, value in values.items()}
 
@@ -58,9 +62,9 @@ def add_partition_values(records: Sequence[Record], values: Mapping[str, Any]) -
     """
     unused = []
     for name, value in values.items():
-        own = Counter(to_text(record[name]) for record in records if record.get(name) is not None)
+        in_file = Counter(to_text(record[name]) for record in records if record.get(name) is not None)
         expected = ordering.to_sort_key(to_text(value))
-        if count := sum(count for text, count in own.items() if ordering.to_sort_key(text) != expected):
+        if count := sum(count for text, count in in_file.items() if ordering.to_sort_key(text) != expected):
             reason = "a partition folder's value was not used, because the file has another one"
             unused.append(Dropped(reason, count, f"{name}={to_text(value)}", expected=True))
         for record in records:
@@ -69,10 +73,10 @@ def add_partition_values(records: Sequence[Record], values: Mapping[str, Any]) -
     return unused
 
 
-def check_partition(wanted: Sequence[str]) -> None:
-    """Raises InvalidOption."""
-    for text in wanted:
-        field, _, unit = text.rpartition(":") if text.rpartition(":")[2] in UNITS else (text, "", "")
+def check_partition(partition_by: Sequence[str]) -> None:
+    """Raise InvalidOption."""
+    for text in partition_by:
+        field, _, unit = text.rpartition(":") if text.rpartition(":")[2] in TIME_UNITS else (text, "", "")
         if not field or (":" in text and not unit):
             raise InvalidOption(
                 "partition",
@@ -81,63 +85,66 @@ def check_partition(wanted: Sequence[str]) -> None:
             )
 
 
-class Partitions:
-    """`wanted`: the fields to partition by, such as "country" or "sold:month"."""
+class Partitioner:
+    """`partition_by`: fields such as "country" or "sold:month"."""
 
-    def __init__(self, wanted: Sequence[str]) -> None:
-        self._wanted = wanted
-        self._fields = [_split(text) for text in wanted]
+    def __init__(self, partition_by: Sequence[str]) -> None:
+        self._partition_by = partition_by
+        self._fields = [_split_time_unit(text) for text in partition_by]
         self._folders: set[str] = set()
-        self._known: dict[Any, str] = {}
+        self._cache: dict[Any, str] = {}
 
-    def split(self, records: Iterable[Record]) -> dict[str, list[Record]]:
-        """Folder -> its records. Raises RecordError for a record that fits into none."""
-        found: dict[str, list[Record]] = {}
+    def group_by_folder(self, records: Iterable[Record]) -> dict[str, list[Record]]:
+        """Group records by partition folder. Raises RecordError for a record that fits into none."""
+        groups: dict[str, list[Record]] = {}
         for record in records:
-            found.setdefault(self.folder(record), []).append(record)
-        return found
+            groups.setdefault(self.choose_folder(record), []).append(record)
+        return groups
 
-    def folder(self, record: Record) -> str:
-        """Raises RecordError if the record fits into none."""
+    def choose_folder(self, record: Record) -> str:
+        """Raise RecordError if the record fits into none."""
         try:
             values = tuple(record.get(field) for field, _ in self._fields)
             key = (*values, *map(type, values))
-            if key in self._known:
-                return self._known[key]
+            if key in self._cache:
+                return self._cache[key]
         except TypeError:
             raise RecordError(record, "a list or an object cannot name a folder", code="partition") from None
         folder = "/".join(
-            f"{field}_{unit}={_named(value, unit, record)}" if unit else f"{field}={_named(value, unit, record)}"
+            f"{field}_{unit}={_format_partition_value(value, unit, record)}"
+            if unit
+            else f"{field}={_format_partition_value(value, unit, record)}"
             for (field, unit), value in zip(self._fields, values, strict=True)
         )
-        if len(self._known) >= ordering.MAX_CACHED_VALUES:
-            self._known.clear()
+        if len(self._cache) >= ordering.MAX_CACHED_VALUES:
+            self._cache.clear()
         self._folders.add(folder)
-        if len(self._folders) > MOST_FOLDERS:
+        if len(self._folders) > MAX_PARTITIONS:
             raise Permanent(
-                f"partition {', '.join(self._wanted)} makes more than {MOST_FOLDERS:,} folders; choose fields with "
+                f"partition {', '.join(self._partition_by)} makes more than {MAX_PARTITIONS:,} folders; "
+                "choose fields with "
                 "fewer values, or a part of the time, such as :month",
                 code="partition",
             )
-        self._known[key] = folder
+        self._cache[key] = folder
         return folder
 
 
-def _split(text: str) -> tuple[str, str]:
+def _split_time_unit(text: str) -> tuple[str, str]:
     field, _, unit = text.rpartition(":")
-    return (field, unit) if field and unit in UNITS else (text, "")
+    return (field, unit) if field and unit in TIME_UNITS else (text, "")
 
 
-def _named(value: Any, unit: str, record: Record) -> str:
+def _format_partition_value(value: Any, unit: str, record: Record) -> str:
     if value is None or value == "":
-        return NULL
+        return NULL_PARTITION
     if unit:
         instant = ordering.to_canonical(value)
         if not isinstance(instant, str) or ordering.to_sort_key(value) is None or ordering.is_text(value):
             raise RecordError(record, f"{value!r} is not a time, so it has no {unit}", code="partition")
-        return instant[: UNITS[unit]].replace("T", "-")
+        return instant[: TIME_UNITS[unit]].replace("T", "-")
     text = value if isinstance(value, str) else to_json(value).decode()
-    name = _SPECIAL.sub(lambda found: f"%{ord(found[0]):02X}", text)
-    if len(name.encode()) > LONGEST:
+    name = _SPECIAL.sub(lambda match: f"%{ord(match[0]):02X}", text)
+    if len(name.encode()) > MAX_VALUE_BYTES:
         raise RecordError(record, f"{text[:50]!r}… is too long for the name of a folder", code="partition")
     return name

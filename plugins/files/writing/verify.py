@@ -16,20 +16,20 @@ from collect_node.plugin import Permanent, Position
 from collect_node.plugin.context import Roots
 from collect_node.plugin.data import FolderReport
 from collect_node.plugin.tree import OutsideRoot
-from plugins.files.stores.store import FolderStore, Store
+from plugins.files.stores.store import FileStore, FolderStore
 from plugins.files.writing.commits import (
-    COMMITS,
-    MANIFEST,
-    OWNER,
-    Chain,
-    Commit,
-    Owner,
+    COMMITS_FOLDER,
+    MANIFEST_FILE,
+    OWNER_FILE,
+    CommitChain,
+    CommitRecord,
+    FolderOwner,
     PartFile,
     encode_manifest,
-    end_of,
-    markers,
+    get_end_position,
+    list_markers,
     read_marker,
-    safe,
+    to_file_name,
 )
 from plugins.runs import PublishedResult, select_result
 
@@ -51,7 +51,7 @@ class Manifest(msgspec.Struct):
     parts: list[ListedPart] = []
 
 
-def _decode(manifest: bytes | None) -> Manifest:
+def _decode_manifest(manifest: bytes | None) -> Manifest:
     """A manifest that is missing or damaged lists nothing. The next publish writes it again."""
     try:
         return msgspec.json.decode(manifest or b"{}", type=Manifest)
@@ -59,23 +59,23 @@ def _decode(manifest: bytes | None) -> Manifest:
         return Manifest()
 
 
-def find_last_run(store: Store, manifest: bytes | None) -> tuple[int, str]:
+def find_last_run(store: FileStore, manifest: bytes | None) -> tuple[int, str]:
     """Return the generation and id of the newest published run; (0, "") if there is none."""
-    listed = _decode(manifest)
-    folders = set(store.folders(COMMITS))
-    runs = [(listed.generation, run) for run in listed.runs if safe(run) in folders]
+    listed = _decode_manifest(manifest)
+    folders = set(store.list_folders(COMMITS_FOLDER))
+    runs = [(listed.generation, run) for run in listed.runs if to_file_name(run) in folders]
     newest = max(runs, default=(0, ""))
     # A publish writes its marker first, and may have been interrupted before the manifest.
-    later = [read_marker(store, folder) for folder in folders if not runs or folder > safe(newest[1])]
+    later = [read_marker(store, folder) for folder in folders if not runs or folder > to_file_name(newest[1])]
     return max([newest, *((marker.generation, marker.run) for marker in later if marker)])
 
 
-def verify_published(store: Store, manifest: bytes | None, *, accept: bool) -> str:
+def verify_published(store: FileStore, manifest: bytes | None, *, accept: bool) -> str:
     """Describe the published parts that are gone. `accept`: remove them from their commit records instead."""
     missing: list[str] = []
-    with _listing(store):
-        for (run, shard), listed in sorted(_find_suspects(store, _decode(manifest)).items()):
-            chain = Chain.of(store, run, shard)
+    with _cache_listing(store):
+        for (run, shard), listed in sorted(_find_suspects(store, _decode_manifest(manifest)).items()):
+            chain = CommitChain.for_shard(store, run, shard)
             commits = chain.read()
             if listed and not (commits and commits[-1].sealed):
                 missing.append(f"{chain.folder}, the commit records of {listed}")
@@ -85,59 +85,61 @@ def verify_published(store: Store, manifest: bytes | None, *, accept: bool) -> s
                 if lost and accept:
                     kept = [part for part in commit.parts if part not in lost]
                     erased = commit.erased + sum(part.records for part in lost)
-                    chain.change(replace(commit, parts=kept, erased=erased))
+                    chain.replace_commit(replace(commit, parts=kept, erased=erased))
     if accept or not missing:
         return ""
     return f"the folder lacks {missing[0]}" + (f" and {len(missing) - 1:,} more files" if missing[1:] else "")
 
 
-def _find_suspects(store: Store, listed: Manifest) -> dict[tuple[str, str], str]:
+def _find_suspects(store: FileStore, listed: Manifest) -> dict[tuple[str, str], str]:
     """Return the chains that may have lost something, as (run, shard) -> one of its parts in the manifest."""
     if not listed.runs:
-        done = markers(store)
-        published = set(select_result(done).runs)
-        return {(mark.run, shard): "" for mark in done if mark.run in published for shard in mark.shards}
+        run_markers = list_markers(store)
+        published = set(select_result(run_markers).runs)
+        return {(mark.run, shard): "" for mark in run_markers if mark.run in published for shard in mark.shards}
     return {
         (part.run, part.shard): part.file
         for part in listed.parts
-        if not (store.has(part.file) and Chain.of(store, part.run, part.shard).exists())
+        if not (store.has_file(part.file) and CommitChain.for_shard(store, part.run, part.shard).has_records())
     }
 
 
 def list_superseded_parts(manifest: bytes | None, result: PublishedResult) -> list[str]:
     """List the parts of an earlier manifest that `result` supersedes, even if their commit records are lost."""
-    listed = _decode(manifest)
-    superseded = {run for run in listed.runs if result.supersedes(listed.generation, run)}
+    listed = _decode_manifest(manifest)
+    superseded = {run for run in listed.runs if result.is_superseded(listed.generation, run)}
     return [part.file for part in listed.parts if part.run in superseded]
 
 
-def verify_shards(store: Store, run: str, shards: Sequence[str], *, discard: bool) -> dict[str, Position]:
+def verify_shards(store: FileStore, run: str, shards: Sequence[str], *, discard: bool) -> dict[str, Position]:
     """Return the positions of the shards whose parts all exist. `discard`: remove the other shards."""
     positions = {}
-    with _listing(store):
-        marker = read_marker(store, safe(run))
+    with _cache_listing(store):
+        marker = read_marker(store, to_file_name(run))
         published = set(marker.shards if marker else ())
-        chains = {shard: Chain.of(store, run, shard) for shard in shards}
-        store.load(chain.folder for chain in chains.values())
+        chains = {shard: CommitChain.for_shard(store, run, shard) for shard in shards}
+        store.prefetch_folders(chain.folder for chain in chains.values())
         for shard, chain in chains.items():
             commits = chain.read()
             if shard in published or not any(_find_lost_parts(store, commit) for commit in commits):
-                positions[shard] = end_of(commits)
+                positions[shard] = get_end_position(commits)
             elif discard:
                 store.remove_folder(chain.folder)
-                store.remove([part.temp for commit in commits for part in commit.parts])
+                store.remove_files([part.temp for commit in commits for part in commit.parts])
     return positions
 
 
-def _find_lost_parts(store: Store, commit: Commit) -> list[PartFile]:
+def _find_lost_parts(store: FileStore, commit: CommitRecord) -> list[PartFile]:
     """A publish may rename a part between two checks, so look for the hidden name first."""
-    return [part for part in commit.parts if part.records and not (store.has(part.temp) or store.has(part.file))]
+    return [
+        part for part in commit.parts if part.records and not (store.has_file(part.temp) or store.has_file(part.file))
+    ]
 
 
 @contextlib.contextmanager
-def _listing(store: Store) -> Iterator[None]:
+def _cache_listing(store: FileStore) -> Iterator[None]:
     """List a bucket once for the block. A shard that is opened afterwards must not see that old listing."""
-    store.look()
+    store.refresh_listing()
     try:
         yield
     finally:
@@ -163,62 +165,62 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     return FolderReport(folder=folder, runs=runs, parts=len(parts), bytes=size, problems=problems, repaired=repaired)
 
 
-def _check_manifest(store: Store, task: str) -> tuple[dict[str, Any], list[_Problem]]:
+def _check_manifest(store: FileStore, task: str) -> tuple[dict[str, Any], list[_Problem]]:
     """Return the manifest, empty if it cannot be read, and its differences from the commit records."""
     try:
-        content = store.read(MANIFEST)
+        content = store.read_file(MANIFEST_FILE)
         if content is None:
-            return {}, [("manifest", MANIFEST, "is missing")]
+            return {}, [("manifest", MANIFEST_FILE, "is missing")]
         manifest = msgspec.json.decode(content, type=dict[str, Any])
     except OutsideRoot:  # nobody can tell what is there
         raise
     except (OSError, msgspec.DecodeError) as error:
-        return {}, [("manifest", MANIFEST, f"cannot be read: {error}")]
+        return {}, [("manifest", MANIFEST_FILE, f"cannot be read: {error}")]
     if manifest.get("task") != task:
-        return {}, [("manifest", MANIFEST, f"belongs to task {manifest.get('task')}")]
+        return {}, [("manifest", MANIFEST_FILE, f"belongs to task {manifest.get('task')}")]
     try:
         wanted = _rebuild_manifest(store, task)
     except Permanent as error:
         return manifest, [("manifest", "_commits", str(error))]
     if content != wanted:
-        return manifest, [("manifest", MANIFEST, "is not what the commit records say")]
+        return manifest, [("manifest", MANIFEST_FILE, "is not what the commit records say")]
     return manifest, []
 
 
-def _rebuild_manifest(store: Store, task: str) -> bytes:
+def _rebuild_manifest(store: FileStore, task: str) -> bytes:
     """Compute the manifest, which is a pure function of the commit records and markers. Raises Permanent."""
-    done = markers(store)
+    done = list_markers(store)
     result = select_result(done)
     listed = {mark.run: mark.shards for mark in done if mark.run in result.runs}
     chains = []
     for run in result.runs:
         for shard in listed[run]:
-            chain = Chain.of(store, run, shard).read()
+            chain = CommitChain.for_shard(store, run, shard).read()
             if not chain or not chain[-1].sealed or chain[0].task != task:
                 raise Permanent(f"commit records of run {run}, shard {shard} are missing", code="sink-damaged")
             chains.append(chain)
     return encode_manifest(task, result, chains)
 
 
-def _repair_manifest(store: Store, task: str) -> bool:
+def _repair_manifest(store: FileStore, task: str) -> bool:
     """Write the manifest from the commit records, unless there are none."""
     try:
-        owner = msgspec.json.decode(store.read(OWNER) or b"", type=Owner)
-        if owner.task != task or not markers(store):
+        owner = msgspec.json.decode(store.read_file(OWNER_FILE) or b"", type=FolderOwner)
+        if owner.task != task or not list_markers(store):
             return False
         before, content = b"", _rebuild_manifest(store, task)
         while before != content:  # a run may be published meanwhile
-            store.replace(MANIFEST, content)
+            store.replace_file(MANIFEST_FILE, content)
             before, content = content, _rebuild_manifest(store, task)
     except (Permanent, OSError, msgspec.DecodeError):
         return False
     return True
 
 
-def _check_part(store: Store, part: dict[str, Any], *, deep: bool) -> _Problem | None:
+def _check_part(store: FileStore, part: dict[str, Any], *, deep: bool) -> _Problem | None:
     name = part["file"]
     try:
-        size = store.size(name)
+        size = store.get_size(name)
         if size is None:
             return ("part", name, f"is missing, with {part['records']} records")
         if size != part["bytes"]:
@@ -230,22 +232,22 @@ def _check_part(store: Store, part: dict[str, Any], *, deep: bool) -> _Problem |
     return None
 
 
-def _hash_file(store: Store, name: str) -> str:
+def _hash_file(store: FileStore, name: str) -> str:
     digest = hashlib.sha256()
-    with store.open(name) as file:
+    with store.open_file(name) as file:
         while block := file.read(1 << 20):
             digest.update(block)
     return digest.hexdigest()
 
 
-def _find_unlisted(store: Store, named: set[str]) -> list[_Problem]:
+def _find_unlisted(store: FileStore, named: set[str]) -> list[_Problem]:
     unlisted = sorted(set(_list_visible(store, "")) - named) if named else []
     return [("part", name, "is in the folder and not in the manifest") for name in unlisted]
 
 
-def _list_visible(store: Store, folder: str) -> Iterator[str]:
+def _list_visible(store: FileStore, folder: str) -> Iterator[str]:
     """Yield the files in a folder and in its partitions that a reader would treat as results."""
-    yield from (f"{folder}{name}" for name in store.files(folder) if name[0] not in "._")
-    for inner in store.folders(folder):
+    yield from (f"{folder}{name}" for name in store.list_files(folder) if name[0] not in "._")
+    for inner in store.list_folders(folder):
         if inner[0] not in "._":
             yield from _list_visible(store, f"{folder}{inner}/")

@@ -19,8 +19,8 @@ from typing import Any
 import uvloop
 
 from node.tuning import tune_interpreter
-from tests.bench.plugins.cases import SYSTEMS, Case, made
-from tests.bench.plugins.worker import Ready, Worker
+from tests.bench.plugins.cases import SYSTEMS, Case, make_flights
+from tests.bench.plugins.worker import InProcessWorker, PreloadedSource
 
 PAGE = Path(__file__).parents[3] / "docs" / "performance.md"
 ROUNDS = 3
@@ -48,12 +48,12 @@ fast as they take them.
 class Meter:
     """Measures one case."""
 
-    def __init__(self, worker: Worker, role: str, case: Case, many: int) -> None:
+    def __init__(self, worker: InProcessWorker, role: str, case: Case, many: int) -> None:
         """`many`: records for the memory of a sink."""
         self._worker, self._role, self._case, self._many = worker, role, case, many
         self._number = 0
 
-    def _task(self, ready: dict[str, Any], slow: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    def _build_task(self, ready: dict[str, Any], slow: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Source and sink of one run, with a target of its own."""
         self._number += 1
         own = {
@@ -62,56 +62,56 @@ class Meter:
         }
         return (own, {"plugin": "slow", **slow}) if self._role == "source" else ({"plugin": "ready", **ready}, own)
 
-    async def _memory(self) -> int:
+    async def _measure_memory(self) -> int:
         """Of a shard in a process of its own."""
-        await self._fill()
+        await self._fill_source()
         tasks = (
-            self._task({"total": 1}, {}),
-            self._task({"total": self._many, "fresh": True}, {"pause": 0.002}),
+            self._build_task({"total": 1}, {}),
+            self._build_task({"total": self._many, "fresh": True}, {"pause": 0.002}),
         )
         given = [str(self._worker.folder), json.dumps(tasks)]
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "tests.bench.plugins.memory", *given, stdout=subprocess.PIPE
         )
-        told, _ = await process.communicate()
-        return int(told)
+        output, _ = await process.communicate()
+        return int(output)
 
-    async def _fill(self) -> float:
+    async def _fill_source(self) -> float:
         if self._case.fill:
             await self._case.fill()
         return time.process_time()
 
-    async def row(self) -> str:
-        most = await self._memory()
+    async def measure_row(self) -> str:
+        most = await self._measure_memory()
         node, plain = [], []
         for _ in range(ROUNDS):
-            begun = await self._fill()
-            written = await self._worker.run(*self._task({}, {}))
-            assert written == len(Ready.records), f"{self._case.name}: {written} records"
+            begun = await self._fill_source()
+            written = await self._worker.run(*self._build_task({}, {}))
+            assert written == len(PreloadedSource.records), f"{self._case.name}: {written} records"
             node.append(time.process_time() - begun)
-            begun = await self._fill()
+            begun = await self._fill_source()
             await self._case.loop()
             plain.append(time.process_time() - begun)
-        count, ours, other = len(Ready.records), min(node), min(plain)
+        count, ours, other = len(PreloadedSource.records), min(node), min(plain)
         rates = f"{count / ours:,.0f} | {count / other:,.0f} | {other / ours:.0%}"
         return f"| {self._case.name} | {rates} | {most / 1e6:.0f} MB |"
 
 
-async def measure(name: str, only: str) -> None:
+async def measure_system(name: str, only: str) -> None:
     """Print the rows of a system, each after its role. `only`: a part of their names."""
     system, count, many = SYSTEMS[name]
-    Ready.records = made(count)
-    with tempfile.TemporaryDirectory() as made_folder:
-        folder = Path(made_folder)
-        worker = Worker(folder)
-        async with system(folder, Ready.records) as cases:
-            for role, some in (("source", cases.sources), ("sink", cases.sinks)):
-                for case in (case for case in some if only in case.name):
-                    print(role, await Meter(worker, role, case, many).row(), flush=True)
+    PreloadedSource.records = make_flights(count)
+    with tempfile.TemporaryDirectory() as folder_name:
+        folder = Path(folder_name)
+        worker = InProcessWorker(folder)
+        async with system(folder, PreloadedSource.records) as cases:
+            for role, role_cases in (("source", cases.sources), ("sink", cases.sinks)):
+                for case in (case for case in role_cases if only in case.name):
+                    print(role, await Meter(worker, role, case, many).measure_row(), flush=True)
         await worker.close()
 
 
-def write(systems: list[str]) -> None:
+def write_page(systems: list[str]) -> None:
     """Measure each system in a process of its own, and write the page."""
     rows: dict[str, list[str]] = {"source": [], "sink": []}
     for name in systems:
@@ -121,7 +121,7 @@ def write(systems: list[str]) -> None:
             role, _, row = line.partition(" ")
             rows[role].append(row)
             print(line, flush=True)
-    tables = {f"{role}s": HEAD.format(role) + "\n".join([*some, ""]) for role, some in rows.items()}
+    tables = {f"{role}s": HEAD.format(role) + "\n".join([*role_rows, ""]) for role, role_rows in rows.items()}
     PAGE.write_text(
         PAGE.read_text().partition(TITLE)[0]
         + TITLE
@@ -135,10 +135,10 @@ def main() -> None:
     parser.add_argument("row", nargs="?", default="", help="a part of the name of the rows to measure")
     args = parser.parse_args()
     if args.system is None:
-        write(list(SYSTEMS))
+        write_page(list(SYSTEMS))
         return
     tune_interpreter()
-    uvloop.run(measure(args.system, args.row))
+    uvloop.run(measure_system(args.system, args.row))
 
 
 if __name__ == "__main__":

@@ -14,10 +14,10 @@ from aiohttp import ClientSession, web
 from aiohttp.test_utils import TestServer
 
 from collect_node.plugin import Record
-from plugins.sql.url import parse
+from plugins.sql.url import parse_database_url
 from tests.servers import run_mariadb, run_mongodb, run_postgresql, run_rabbitmq, run_redis
 
-PART = 1000
+CHUNK_SIZE = 1000
 """Records that a plain loop sends at once."""
 Spec = dict[str, Any]
 
@@ -39,8 +39,7 @@ class Cases(NamedTuple):
     sinks: Sequence[Case]
 
 
-def made(count: int) -> list[Record]:
-    """Flights."""
+def make_flights(count: int) -> list[Record]:
     return [
         {
             "id": number,
@@ -64,15 +63,15 @@ def made(count: int) -> list[Record]:
     ]
 
 
-def parts(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
-    return (records[start : start + PART] for start in range(0, len(records), PART))
+def chunk_records(records: Sequence[Record]) -> Iterator[Sequence[Record]]:
+    return (records[start : start + CHUNK_SIZE] for start in range(0, len(records), CHUNK_SIZE))
 
 
 # ---- files
 
 
 @contextlib.asynccontextmanager
-async def files(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def file_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
@@ -123,7 +122,7 @@ async def files(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
                 file.write(encode(record) + b"\n")
 
     async def write_parquet() -> None:
-        tables = (pa.Table.from_pylist(list(some)) for some in parts(records))
+        tables = (pa.Table.from_pylist(list(chunk)) for chunk in chunk_records(records))
         first = next(tables)
         with pq.ParquetWriter(folder / "plain.parquet", first.schema) as writer:
             for table in itertools.chain([first], tables):
@@ -149,7 +148,7 @@ async def files(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
 
 @contextlib.asynccontextmanager
-async def sqlite(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def sqlite_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     names = list(records[0])
     marks = ", ".join("?" * len(names))
     define = f"({', '.join(names)}, PRIMARY KEY (id))"
@@ -158,8 +157,8 @@ async def sqlite(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
         (folder / place).unlink(missing_ok=True)
         with contextlib.closing(sqlite3.connect(folder / place)) as db:
             db.execute(f"CREATE TABLE rows {define}")
-            for some in parts(records):
-                rows = [tuple(record.values()) for record in some]
+            for chunk in chunk_records(records):
+                rows = [tuple(record.values()) for record in chunk]
                 db.executemany(f"INSERT OR REPLACE INTO rows VALUES ({marks})", rows)
                 db.commit()
 
@@ -181,7 +180,7 @@ async def sqlite(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     )
 
 
-DEFINE = (
+CREATE_TABLE = (
     "CREATE TABLE {} (id BIGINT PRIMARY KEY, year BIGINT, month BIGINT, day BIGINT, dep_time BIGINT, "
     "sched_dep_time BIGINT, dep_delay DOUBLE PRECISION, arr_time BIGINT, carrier TEXT, flight BIGINT, tailnum TEXT, "
     "origin TEXT, dest TEXT, air_time BIGINT, distance BIGINT, time_hour TEXT)"
@@ -189,7 +188,7 @@ DEFINE = (
 
 
 @contextlib.asynccontextmanager
-async def postgresql(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def postgresql_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     import asyncpg
 
     names = list(records[0])
@@ -199,18 +198,18 @@ async def postgresql(folder: Path, records: list[Record]) -> AsyncIterator[Cases
         async def write(table: str = "plain") -> None:
             db = await asyncpg.connect(url)
             await db.execute(f"DROP TABLE IF EXISTS {table}")
-            await db.execute(DEFINE.format(table))
+            await db.execute(CREATE_TABLE.format(table))
             marks = ", ".join(f"${number}" for number in range(1, len(names) + 1))
             change = ", ".join(f"{name} = excluded.{name}" for name in names[1:])
             insert = f"INSERT INTO {table} VALUES ({marks}) ON CONFLICT (id) DO UPDATE SET {change}"
-            for some in parts(records):
-                await db.executemany(insert, [tuple(record.values()) for record in some])
+            for chunk in chunk_records(records):
+                await db.executemany(insert, [tuple(record.values()) for record in chunk])
             await db.close()
 
         async def read() -> None:
             db = await asyncpg.connect(url)
             async with db.transaction():
-                async for row in db.cursor("SELECT * FROM rows", prefetch=PART):
+                async for row in db.cursor("SELECT * FROM rows", prefetch=CHUNK_SIZE):
                     dict(row)
             await db.close()
 
@@ -223,13 +222,13 @@ async def postgresql(folder: Path, records: list[Record]) -> AsyncIterator[Cases
 
 
 @contextlib.asynccontextmanager
-async def mariadb(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def mariadb_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     import asyncmy
     from asyncmy.cursors import SSDictCursor
 
     names = list(records[0])
     with run_mariadb(folder) as server:
-        place = parse(server)
+        place = parse_database_url(server)
 
         async def connect(database: str | None = "speed") -> Any:
             return await asyncmy.connect(host=place.host, port=place.port, user=place.user, db=database)
@@ -241,9 +240,9 @@ async def mariadb(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
             db = await connect()
             async with db.cursor() as cursor:
                 await cursor.execute(f"DROP TABLE IF EXISTS {table}")
-                await cursor.execute(DEFINE.format(table))
-                for some in parts(records):
-                    rows = [tuple(record.values()) for record in some]
+                await cursor.execute(CREATE_TABLE.format(table))
+                for chunk in chunk_records(records):
+                    rows = [tuple(record.values()) for record in chunk]
                     await cursor.executemany(insert, rows)
                     await db.commit()
             db.close()
@@ -252,7 +251,7 @@ async def mariadb(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
             db = await connect()
             async with db.cursor(SSDictCursor) as cursor:
                 await cursor.execute("SELECT * FROM `rows`")
-                while await cursor.fetchmany(PART):
+                while await cursor.fetchmany(CHUNK_SIZE):
                     pass
             db.close()
 
@@ -269,7 +268,7 @@ async def mariadb(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
 
 @contextlib.asynccontextmanager
-async def mongodb(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def mongodb_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     from pymongo import AsyncMongoClient
 
     with run_mongodb(folder) as server:
@@ -277,8 +276,8 @@ async def mongodb(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
         async def write(name: str = "plain") -> None:
             await client.speed[name].drop()
-            for some in parts(records):
-                await client.speed[name].insert_many([dict(record) for record in some])
+            for chunk in chunk_records(records):
+                await client.speed[name].insert_many([dict(record) for record in chunk])
 
         async def read() -> None:
             async for _ in client.speed.rows.find():
@@ -297,7 +296,7 @@ async def mongodb(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
 
 @contextlib.asynccontextmanager
-async def redis(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def redis_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     from redis.asyncio import Redis
 
     texts = [{name: str(value) for name, value in record.items()} for record in records]
@@ -306,39 +305,39 @@ async def redis(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
         client: Any = Redis.from_url(server)
 
         async def write_hashes() -> None:
-            for some in parts(texts):
+            for chunk in chunk_records(texts):
                 async with client.pipeline() as pipeline:
-                    for record in some:
+                    for record in chunk:
                         pipeline.hset(f"plain:{record['id']}", mapping=record)
                     await pipeline.execute()
 
         async def write_stream(key: str = "plain") -> None:
-            for some in parts(texts):
+            for chunk in chunk_records(texts):
                 async with client.pipeline() as pipeline:
-                    for record in some:
+                    for record in chunk:
                         pipeline.xadd(key, record)
                     await pipeline.execute()
 
         async def write_list(key: str = "plain-list") -> None:
-            for some in parts(records):
-                await client.rpush(key, *map(msgspec.json.encode, some))
+            for chunk in chunk_records(records):
+                await client.rpush(key, *map(msgspec.json.encode, chunk))
 
         async def read_hashes() -> None:
-            async for key in client.scan_iter("plain:*", count=PART):
+            async for key in client.scan_iter("plain:*", count=CHUNK_SIZE):
                 await client.hgetall(key)
 
         async def read_stream() -> None:
             last = "0"
-            while found := await client.xread({"rows": last}, count=PART):
-                last = found[0][1][-1][0]
+            while response := await client.xread({"rows": last}, count=CHUNK_SIZE):
+                last = response[0][1][-1][0]
 
         async def fill_list() -> None:
             await client.delete("queue")
             await client.rpush("queue", *bodies)
 
         async def read_list() -> None:
-            while some := await client.lpop("queue", PART):
-                for body in some:
+            while chunk := await client.lpop("queue", CHUNK_SIZE):
+                for body in chunk:
                     msgspec.json.decode(body)
 
         await write_hashes()
@@ -360,7 +359,7 @@ async def redis(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
 
 @contextlib.asynccontextmanager
-async def rabbitmq(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+async def rabbitmq_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
     import aiormq
     from yarl import URL
 
@@ -371,8 +370,8 @@ async def rabbitmq(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
             await channel.queue_declare(name, durable=True)
 
         async def write(queue: str = "out") -> None:
-            for some in parts(records):
-                publish = (channel.basic_publish(msgspec.json.encode(record), routing_key=queue) for record in some)
+            for chunk in chunk_records(records):
+                publish = (channel.basic_publish(msgspec.json.encode(record), routing_key=queue) for record in chunk)
                 await asyncio.gather(*publish)
 
         async def fill() -> None:
@@ -389,7 +388,7 @@ async def rabbitmq(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
                     done.set()
 
             own = await connection.channel()
-            await own.basic_qos(prefetch_count=PART)
+            await own.basic_qos(prefetch_count=CHUNK_SIZE)
             await own.basic_consume("rows", take)
             await done.wait()
             await own.close()
@@ -406,8 +405,8 @@ async def rabbitmq(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
 
 @contextlib.asynccontextmanager
-async def http(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
-    pages = [msgspec.json.encode(some) for some in parts(records)]
+async def http_cases(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
+    pages = [msgspec.json.encode(chunk) for chunk in chunk_records(records)]
 
     async def page(request: web.Request) -> web.Response:
         number = int(request.query["page"])
@@ -444,14 +443,14 @@ async def http(folder: Path, records: list[Record]) -> AsyncIterator[Cases]:
 
 
 SYSTEMS = {
-    "files": (files, 100_000, 25_000),
-    "sqlite": (sqlite, 100_000, 25_000),
-    "postgresql": (postgresql, 20_000, 25_000),
-    "mariadb": (mariadb, 20_000, 25_000),
-    "mongodb": (mongodb, 20_000, 12_000),
-    "redis": (redis, 20_000, 12_000),
-    "rabbitmq": (rabbitmq, 5_000, 12_000),
-    "http": (http, 50_000, 25_000),
+    "files": (file_cases, 100_000, 25_000),
+    "sqlite": (sqlite_cases, 100_000, 25_000),
+    "postgresql": (postgresql_cases, 20_000, 25_000),
+    "mariadb": (mariadb_cases, 20_000, 25_000),
+    "mongodb": (mongodb_cases, 20_000, 12_000),
+    "redis": (redis_cases, 20_000, 12_000),
+    "rabbitmq": (rabbitmq_cases, 5_000, 12_000),
+    "http": (http_cases, 50_000, 25_000),
 }
 """Each with the records that measure its speed in about a second, and those that measure the memory of its sink: more
 than it keeps until a commit.

@@ -13,39 +13,39 @@ from pathlib import Path
 import uvloop
 
 from node.tuning import tune_interpreter
-from tests.bench.plugins.cases import made
-from tests.bench.plugins.worker import Ready, Worker
+from tests.bench.plugins.cases import make_flights
+from tests.bench.plugins.worker import InProcessWorker, PreloadedSource
 
 
-def memory(name: str) -> int:
-    """`VmRSS`: now. `VmHWM`: the most since the last `settle`."""
-    found = re.search(rf"{name}:\s+(\d+) kB", Path("/proc/self/status").read_text())
-    assert found is not None
-    return int(found[1]) * 1024
+def read_memory(name: str) -> int:
+    """`VmRSS`: now. `VmHWM`: the most since the last `reset_peak`."""
+    match = re.search(rf"{name}:\s+(\d+) kB", Path("/proc/self/status").read_text())
+    assert match is not None
+    return int(match[1]) * 1024
 
 
-def settle() -> int:
+def reset_peak() -> int:
     """Give back memory that is free. Returns what is left."""
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")
-    return memory("VmRSS")
+    return read_memory("VmRSS")
 
 
-async def measure() -> None:
-    Ready.records = made(100)
-    worker = Worker(Path(sys.argv[1]))
+async def measure_memory() -> None:
+    PreloadedSource.records = make_flights(100)
+    worker = InProcessWorker(Path(sys.argv[1]))
     first, second = json.loads(sys.argv[2])
     if first[0]["plugin"] == "ready":
         await worker.run(*first)
     else:
         await worker.check(*first)
-    before = settle()
+    before = reset_peak()
     await worker.run(*second)
-    print(memory("VmHWM") - before)
+    print(read_memory("VmHWM") - before)
     await worker.close()
 
 
 if __name__ == "__main__":
     tune_interpreter()
-    uvloop.run(measure())
+    uvloop.run(measure_memory())

@@ -11,28 +11,28 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, PluginContext, PluginOptions, Record, Source
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.job import JobRun
-from node.execution.loop import Turn
-from node.execution.plugin_context import Tally
+from node.execution.loop import TimeSlice
+from node.execution.plugin_context import PluginCounters
 from node.execution.plugins import JobPlugins, PluginHost
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
 from plugins.bench import DiscardSink
-from plugins.files.reading.source import BATCH
-from plugins.http.session import Web
+from plugins.files.reading.source import BATCH_RECORDS
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.registry import Registry
 
 
-class ReadyOptions(PluginOptions, kw_only=True):
+class PreloadedOptions(PluginOptions, kw_only=True):
     """`total`: how many records; 0: all once. `fresh`: they take memory of their own, as those of a real source."""
 
     total: int = 0
     fresh: bool = False
 
 
-class Ready(Source[ReadyOptions]):
+class PreloadedSource(Source[PreloadedOptions]):
     """A source whose records are in memory already, so that only the sink takes time."""
 
     records: ClassVar[list[Record]] = []
@@ -40,13 +40,13 @@ class Ready(Source[ReadyOptions]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         position, count = context.resume, len(self.records)
         total = self.options.total or count
-        for start in range(position or 0, total, BATCH):
-            end = min(start + BATCH, total)
-            some = self.records[start:end]
+        for start in range(position or 0, total, BATCH_RECORDS):
+            end = min(start + BATCH_RECORDS, total)
+            records = self.records[start:end]
             if self.options.fresh:
-                some = [{**self.records[number % count], "id": number} for number in range(start, end)]
-                some = msgspec.json.decode(msgspec.json.encode(some))
-            yield Batch("ready", some, position, end, 250 * len(some))
+                records = [{**self.records[number % count], "id": number} for number in range(start, end)]
+                records = msgspec.json.decode(msgspec.json.encode(records))
+            yield Batch("ready", records, position, end, 250 * len(records))
             position = end
 
 
@@ -56,7 +56,7 @@ class SlowOptions(PluginOptions, kw_only=True):
     pause: float = 0.0
 
 
-class Slow(DiscardSink):
+class SlowSink(DiscardSink):
     """A sink that takes its time."""
 
     Options = SlowOptions
@@ -68,49 +68,49 @@ class Slow(DiscardSink):
         await asyncio.sleep(self._pause)
 
 
-class Worker:
+class InProcessWorker:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         rules = NetworkRules(allow=["127.0.0.0/8"])
-        registry = Registry.installed()
-        registry.add("collector", "ready", Ready)
-        registry.add("sink", "slow", Slow)
-        self._web = Web(rules)
+        registry = Registry.from_entry_points()
+        registry.add("collector", "ready", PreloadedSource)
+        registry.add("sink", "slow", SlowSink)
+        self._web = SessionPool(rules)
         self._host = PluginHost(
             registry=registry,
             roots=FolderRoots({"default": folder}),
             secrets=Secrets(None),
-            metrics=Tally().for_plugin,
+            metrics=PluginCounters().get_metrics,
             clock=time.time,
             monotonic=time.monotonic,
             log=print,
-            turn=Turn(time.monotonic),
-            http=self._web.session,
+            turn=TimeSlice(time.monotonic),
+            http=self._web.get_session,
             network=rules,
         )
 
     async def check(self, source: dict[str, Any], sink: dict[str, Any]) -> None:
         """Load the source with its driver, and let it look at the first records."""
-        collector: Any = await self._plugins(Run(source, sink), "plan").collector()
+        collector: Any = await self._load_plugins(TaskRun(source, sink), "plan").create_source()
         await collector.check_connection()
         await collector.shutdown()
 
     async def run(self, source: dict[str, Any], sink: dict[str, Any], **job: Any) -> int:
         """Run a task once. `job`: more fields of its jobs. Returns how many records it has written."""
-        run = Run(source, sink)
-        plans = (await self._report(run, "plan", **job)).plans
-        done = [await self._report(run, "shard", plan.key, plan=plan, **job) for plan in plans]
+        run = TaskRun(source, sink)
+        plans = (await self._run_job(run, "plan", **job)).plans
+        done = [await self._run_job(run, "shard", plan.key, plan=plan, **job) for plan in plans]
         written = sum(report.counts.written for report in done)
-        await self._report(run, "publish", shards=tuple(plan.key for plan in plans), records=written)
+        await self._run_job(run, "publish", shards=tuple(plan.key for plan in plans), records=written)
         return written
 
-    def _plugins(self, run: "Run", kind: str, shard: str = "", **fields: Any) -> JobPlugins:
+    def _load_plugins(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> JobPlugins:
         key = JobKey(run.task, "2026-01-01T00:00:00Z", kind, shard)
         return JobPlugins(Job(key=key, tenant="default", spec=run.spec, token=(1, "node", 1), **fields), self._host)
 
-    async def _report(self, run: "Run", kind: str, shard: str = "", **fields: Any) -> Report:
-        reports: list[Report] = []
-        await JobRun(self._plugins(run, kind, shard, **fields), self._host, reports.append).run()
+    async def _run_job(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> JobReport:
+        reports: list[JobReport] = []
+        await JobRun(self._load_plugins(run, kind, shard, **fields), self._host, reports.append).run()
         assert reports[-1].state in ("planned", "done"), reports[-1].error
         return reports[-1]
 
@@ -118,7 +118,7 @@ class Worker:
         await self._web.close()
 
 
-class Run:
+class TaskRun:
     """One run of a new task."""
 
     def __init__(self, source: dict[str, Any], sink: dict[str, Any]) -> None:

@@ -12,14 +12,14 @@ from collections.abc import Callable
 
 URL = os.environ.get("QUEUE_URL", "")
 PAYLOAD = "x" * 200
-AT_ONCE = 500
+BATCH_SIZE = 500
 
 
-def measure(worker: list[str], run: Callable[[int], object], tasks: int) -> None:
+def measure_queue(worker: list[str], run: Callable[[int], object], tasks: int) -> None:
     """`worker`: the arguments of Python for it. `run(n)`: submits n tasks, and waits until they have run."""
     with subprocess.Popen([sys.executable, *worker], stdout=subprocess.DEVNULL) as process:
         try:
-            run(AT_ONCE)  # the worker has started then
+            run(BATCH_SIZE)  # the worker has started then
             began = time.monotonic()
             run(tasks)
             print(tasks / (time.monotonic() - began))

@@ -14,35 +14,35 @@ from typing import Any
 import nats
 import uvloop
 
-from tests.bench.queues import AT_ONCE, PAYLOAD, URL, measure
+from tests.bench.queues import BATCH_SIZE, PAYLOAD, URL, measure_queue
 
 
-async def _stream(connection: Any) -> Any:
+async def _open_stream(connection: Any) -> Any:
     stream = connection.jetstream(timeout=60)
     await stream.add_stream(name="tasks", subjects=["tasks"], retention="workqueue", storage="file")
     return stream
 
 
-async def work() -> None:
-    queue = await (await _stream(await nats.connect(URL))).pull_subscribe("tasks", "worker")
+async def run_worker() -> None:
+    queue = await (await _open_stream(await nats.connect(URL))).pull_subscribe("tasks", "worker")
     while True:
         with contextlib.suppress(TimeoutError):
-            for message in await queue.fetch(AT_ONCE):
+            for message in await queue.fetch(BATCH_SIZE):
                 json.loads(message.data)
                 await message.ack()
 
 
-async def _one_by_one(stream: Any, bodies: Iterator[bytes]) -> None:
+async def _publish_one_by_one(stream: Any, bodies: Iterator[bytes]) -> None:
     for body in bodies:
         await stream.publish("tasks", body)
 
 
-async def run(tasks: int, clients: int = 0) -> None:
+async def run_tasks(tasks: int, clients: int = 0) -> None:
     bodies = itertools.repeat(json.dumps({"payload": PAYLOAD}).encode(), tasks)
     async with await nats.connect(URL) as connection:
-        stream = await _stream(connection)
+        stream = await _open_stream(connection)
         if clients:
-            await asyncio.gather(*(_one_by_one(stream, bodies) for _ in range(clients)))
+            await asyncio.gather(*(_publish_one_by_one(stream, bodies) for _ in range(clients)))
         else:
             for body in bodies:
                 await stream.publish_async("tasks", body)
@@ -53,10 +53,10 @@ async def run(tasks: int, clients: int = 0) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["work"]:
-        uvloop.run(work())
+        uvloop.run(run_worker())
     else:
-        measure(
+        measure_queue(
             ["-m", "tests.bench.queues.with_nats", "work"],
-            lambda tasks: uvloop.run(run(tasks, *map(int, sys.argv[1:]))),
+            lambda tasks: uvloop.run(run_tasks(tasks, *map(int, sys.argv[1:]))),
             50_000,
         )

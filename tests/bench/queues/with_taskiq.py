@@ -6,9 +6,9 @@ import uvloop
 from redis.asyncio import Redis
 from taskiq_redis import RedisStreamBroker
 
-from tests.bench.queues import AT_ONCE, PAYLOAD, URL, measure
+from tests.bench.queues import BATCH_SIZE, PAYLOAD, URL, measure_queue
 
-broker = RedisStreamBroker(URL, xread_count=AT_ONCE)
+broker = RedisStreamBroker(URL, xread_count=BATCH_SIZE)
 SENDERS = 20
 
 
@@ -19,7 +19,7 @@ async def nothing(payload: str) -> None:
 task = broker.register_task(nothing, "task")
 
 
-async def run(tasks: int) -> None:
+async def run_tasks(tasks: int) -> None:
     async def send() -> None:
         for _ in range(tasks // SENDERS):
             await task.kiq(PAYLOAD)
@@ -34,4 +34,4 @@ async def run(tasks: int) -> None:
 if __name__ == "__main__":
     worker = ["-m", "taskiq", "worker", "tests.bench.queues.with_taskiq:broker", "--workers", "1"]
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as loop:
-        measure([*worker, "--log-level", "ERROR"], lambda tasks: loop.run(run(tasks)), 10_000)
+        measure_queue([*worker, "--log-level", "ERROR"], lambda tasks: loop.run(run_tasks(tasks)), 10_000)

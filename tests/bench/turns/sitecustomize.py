@@ -10,16 +10,16 @@ LONG = 0.02
 """Seconds. A printed turn is up to EVERY too long, and includes the time that other processes had the core."""
 
 
-def _beat(before: float, worked: float) -> None:
+def _time_turn(before: float, worked: float) -> None:
     now, work = time.monotonic(), time.thread_time()
     if now - before > LONG:
         print(f"turn of {now - before:.3f} s, {work - worked:.3f} s of work, until {now:.3f}", flush=True)
-    asyncio.get_running_loop().call_later(EVERY, _beat, now, work)
+    asyncio.get_running_loop().call_later(EVERY, _time_turn, now, work)
 
 
-def _loaded() -> None:
-    _beat(time.monotonic(), time.thread_time())
+def _on_loaded() -> None:
+    _time_turn(time.monotonic(), time.thread_time())
     _freeze_loaded()
 
 
-_freeze_loaded, tuning.freeze_loaded = tuning.freeze_loaded, _loaded
+_freeze_loaded, tuning.freeze_loaded_objects = tuning.freeze_loaded_objects, _on_loaded

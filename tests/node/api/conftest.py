@@ -14,10 +14,10 @@ from collect_node.schema.tasks import Task
 from node.api.app import create_app
 from node.api.openapi import OpenApiRoutes
 from node.api.request import read_body
-from node.api.response import json_answer
+from node.api.response import respond_json
 from node.api.route import Route, declare_route, find_routes
 from node.api.server import HttpServer
-from tests.node.running import RunningNode, node, over
+from tests.node.running import RunningNode, node, wait_for_task
 
 __all__ = ["node"]
 
@@ -29,13 +29,13 @@ _CLASSES = [
     if isinstance(value, type) and value.__module__ == name
 ]
 ROUTES = OpenApiRoutes([route for kind in _CLASSES for route in find_routes(kind)], "1").routes
-"""Of a whole node."""
+"""All routes of a node."""
 
 
 @pytest.fixture
 async def client(node: RunningNode) -> AsyncIterator[Client]:
-    async with Client([node.url]) as made:
-        yield made
+    async with Client([node.url]) as api_client:
+        yield api_client
 
 
 @pytest.fixture
@@ -53,21 +53,20 @@ def partial(node: RunningNode) -> Task:
 
     async def run() -> Task:
         async with Client([node.url]) as client:
-            return await over(client, (await client.submit_task({"source": source, "sink": sink})).id)
+            return await wait_for_task(client, (await client.submit_task({"source": source, "sink": sink})).id)
 
     return node.run(run())
 
 
-async def hello(_: web.Request) -> web.Response:
-    return json_answer({"hello": "you"})
+async def say_hello(_: web.Request) -> web.Response:
+    return respond_json({"hello": "you"})
 
 
-async def measure(request: web.Request) -> web.Response:
-    """How long the body is."""
-    return json_answer(len(await read_body(request)), status=201)
+async def return_body_length(request: web.Request) -> web.Response:
+    return respond_json(len(await read_body(request)), status=201)
 
 
-def route(method: str, path: str, handler: Handler) -> Route:
+def make_route(method: str, path: str, handler: Handler) -> Route:
     """Declare a route whose handler reads the request itself."""
 
     @declare_route(method, path, name=handler.__name__, tag="test", body=str, strict=False)
@@ -79,11 +78,13 @@ def route(method: str, path: str, handler: Handler) -> Route:
 
 
 @asynccontextmanager
-async def serve(*more: Route, tls: ssl.SSLContext | None = None, most: int | None = None) -> AsyncIterator[str]:
-    """GET and POST /small, and `more`. Gives the URL."""
-    routes = (route("GET", "/small", hello), route("POST", "/small", measure), *more)
+async def serve_routes(
+    *more: Route, tls: ssl.SSLContext | None = None, max_connections: int | None = None
+) -> AsyncIterator[str]:
+    """Serve GET and POST /small and the routes in `more`, and yield the URL."""
+    routes = (make_route("GET", "/small", say_hello), make_route("POST", "/small", return_body_length), *more)
     app = create_app(routes, node_id="a1", version="1.2.3")
-    server = await HttpServer.bind("127.0.0.1", 0, tls=tls, most=most)
+    server = await HttpServer.bind("127.0.0.1", 0, tls=tls, max_connections=max_connections)
     await server.serve(app)
     try:
         yield f"{'https' if tls else 'http'}://127.0.0.1:{server.address[1]}"

@@ -15,22 +15,22 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from node.api.request import check_parameters, read_table
+from node.api.request import check_parameters, read_typed_body
 from node.api.route import Route
 from node.api.signature import RequestSignature
 from node.calls import Call, CallHandler
 from node.problems import Refused
 from node.runtime.calls import Rpc
-from node.service import Host, Service
+from node.service import Service, ServiceHost
 
 GATHERING = frozenset({"call_all", "ask_live_nodes", "collect_outcomes"})
 """Methods that ask many nodes, and do not pass their refusals on."""
 
-Known = tuple[Any, type | None]
+Callee = tuple[Any, type | None]
 """A function and the class that it is a method of."""
 
 
-def _list_entry_points(route: Route) -> Iterator[Known]:
+def _list_entry_points(route: Route) -> Iterator[Callee]:
     """List the route's method, and the functions that read its arguments."""
     yield route.handler, route.handler.__globals__.get(route.handler.__qualname__.rpartition(".")[0])
     signatures: list[RequestSignature] = list(route.signature.nested)
@@ -41,32 +41,32 @@ def _list_entry_points(route: Route) -> Iterator[Known]:
     if route.strict:
         yield check_parameters, None
     if route.parsed_body:
-        yield read_table, None
+        yield read_typed_body, None
 
 
-def statuses(handler: Route | Callable[..., Any], operations: Mapping[str, CallHandler]) -> set[int]:
-    """Of all refusals that the handler can reach. `operations`: what nodes ask of each other, by name."""
-    found: set[int] = set()
-    seen: set[Known] = set()
-    open_: list[Known] = list(_list_entry_points(handler)) if isinstance(handler, Route) else [(handler, None)]
+def find_error_statuses(handler: Route | Callable[..., Any], operations: Mapping[str, CallHandler]) -> set[int]:
+    """Return the statuses of all refusals that the handler can reach. `operations`: calls between nodes, by name."""
+    reachable: set[int] = set()
+    seen: set[Callee] = set()
+    open_: list[Callee] = list(_list_entry_points(handler)) if isinstance(handler, Route) else [(handler, None)]
     while open_:
         known = open_.pop()
         if known not in seen:
             seen.add(known)
-            for item in _Walk(*known, operations).run():
+            for item in _FunctionWalker(*known, operations).run():
                 if isinstance(item, int):
-                    found.add(item)
+                    reachable.add(item)
                 else:
                     open_.append(item)
-    return found
+    return reachable
 
 
 @functools.cache
-def _tree(function: Any) -> ast.AST:
+def _parse_function(function: Any) -> ast.AST:
     return ast.parse(textwrap.dedent(inspect.getsource(function)))
 
 
-class _Walk:
+class _FunctionWalker:
     """One function: the statuses that stand in it, and what it calls."""
 
     def __init__(self, function: Any, owner: type | None, operations: Mapping[str, CallHandler]) -> None:
@@ -75,33 +75,33 @@ class _Walk:
         self.locals: dict[str, type] = {}
         self._operations = operations
 
-    def run(self) -> Iterator[int | Known]:
-        yield from self._of(_tree(self.function))
+    def run(self) -> Iterator[int | Callee]:
+        yield from self._visit(_parse_function(self.function))
 
-    def _of(self, node: ast.AST) -> Iterator[int | Known]:
-        if isinstance(node, ast.With | ast.AsyncWith) and any(map(self._suppresses, node.items)):
+    def _visit(self, node: ast.AST) -> Iterator[int | Callee]:
+        if isinstance(node, ast.With | ast.AsyncWith) and any(map(self._suppresses_refusals, node.items)):
             return
-        if isinstance(node, ast.Try) and any(map(self._swallows, node.handlers)):
+        if isinstance(node, ast.Try) and any(map(self._swallows_refusals, node.handlers)):
             for part in (*node.handlers, *node.orelse, *node.finalbody):
-                yield from self._of(part)
+                yield from self._visit(part)
             return
         if isinstance(node, ast.Call) and getattr(node.func, "attr", None) in GATHERING:
             return
         if isinstance(node, ast.Assign):
-            for target, value in _assigned(node):
-                if isinstance(target, ast.Name) and (made := self._type(value)) is not None:
-                    self.locals[target.id] = made
+            for target, value in _split_assignment(node):
+                if isinstance(target, ast.Name) and (value_type := self._infer_type(value)) is not None:
+                    self.locals[target.id] = value_type
         if isinstance(node, ast.Call):
-            yield from self._called(node)
+            yield from self._visit_call(node)
         if isinstance(node, ast.Attribute):
-            yield from self._method(node)
+            yield from self._visit_attribute(node)
         for child in ast.iter_child_nodes(node):
-            yield from self._of(child)
+            yield from self._visit(child)
 
-    def _called(self, call: ast.Call) -> Iterator[int | Known]:
+    def _visit_call(self, call: ast.Call) -> Iterator[int | Callee]:
         match call.func:
             case ast.Name(id="refuse" | "problem") if call.args:
-                yield from _numbers(call.args[0])
+                yield from _find_integers(call.args[0])
             case ast.Name(id=name):
                 function = self.names.get(name)
                 yield from self._find_handler(function)
@@ -112,48 +112,48 @@ class _Walk:
             case _:
                 pass
 
-    def _find_handler(self, call_type: object) -> Iterator[Known]:
+    def _find_handler(self, call_type: object) -> Iterator[Callee]:
         """Yield the method that answers this type of call, if it is one."""
         if inspect.isclass(call_type) and issubclass(call_type, Call):
             method: Any = self._operations[call_type.wire_name].answer
             yield method.__func__, type(method.__self__)
 
-    def _method(self, node: ast.Attribute) -> Iterator[Known]:
+    def _visit_attribute(self, node: ast.Attribute) -> Iterator[Callee]:
         """A method that is called here, or handed on."""
-        owner = self._type(node.value)
+        owner = self._infer_type(node.value)
         if owner is None or owner is Rpc:  # its own refusals are about calls that a node does not know
             return
         if inspect.isfunction(method := inspect.getattr_static(owner, node.attr, None)):
             yield method, owner
 
-    def _type(self, value: ast.expr) -> type | None:
-        """The class of what an expression gives, of the node's own."""
+    def _infer_type(self, value: ast.expr) -> type | None:
+        """Return the class of an expression, if the package `node` defines it."""
         match value:
             case ast.Name(id="self"):
                 return self.owner
             case ast.Name(id=name):
                 return self.locals.get(name)
             case ast.Attribute(value=inner, attr=name):
-                owner = self._type(inner)
-                return attributes(owner).get(name) if owner is not None else None
+                owner = self._infer_type(inner)
+                return find_attribute_types(owner).get(name) if owner is not None else None
             case ast.Call(func=ast.Attribute(value=ast.Name(id="self"), attr=name)):
                 method = getattr(self.owner, name, None)
-                return _own(_hints(method).get("return")) if inspect.isfunction(method) else None
+                return _as_node_class(_get_type_hints(method).get("return")) if inspect.isfunction(method) else None
             case ast.Call(func=ast.Name(id=name)):
-                made = self.names.get(name)
-                if inspect.isfunction(made):
-                    made = _hints(made).get("return")
-                return _own(made)
+                callee = self.names.get(name)
+                if inspect.isfunction(callee):
+                    callee = _get_type_hints(callee).get("return")
+                return _as_node_class(callee)
             case _:
                 return None
 
-    def _suppresses(self, item: ast.withitem) -> bool:
+    def _suppresses_refusals(self, item: ast.withitem) -> bool:
         call = item.context_expr
         return isinstance(call, ast.Call) and any(
             isinstance(part, ast.Name) and self.names.get(part.id) is Refused for part in call.args
         )
 
-    def _swallows(self, handler: ast.ExceptHandler) -> bool:
+    def _swallows_refusals(self, handler: ast.ExceptHandler) -> bool:
         """It catches refusals and raises none."""
         kinds = [part.id for part in ast.walk(handler.type) if isinstance(part, ast.Name)] if handler.type else []
         catches = any(self.names.get(kind) is Refused for kind in kinds)
@@ -161,33 +161,33 @@ class _Walk:
 
 
 @functools.cache
-def attributes(owner: type) -> dict[str, type]:
+def find_attribute_types(owner: type) -> dict[str, type]:
     """The classes of the attributes that are declared, or that the constructor makes or takes."""
-    found: dict[str, type] = {"host": Host} if issubclass(owner, Service) else {}
-    found |= {name: own for name, kind in _hints(owner).items() if (own := _own(kind)) is not None}
+    classes: dict[str, type] = {"host": ServiceHost} if issubclass(owner, Service) else {}
+    classes |= {name: own for name, kind in _get_type_hints(owner).items() if (own := _as_node_class(kind)) is not None}
     init = vars(owner).get("__init__")
     if dataclasses.is_dataclass(owner) or not inspect.isfunction(init):
-        return found
-    hints, names = _hints(init), init.__globals__
-    for node in ast.walk(_tree(init)):
+        return classes
+    hints, names = _get_type_hints(init), init.__globals__
+    for node in ast.walk(_parse_function(init)):
         if not isinstance(node, ast.Assign):
             continue
-        for target, value in _assigned(node):
+        for target, value in _split_assignment(node):
             match value:
                 case ast.Name(id=name):
                     kind = hints.get(name)
                 case ast.Attribute(value=ast.Name(id="host"), attr=name):
-                    kind = attributes(Host).get(name)
+                    kind = find_attribute_types(ServiceHost).get(name)
                 case ast.Call(func=ast.Name(id=name)):
                     kind = names.get(name)
                 case _:
                     kind = None
-            if isinstance(target, ast.Attribute) and (own := _own(kind)) is not None:
-                found[target.attr] = own
-    return found
+            if isinstance(target, ast.Attribute) and (own := _as_node_class(kind)) is not None:
+                classes[target.attr] = own
+    return classes
 
 
-def _assigned(node: ast.Assign) -> list[tuple[ast.expr, ast.expr]]:
+def _split_assignment(node: ast.Assign) -> list[tuple[ast.expr, ast.expr]]:
     """The pairs of `a, b = c, d`."""
     target, value = node.targets[0], node.value
     if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
@@ -195,17 +195,17 @@ def _assigned(node: ast.Assign) -> list[tuple[ast.expr, ast.expr]]:
     return [(target, value)]
 
 
-def _hints(thing: Any) -> dict[str, Any]:
-    """Its annotations; as they stand where a name of one is for the type checker only."""
+def _get_type_hints(thing: Any) -> dict[str, Any]:
+    """Return the type hints, or the raw annotations if a name in them exists only for the type checker."""
     try:
         return typing.get_type_hints(thing)
     except NameError:
         return dict(inspect.get_annotations(thing))
 
 
-def _own(kind: Any) -> type | None:
+def _as_node_class(kind: Any) -> type | None:
     return kind if inspect.isclass(kind) and kind.__module__.startswith("node.") else None
 
 
-def _numbers(value: ast.expr) -> list[int]:
+def _find_integers(value: ast.expr) -> list[int]:
     return [part.value for part in ast.walk(value) if isinstance(part, ast.Constant) and isinstance(part.value, int)]

@@ -8,12 +8,12 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from collect_node.client import tokens
-from node.api.access import TokenBearers
+from node.api.access import TokenClients
 from node.api.app import create_app
 from node.api.auth import ApiToken, ExposureError, read_token
 from node.problems import Refused
 from node.security.access_tokens import AccessTokens
-from node.security.keys import new_cluster_key
+from node.security.keys import generate_cluster_key
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("mode", "warned"), [(0o600, False), (0o440, False), (0o644, True)])
-def test_a_token_that_all_can_read_is_told_of(
+def test_a_world_readable_token_file_logs_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int, *, warned: bool
 ) -> None:
     path = tmp_path / "token"
@@ -55,11 +55,11 @@ def test_a_token_that_all_can_read_is_told_of(
 
 
 def test_all_nodes_of_a_mesh_have_one_token_which_only_their_user_can_read(tmp_path: Path) -> None:
-    key, bearers = new_cluster_key(), TokenBearers(AccessTokens())
-    one, two = (ApiToken(tmp_path / name, None, lambda: key, bearers) for name in ("a", "b"))
-    assert one.path.read_text() == two.path.read_text()
-    assert one.path.stat().st_mode & 0o777 == 0o600
-    assert key.secret.hex() not in one.path.read_text()
+    key, bearers = generate_cluster_key(), TokenClients(AccessTokens())
+    first, two = (ApiToken(tmp_path / name, None, lambda: key, bearers) for name in ("a", "b"))
+    assert first.path.read_text() == two.path.read_text()
+    assert first.path.stat().st_mode & 0o777 == 0o600
+    assert key.secret.hex() not in first.path.read_text()
 
 
 def test_a_client_finds_the_token_of_a_node_on_this_host_only(tmp_path: Path) -> None:
@@ -79,31 +79,33 @@ def test_a_client_finds_the_token_of_a_node_on_this_host_only(tmp_path: Path) ->
     assert tokens.find_token("http://127.0.0.1:4711") is None
 
 
-async def test_a_new_token_counts_and_wrong_ones_are_logged(
+async def test_a_replaced_token_is_accepted_and_wrong_tokens_are_logged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("node.api.auth.EVERY", 0.01)
+    monkeypatch.setattr("node.api.auth.REFRESH_INTERVAL", 0.01)
     file = tmp_path / "token"
     file.write_text("the-first-token-1\n")
-    token = ApiToken(tmp_path, file, new_cluster_key, TokenBearers(AccessTokens()))
+    token = ApiToken(tmp_path, file, generate_cluster_key, TokenClients(AccessTokens()))
     app, path = create_app((), node_id="a1", version="1.2.3"), "/v1/tasks"
 
-    async def accepted(value: str) -> bool:
+    async def is_accepted(value: str) -> bool:
         try:
-            await token.check(make_mocked_request("GET", path, {"Authorization": f"Bearer {value}"}, app=app))
+            await token.authorize_request(
+                make_mocked_request("GET", path, {"Authorization": f"Bearer {value}"}, app=app)
+            )
         except Refused:
             return False
         return True
 
-    assert await accepted("the-first-token-1")
-    assert not await accepted("the-second-token-2")
-    assert not await accepted("the-second-token-2")
+    assert await is_accepted("the-first-token-1")
+    assert not await is_accepted("the-second-token-2")
+    assert not await is_accepted("the-second-token-2")
     assert caplog.text.count("sent a wrong token") == 1, "nobody can fill the log"
     assert "the-second" not in caplog.text
-    following = asyncio.create_task(token.follow())
+    following = asyncio.create_task(token.reload_forever())
     file.write_text("the-second-token-2\n")
     async with asyncio.timeout(10):
-        while not await accepted("the-second-token-2"):
+        while not await is_accepted("the-second-token-2"):
             await asyncio.sleep(0.01)
-    assert not await accepted("the-first-token-1")
+    assert not await is_accepted("the-first-token-1")
     following.cancel()

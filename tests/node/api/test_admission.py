@@ -10,10 +10,10 @@ from aiohttp import ClientSession
 
 from collect_node import Client, ProblemError
 from tests.node.running import RunningNode
-from tests.node.transport.kit import until
+from tests.node.transport.kit import wait_until
 
 
-async def test_the_client_speaks_every_operation(tmp_path: Path) -> None:
+async def test_the_client_supports_every_enrollment_operation(tmp_path: Path) -> None:
     with closing(RunningNode(tmp_path, "first")) as first:
         async with Client([first.url]) as client:
             token = first.app.api_token.path.read_text()
@@ -34,7 +34,7 @@ async def test_the_client_speaks_every_operation(tmp_path: Path) -> None:
                 await client.withdraw_join_token("none")
             assert caught.value.problem.status == 404
             changed = lambda: first.app.api_token.path.read_text() != token  # noqa: E731
-            await until(changed, "the token of the API follows the key")
+            await wait_until(changed, "the token of the API follows the key")
             assert (await client.list_join_tokens())[0].state == "withdrawn", "the client follows too"
 
 

@@ -1,4 +1,4 @@
-"""Many clients at once: who holds only a place gives way, and bodies that arrive slowly hold little."""
+"""Many clients at once: idle connections are evicted, and slow request bodies use little memory."""
 
 import asyncio
 import gc
@@ -11,28 +11,30 @@ from aiohttp import ClientSession
 from yarl import URL
 
 from node.api import connections
-from node.api.connections import FREE, ConnectionLimits
+from node.api.connections import FREE_BODY_BYTES, ConnectionLimits
 from node.problems import Refused
 from node.services.tasks import bulk_routes
-from tests.node.api.conftest import serve
+from tests.node.api.conftest import serve_routes
 from tests.node.running import RunningNode
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
-JSON = "Content-Type: application/json\r\n"
-SLOW = f"POST /small HTTP/1.1\r\nHost: localhost\r\n{JSON}Content-Length: 9\r\nExpect: 100-continue\r\n\r\n"
+JSON_HEADER = "Content-Type: application/json\r\n"
+INCOMPLETE_REQUEST = (
+    f"POST /small HTTP/1.1\r\nHost: localhost\r\n{JSON_HEADER}Content-Length: 9\r\nExpect: 100-continue\r\n\r\n"
+)
 """A request whose body is still to come."""
 
 
-async def connect(url: str, text: str = "") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connect_and_send(url: str, text: str = "") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     reader, writer = await asyncio.open_connection("127.0.0.1", URL(url).port)
     writer.write(text.encode())
     await writer.drain()
     return reader, writer
 
 
-async def test_a_client_that_asks_takes_the_place_of_one_that_only_holds_it() -> None:
-    async with serve(most=3) as url:
-        idle = [await connect(url) for _ in range(3)]
+async def test_an_idle_connection_is_closed_to_admit_a_new_client() -> None:
+    async with serve_routes(max_connections=3) as url:
+        idle = [await connect_and_send(url) for _ in range(3)]
         async with ClientSession(url) as session, session.post("/small", json=TASK) as answer:
             assert answer.status == 201
         reader, _ = idle[0]
@@ -41,9 +43,9 @@ async def test_a_client_that_asks_takes_the_place_of_one_that_only_holds_it() ->
             writer.close()
 
 
-async def test_many_that_come_at_once_take_as_many_places() -> None:
-    async with serve(most=3) as url:
-        many = await asyncio.gather(*[connect(url) for _ in range(50)])
+async def test_a_burst_of_connections_stays_within_the_connection_limit() -> None:
+    async with serve_routes(max_connections=3) as url:
+        many = await asyncio.gather(*[connect_and_send(url) for _ in range(50)])
         async with ClientSession(url) as session, session.get("/small") as answer:
             assert answer.status == 200
         ended = 0
@@ -55,30 +57,30 @@ async def test_many_that_come_at_once_take_as_many_places() -> None:
             writer.close()
 
 
-async def test_a_body_that_was_refused_is_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "ROOM", 0)
-    gone: list[weakref.ref[Refused]] = []
+async def test_a_refused_body_is_freed_without_the_garbage_collector(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "MAX_BUFFERED_BYTES", 0)
+    refusal_refs: list[weakref.ref[Refused]] = []
 
     def refuse() -> None:
-        with ConnectionLimits().body() as body:
+        with ConnectionLimits().track_body() as body:
             try:
-                body.grow(FREE + 1)
+                body.grow_to(FREE_BODY_BYTES + 1)
             except Refused as refused:
-                gone.append(weakref.ref(refused))
+                refusal_refs.append(weakref.ref(refused))
 
     gc.disable()
     try:
         refuse()
-        assert gone[0]() is None, "what its traceback reaches, a body say, would wait for the garbage collector"
+        assert refusal_refs[0]() is None, "what its traceback reaches, a body say, would wait for the garbage collector"
     finally:
         gc.enable()
 
 
-async def test_a_request_under_way_is_not_turned_out_for_one_that_is_new() -> None:
-    async with serve(most=2) as url:
-        under_way, asking = await connect(url, SLOW)
+async def test_an_idle_connection_is_evicted_before_an_active_one() -> None:
+    async with serve_routes(max_connections=2) as url:
+        under_way, asking = await connect_and_send(url, INCOMPLETE_REQUEST)
         assert b" 100 " in await under_way.readline()
-        _, idle = await connect(url)
+        _, idle = await connect_and_send(url)
         async with ClientSession(url) as session, session.get("/small") as answer:
             assert answer.status == 200
         asking.write(b"123456789")
@@ -87,39 +89,39 @@ async def test_a_request_under_way_is_not_turned_out_for_one_that_is_new() -> No
             writer.close()
 
 
-async def test_where_each_has_a_request_the_oldest_goes() -> None:
-    async with serve(most=2) as url:
-        held = [await connect(url, SLOW) for _ in range(2)]
-        for reader, _ in held:
+async def test_the_oldest_connection_is_evicted_if_all_are_active() -> None:
+    async with serve_routes(max_connections=2) as url:
+        busy_connections = [await connect_and_send(url, INCOMPLETE_REQUEST) for _ in range(2)]
+        for reader, _ in busy_connections:
             assert b" 100 " in await reader.readline(), "it is under way"
         async with ClientSession(url) as session, session.get("/small") as answer:
             assert answer.status == 200
         async with asyncio.timeout(5):
-            assert await held[0][0].read() == b"\r\n"
-        for _, writer in held:
+            assert await busy_connections[0][0].read() == b"\r\n"
+        for _, writer in busy_connections:
             writer.close()
 
 
-def test_long_bodies_share_what_there_is_and_give_it_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "ROOM", 1000)
+def test_large_bodies_share_a_memory_budget_and_release_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "MAX_BUFFERED_BYTES", 1000)
     many = ConnectionLimits()
-    with many.body() as first, many.body() as second, many.body() as small:
-        first.grow(FREE + 400)
-        first.grow(FREE + 900)
+    with many.track_body() as first, many.track_body() as second, many.track_body() as small:
+        first.grow_to(FREE_BODY_BYTES + 400)
+        first.grow_to(FREE_BODY_BYTES + 900)
         with pytest.raises(Refused) as refused:
-            second.grow(FREE + 200)
+            second.grow_to(FREE_BODY_BYTES + 200)
         assert (refused.value.problem.status, refused.value.retry_after) == (503, 1.0)
-        second.grow(FREE + 100)
-        small.grow(FREE)
-    with many.body() as again:
-        again.grow(FREE + 1000)
+        second.grow_to(FREE_BODY_BYTES + 100)
+        small.grow_to(FREE_BODY_BYTES)
+    with many.track_body() as again:
+        again.grow_to(FREE_BODY_BYTES + 1000)
 
 
-async def test_a_small_task_is_taken_while_long_bodies_have_all_the_room(
+async def test_a_small_task_is_accepted_while_the_body_budget_is_used_up(
     http: ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "ROOM", 1000)
-    padding = " " * (FREE + 2000)
+    monkeypatch.setattr(connections, "MAX_BUFFERED_BYTES", 1000)
+    padding = " " * (FREE_BODY_BYTES + 2000)
     async with http.post("/v1/tasks", data=padding + "{}", headers={"Content-Type": "application/json"}) as answer:
         assert answer.status == 503
         assert (await answer.json())["type"].endswith(":busy")
@@ -131,10 +133,10 @@ async def test_a_small_task_is_taken_while_long_bodies_have_all_the_room(
         assert answer.status == 201
 
 
-async def test_a_batch_that_takes_too_long_is_told_so(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_batch_upload_that_times_out_gets_408(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk_routes, "BATCH_TIMEOUT", 1e-9)
-    head = f"POST /v1/tasks/batch HTTP/1.1\r\n{node.head}Content-Type: application/x-ndjson\r\n"
-    reader, writer = await connect(node.url, f"{head}Content-Length: 9\r\n\r\n\n")
+    head = f"POST /v1/tasks/batch HTTP/1.1\r\n{node.raw_headers}Content-Type: application/x-ndjson\r\n"
+    reader, writer = await connect_and_send(node.url, f"{head}Content-Length: 9\r\n\r\n\n")
     async with asyncio.timeout(5):
         answer = await reader.readuntil(b"}")
     assert b" 408 " in answer
@@ -162,14 +164,14 @@ def told() -> Iterator[list[logging.LogRecord]]:
         "GET /v1/tasks HTTP/1.1\r\n\r\n",
         "GET /a b c HTTP/1.1\r\nHost: localhost\r\n\r\n",
         "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-        f"POST /v1/tasks HTTP/1.1\r\nHEAD{JSON}Content-Encoding: br\r\nContent-Length: 2\r\n\r\n{{}}",
-        f"POST /v1/tasks HTTP/1.1\r\nHEAD{JSON}Content-Encoding: gzip\r\nContent-Length: 2\r\n\r\n{{}}",
+        f"POST /v1/tasks HTTP/1.1\r\nHEAD{JSON_HEADER}Content-Encoding: br\r\nContent-Length: 2\r\n\r\n{{}}",
+        f"POST /v1/tasks HTTP/1.1\r\nHEAD{JSON_HEADER}Content-Encoding: gzip\r\nContent-Length: 2\r\n\r\n{{}}",
     ],
 )
-async def test_what_a_client_gets_wrong_is_not_told_as_a_failure(
+async def test_a_malformed_request_logs_no_traceback(
     node: RunningNode, told: list[logging.LogRecord], sent: str
 ) -> None:
-    reader, writer = await connect(node.url, sent.replace("HEAD", node.head))
+    reader, writer = await connect_and_send(node.url, sent.replace("HEAD", node.raw_headers))
     assert b" 400 " in await reader.readline()
     await reader.read()
     writer.close()

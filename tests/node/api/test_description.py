@@ -11,26 +11,26 @@ from aiohttp import ClientSession
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from node.api.openapi import describe
+from node.api.openapi import build_openapi
 from tests.node.api.conftest import ROUTES
-from tests.node.running import RunningNode, ready
+from tests.node.running import RunningNode, wait_until_ready
 
-DOCUMENT = json.loads(json.dumps(describe(ROUTES, "1")))
-ENDLESS = {"read_events", "verify"}
+DOCUMENT = json.loads(json.dumps(build_openapi(ROUTES, "1")))
+STREAMING_OPERATIONS = {"read_events", "verify"}
 OPERATIONS = {
     operation["operationId"]: (method, path, operation)
     for path, operations in DOCUMENT["paths"].items()
     for method, operation in operations.items()
-    if operation["operationId"] not in ENDLESS
+    if operation["operationId"] not in STREAMING_OPERATIONS
 }
 
 
-def values(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
+def build_value_strategy(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
     """Values that the schema allows. Understands what the description uses."""
     if "$ref" in schema:
-        return values(DOCUMENT["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
+        return build_value_strategy(DOCUMENT["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
     if "anyOf" in schema:
-        return st.one_of(*map(values, schema["anyOf"]))
+        return st.one_of(*map(build_value_strategy, schema["anyOf"]))
     if schema.get("format") == "cidr":
         return st.ip_addresses().map(str)
     if schema.get("format") in ("ipv4", "ipv6"):
@@ -38,10 +38,10 @@ def values(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
     if "enum" in schema:
         return st.sampled_from(schema["enum"])
     kinds = schema.get("type", ["string", "number"])
-    return st.one_of(*(_of_type(kind, schema) for kind in ([kinds] if isinstance(kinds, str) else kinds)))
+    return st.one_of(*(_build_type_strategy(kind, schema) for kind in ([kinds] if isinstance(kinds, str) else kinds)))
 
 
-def _of_type(kind: str, schema: dict[str, Any]) -> st.SearchStrategy[Any]:
+def _build_type_strategy(kind: str, schema: dict[str, Any]) -> st.SearchStrategy[Any]:
     low, high = schema.get("minimum"), schema.get("maximum")
     match kind:
         case "null":
@@ -63,8 +63,8 @@ def _of_type(kind: str, schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         case "string":
             return st.text("ab-é.", min_size=schema.get("minLength", 0), max_size=8)
         case "array":
-            return st.lists(values(schema["items"]), min_size=schema.get("minItems", 0), max_size=2)
-    known = {name: values(inner) for name, inner in schema.get("properties", {}).items()}
+            return st.lists(build_value_strategy(schema["items"]), min_size=schema.get("minItems", 0), max_size=2)
+    known = {name: build_value_strategy(inner) for name, inner in schema.get("properties", {}).items()}
     needed = set(schema.get("required", ()))
     return st.fixed_dictionaries(
         {name: known[name] for name in known if name in needed},
@@ -72,28 +72,28 @@ def _of_type(kind: str, schema: dict[str, Any]) -> st.SearchStrategy[Any]:
     )
 
 
-def requests(operation: dict[str, Any]) -> st.SearchStrategy[dict[str, Any]]:
-    found: dict[str, Any] = {"query": {}, "header": {}, "path": {}}
+def build_request_strategy(operation: dict[str, Any]) -> st.SearchStrategy[dict[str, Any]]:
+    optional: dict[str, Any] = {"query": {}, "header": {}, "path": {}}
     needed: dict[str, Any] = {"query": {}, "header": {}, "path": {}}
     for parameter in operation["parameters"]:
         if parameter["name"] != "cursor":  # comes from an answer
-            kind = needed if parameter["required"] else found
-            kind[parameter["in"]][parameter["name"]] = values(parameter["schema"])
-    parts = {where: st.fixed_dictionaries(needed[where], optional=found[where]) for where in found}
+            kind = needed if parameter["required"] else optional
+            kind[parameter["in"]][parameter["name"]] = build_value_strategy(parameter["schema"])
+    parts = {where: st.fixed_dictionaries(needed[where], optional=optional[where]) for where in optional}
     body = operation.get("requestBody", {}).get("content", {}).get("application/json")
-    return st.fixed_dictionaries({**parts, "body": values(body["schema"]) if body else st.none()})
+    return st.fixed_dictionaries({**parts, "body": build_value_strategy(body["schema"]) if body else st.none()})
 
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     """A node of its own: requests at random change the tasks, tokens and secrets of a node."""
-    with closing(RunningNode(tmp_path_factory.mktemp("alone"))) as made:
-        made.run(ready(made.app))
-        yield made
+    with closing(RunningNode(tmp_path_factory.mktemp("alone"))) as new_node:
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_what_the_description_calls_valid_is_not_refused(name: str, alone: RunningNode) -> None:
+def test_a_request_that_matches_the_openapi_schema_is_accepted(name: str, alone: RunningNode) -> None:
     method, path, operation = OPERATIONS[name]
     is_task = re.search("NewTask|TaskFile", json.dumps(operation.get("requestBody")))
 
@@ -110,7 +110,7 @@ def test_what_the_description_calls_valid_is_not_refused(name: str, alone: Runni
             return response.status, await response.text()
 
     @settings(max_examples=4, deadline=None, suppress_health_check=list(HealthCheck), phases=[Phase.generate])
-    @given(requests(operation))
+    @given(build_request_strategy(operation))
     def check(request: dict[str, Any]) -> None:
         status, text = alone.run(send(request))
         assert status < 500 or status in (503, 507), text

@@ -16,24 +16,24 @@ from yarl import URL
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Problem, Task
 from node.api.auth import ExposureError, check_exposure
-from node.api.openapi import describe
-from node.api.response import stream_answer
+from node.api.openapi import build_openapi
+from node.api.response import respond_stream
 from node.files import DataDirectory
-from node.problems import refuse
-from tests.node.api.conftest import ROUTES, route, serve
-from tests.node.running import RunningNode, over, ready
-from tests.node.transport.kit import until
+from node.problems import build_refusal
+from tests.node.api.conftest import ROUTES, make_route, serve_routes
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.transport.kit import wait_until
 
-GOOD: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
+VALID_TASK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
 
-async def problem(response: Any, node: str) -> Problem:
+async def read_problem(response: Any, node: str) -> Problem:
     assert response.content_type == "application/problem+json"
-    told = msgspec.json.decode(await response.read(), type=Problem)
-    assert told.status == response.status
-    assert told.request_id == response.headers["X-Request-Id"]
+    problem = msgspec.json.decode(await response.read(), type=Problem)
+    assert problem.status == response.status
+    assert problem.request_id == response.headers["X-Request-Id"]
     assert response.headers["X-Collect-Node"] == node
-    return told
+    return problem
 
 
 @pytest.mark.parametrize(
@@ -48,39 +48,39 @@ async def problem(response: Any, node: str) -> Problem:
         ("GET", "/v1/cluster?x=1", 400),
     ],
 )
-async def test_what_is_not_there_is_a_problem(
+async def test_an_unknown_path_method_or_parameter_returns_a_problem(
     node: RunningNode, http: ClientSession, method: str, path: str, status: int
 ) -> None:
     async with http.request(method, path, headers={"Content-Type": "application/json"}) as response:
         assert response.status == status
-        await problem(response, node.app.me)
+        await read_problem(response, node.app.me)
         assert ("Allow" in response.headers) == (status == 405)
 
 
-async def test_bodies_that_are_no_json(node: RunningNode, http: ClientSession) -> None:
+async def test_an_invalid_or_oversized_json_body_is_refused(node: RunningNode, http: ClientSession) -> None:
     json = {"Content-Type": "application/json"}
     for body in (b"{", b'"\xff"', b"[" * 100_000):
         async with http.post("/v1/tasks", data=body, headers=json) as response:
             assert response.status == 400
-            await problem(response, node.app.me)
+            await read_problem(response, node.app.me)
     async with http.post("/v1/tasks", data=io.BytesIO(b" " * 2_000_000), headers=json) as response:
         assert response.status == 413
-        assert "1048576" in (await problem(response, node.app.me)).detail
+        assert "1048576" in (await read_problem(response, node.app.me)).detail
 
 
-async def test_a_bug_shows_no_inside(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_internal_error_reveals_no_details(caplog: pytest.LogCaptureFixture) -> None:
     async def broken(_: Any) -> Any:
         raise RuntimeError("canary")
 
-    async with serve(route("GET", "/broken", broken)) as url, ClientSession(url) as http:
+    async with serve_routes(make_route("GET", "/broken", broken)) as url, ClientSession(url) as http:
         response = await http.get("/broken")
         assert response.status == 500
-        told = await problem(response, "a1")
-    assert "canary" not in msgspec.json.encode(told).decode()
-    assert told.request_id in caplog.text
+        details = await read_problem(response, "a1")
+    assert "canary" not in msgspec.json.encode(details).decode()
+    assert details.request_id in caplog.text
 
 
-async def test_a_reader_that_leaves_early_is_no_fault(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_client_that_disconnects_from_a_stream_logs_no_error(caplog: pytest.LogCaptureFixture) -> None:
     ended = asyncio.Event()
 
     async def chunks() -> AsyncIterator[bytes]:
@@ -90,11 +90,11 @@ async def test_a_reader_that_leaves_early_is_no_fault(caplog: pytest.LogCaptureF
 
     async def endless(request: web.Request) -> web.StreamResponse:
         try:
-            return await stream_answer(request, chunks(), "text/plain")
+            return await respond_stream(request, chunks(), "text/plain")
         finally:
             ended.set()
 
-    async with serve(route("GET", "/endless", endless)) as url:
+    async with serve_routes(make_route("GET", "/endless", endless)) as url:
         async with ClientSession(url) as http:
             response = await http.get("/endless")
             assert await response.content.read(9) == b"x" * 9
@@ -104,12 +104,12 @@ async def test_a_reader_that_leaves_early_is_no_fault(caplog: pytest.LogCaptureF
     assert "broke off" not in caplog.text
 
 
-async def test_a_body_that_breaks_off_is_no_fault_of_the_node(
+async def test_a_truncated_request_body_logs_no_error(
     node: RunningNode, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     for path, media in (("/v1/tasks", "application/json"), ("/v1/tasks/batch", "application/x-ndjson")):
         _, writer = await asyncio.open_connection("127.0.0.1", URL(node.url).port)
-        head = f"POST {path} HTTP/1.1\r\n{node.head}Content-Type: {media}\r\n"
+        head = f"POST {path} HTTP/1.1\r\n{node.raw_headers}Content-Type: {media}\r\n"
         writer.write(head.encode() + b"Content-Length: 900\r\n\r\n{")
         await writer.drain()
         writer.close()
@@ -118,7 +118,7 @@ async def test_a_body_that_breaks_off_is_no_fault_of_the_node(
     assert "failed" not in caplog.text
 
 
-async def test_head_and_options(http: ClientSession, partial: Task) -> None:
+async def test_head_and_options_requests_are_answered(http: ClientSession, partial: Task) -> None:
     task = partial.id
     for path in (
         "/v1/cluster",
@@ -158,15 +158,15 @@ async def test_a_token_of_the_operator_replaces_the_one_of_the_mesh(tmp_path: Pa
     given.write_text("canary-of-the-operator")
     with closing(RunningNode(tmp_path, settings={"http.token_file": str(given)})) as node:
         assert not (tmp_path / ".first" / "api.token").exists()
-        async with Client([node.url]) as found, Client([node.url], "canary-of-the-operator") as told:
-            assert (await found.submit_task(GOOD)).id
-            assert (await told.submit_task(GOOD)).id
+        async with Client([node.url]) as by_lookup, Client([node.url], "canary-of-the-operator") as by_argument:
+            assert (await by_lookup.submit_task(VALID_TASK)).id
+            assert (await by_argument.submit_task(VALID_TASK)).id
         given.write_text("another-of-the-operator")
         async with Client([node.url], "another-of-the-operator") as client:
-            await until_accepted(client)
+            await wait_until_accepted(client)
 
 
-async def until_accepted(client: Client) -> None:
+async def wait_until_accepted(client: Client) -> None:
     async with asyncio.timeout(20):
         while True:
             with suppress(ProblemError):
@@ -181,14 +181,14 @@ def test_loopback_needs_no_encryption(bind: str) -> None:
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:8700", "[::]:8700", "192.168.1.2:8700", "example.org:80", ""])
-def test_elsewhere_needs_encryption(bind: str) -> None:
+def test_a_non_loopback_address_needs_tls(bind: str) -> None:
     with pytest.raises(ExposureError, match=r"http\.tls_cert"):
         check_exposure(bind, tls=False, insecure=False)
     check_exposure(bind, tls=True, insecure=False)
     check_exposure(bind, tls=False, insecure=True)
 
 
-async def test_probes(http: ClientSession) -> None:
+async def test_healthz_and_readyz_answer_200(http: ClientSession) -> None:
     async with http.get("/healthz", headers={"Host": "10.1.2.3"}) as response:
         assert response.status == 200
     async with http.get("/readyz") as response:
@@ -197,8 +197,10 @@ async def test_probes(http: ClientSession) -> None:
 
 
 async def test_a_node_without_room_on_its_disk_takes_no_tasks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    free, head = DataDirectory.free, {"Content-Type": "application/x-ndjson"}
-    monkeypatch.setattr(DataDirectory, "free", lambda data: 0 if tmp_path in data.path.parents else free(data))
+    free, head = DataDirectory.measure_free_bytes, {"Content-Type": "application/x-ndjson"}
+    monkeypatch.setattr(
+        DataDirectory, "measure_free_bytes", lambda data: 0 if tmp_path in data.path.parents else free(data)
+    )
     with closing(RunningNode(tmp_path)) as node:
         async with ClientSession(node.url, headers=node.headers) as http, Client([node.url]) as client:
             async with http.get("/readyz") as response:
@@ -207,19 +209,19 @@ async def test_a_node_without_room_on_its_disk_takes_no_tasks(tmp_path: Path, mo
             async with ClientSession(node.url) as stranger, stranger.get("/readyz") as response:
                 assert (response.status, await response.json()) == (503, {"status": "not ready"})
             with pytest.raises(ProblemError, match="takes nothing new: only 0 MiB are free") as caught:
-                await client.submit_task(GOOD)
+                await client.submit_task(VALID_TASK)
             assert (caught.value.problem.status, caught.value.retry_after) == (507, 5)
-            lines = msgspec.json.encode(GOOD) + b"\n" + msgspec.json.encode(GOOD)
+            lines = msgspec.json.encode(VALID_TASK) + b"\n" + msgspec.json.encode(VALID_TASK)
             async with http.post("/v1/tasks/batch", data=lines, headers=head) as response:
                 assert (response.status, response.headers["Retry-After"]) == (507, "5")
 
 
-async def test_mesh(tmp_path: Path) -> None:
+async def test_the_client_lists_and_controls_the_nodes_of_a_mesh(tmp_path: Path) -> None:
     with (
         closing(RunningNode(tmp_path, "first")) as first,
         closing(RunningNode(tmp_path, "second", join=first.token)) as second,
     ):
-        first.run(ready(first.app, second.app))
+        first.run(wait_until_ready(first.app, second.app))
         async with Client([first.url]) as client:
             cluster = await client.get_cluster()
             assert cluster.node == first.app.me
@@ -229,7 +231,7 @@ async def test_mesh(tmp_path: Path) -> None:
             assert (await client.drain_node("second")).drain is not None
             assert (await client.drain_node("second", cancel=True)).drain is None
             second.close()
-            first.run(until(lambda: second.app.me not in first.app.core.ownership.live(), "it is gone"))
+            first.run(wait_until(lambda: second.app.me not in first.app.core.ownership.get_live_nodes(), "it is gone"))
             forgotten = await client.forget_node(second.app.me)
             assert (forgotten.id, forgotten.state) == (second.app.me, "left")
             kinds = {(plugin["kind"], plugin["name"]) for plugin in await client.list_plugins()}
@@ -237,40 +239,40 @@ async def test_mesh(tmp_path: Path) -> None:
             assert (await client.get_node_health()).status == "ok"
 
 
-async def heard(client: Client, count: int, **arguments: Any) -> list[tuple[str, str, dict[str, Any]]]:
-    found = []
+async def receive_events(client: Client, count: int, **arguments: Any) -> list[tuple[str, str, dict[str, Any]]]:
+    events = []
     async with asyncio.timeout(10):
         stream = client.stream_events(**arguments)
         async for event in stream:
-            found.append((event.id, event.kind, event.data))
-            if len(found) == count:
+            events.append((event.id, event.kind, event.data))
+            if len(events) == count:
                 break
         await stream.aclose()  # type: ignore[attr-defined]
-    return found
+    return events
 
 
-async def test_events_go_on_after_the_last_one_seen(client: Client) -> None:
-    listening = asyncio.create_task(heard(client, 2))
+async def test_an_event_stream_resumes_after_the_last_event_id(client: Client) -> None:
+    listening = asyncio.create_task(receive_events(client, 2))
     while not listening.done():
-        await client.submit_task(GOOD)
+        await client.submit_task(VALID_TASK)
     first, second = await listening
     assert (first[1], first[2]["state"]) == ("task", "succeeded")
-    missed = await heard(client, 1, after=first[0])
+    missed = await receive_events(client, 1, after=first[0])
     assert missed == [second]
-    last = (await client.submit_task(GOOD)).id
-    assert [event[2]["task"] for event in await heard(client, 1, after=first[0], task=last)] == [last]
+    last = (await client.submit_task(VALID_TASK)).id
+    assert [event[2]["task"] for event in await receive_events(client, 1, after=first[0], task=last)] == [last]
 
 
 @pytest.mark.parametrize(
     ("query", "mesh"), [("", False), ("?scope=node", False), ("?scope=cluster", True), ("?task=", True)]
 )
-async def test_whose_events_are_meant(
+async def test_the_query_selects_node_or_cluster_events(
     node: RunningNode, client: Client, http: ClientSession, query: str, mesh: bool
 ) -> None:
-    again = {**GOOD, "name": "whose-events"}
-    task = (await over(client, (await client.submit_task(again)).id)).id
-    asked = query + task if query.endswith("=") else query
-    async with http.get(f"/v1/events{asked}") as response:
+    again = {**VALID_TASK, "name": "whose-events"}
+    task = (await wait_for_task(client, (await client.submit_task(again)).id)).id
+    full_query = query + task if query.endswith("=") else query
+    async with http.get(f"/v1/events{full_query}") as response:
         await response.content.readuntil(b"\n\n")
         await client.submit_task(again)
         at = (await response.content.readuntil(b"\n\n")).split()[1].decode()
@@ -278,17 +280,17 @@ async def test_whose_events_are_meant(
     async with http.get(f"/v1/events{other}", headers={"Last-Event-ID": at}) as response:
         assert b"event: reset" in await response.content.readuntil(b"\n\n"), "they are numbered apart"
     async with http.get("/v1/events?scope=all") as response:
-        told = await problem(response, node.app.me)
-        assert (told.status, told.errors[0].allowed) == (400, ["node", "cluster"])
+        details = await read_problem(response, node.app.me)
+        assert (details.status, details.errors[0].allowed) == (400, ["node", "cluster"])
 
 
 @pytest.mark.parametrize("after", ["other.7", "7", "x.y", ".", "other.-1"])
 async def test_an_event_id_of_another_start_resets(client: Client, after: str) -> None:
-    [(_, kind, _)] = await heard(client, 1, after=after)
+    [(_, kind, _)] = await receive_events(client, 1, after=after)
     assert kind == "reset"
 
 
-async def test_an_idle_stream_beats(http: ClientSession, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_idle_event_stream_sends_heartbeats(http: ClientSession, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.events.HEARTBEAT_INTERVAL", 0.01)
     async with http.get("/v1/events?scope=node&task=none", timeout=ClientTimeout(total=10)) as response:
         assert response.content_type == "text/event-stream"
@@ -296,16 +298,16 @@ async def test_an_idle_stream_beats(http: ClientSession, monkeypatch: pytest.Mon
         assert await response.content.readuntil(b"\n\n") == b": heartbeat\n\n"
 
 
-async def test_what_is_under_way_does_not_hold_up_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_requests_do_not_delay_the_shutdown(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The parts that answer a request had ended before it, and the node waited for an answer in vain."""
-    monkeypatch.setattr("node.api.server.SHUTDOWN", 600)
+    monkeypatch.setattr("node.api.server.SHUTDOWN_TIMEOUT", 600)
     node = RunningNode(tmp_path)
-    node.run(ready(node.app))
+    node.run(wait_until_ready(node.app))
 
     reader, writer = await asyncio.open_connection("127.0.0.1", URL(node.url).port)
 
     async def ask() -> None:
-        writer.write(f"GET /v1/locks/x HTTP/1.1\r\n{node.head}\r\n".encode())
+        writer.write(f"GET /v1/locks/x HTTP/1.1\r\n{node.raw_headers}\r\n".encode())
         await reader.readuntil(b"}")
 
     async def ask_again() -> None:
@@ -324,7 +326,7 @@ async def test_what_is_under_way_does_not_hold_up_the_end(tmp_path: Path, monkey
     writer.close()
 
 
-async def test_the_description_is_valid_and_complete(node: RunningNode, client: Client) -> None:
+async def test_the_openapi_document_is_valid_and_complete(node: RunningNode, client: Client) -> None:
     document = await client.get_openapi()
     validate(document)
     assert document["info"]["version"] == node.app.version
@@ -343,20 +345,20 @@ async def test_the_description_is_valid_and_complete(node: RunningNode, client: 
     assert len(names) == len(set(names))
 
 
-def test_the_description_shows_what_a_task_is() -> None:
-    document = describe(ROUTES, "1")
+def test_the_openapi_document_has_the_task_schema() -> None:
+    document = build_openapi(ROUTES, "1")
     task = document["components"]["schemas"]["NewTask"]
     assert task["additionalProperties"] is False
     assert task["required"] == ["source", "sink"]
 
 
-async def test_a_refusal_says_when_to_come_back() -> None:
+async def test_a_refusal_has_a_retry_after_header() -> None:
     async def full(_: Any) -> Any:
-        refusal = refuse(507, "disk", "the disk is full")
+        refusal = build_refusal(507, "disk", "the disk is full")
         refusal.retry_after = 1.2
         raise refusal
 
-    async with serve(route("GET", "/full", full)) as url, Client([url]) as client:
+    async with serve_routes(make_route("GET", "/full", full)) as url, Client([url]) as client:
         with pytest.raises(ProblemError, match="disk is full") as caught:
             await client.request("GET", "/full", str)
     assert caught.value.retry_after == 2

@@ -10,7 +10,7 @@ from collect_node import Client, ProblemError
 from tests.node.running import RunningNode
 
 
-async def test_take_renew_read_free(client: Client) -> None:
+async def test_a_lock_is_acquired_renewed_read_and_released(client: Client) -> None:
     taken = await client.acquire_lock("import", ttl=20, holder="alice")
     assert (taken.held, taken.holder) == (True, "alice")
     assert taken.token is not None

@@ -22,8 +22,8 @@ def tokens(node: RunningNode) -> dict[str | None, str]:
 
     async def create() -> dict[str | None, str]:
         async with Client([node.url]) as client:
-            made = [await client.create_access_token(f"test-{role}", role=role) for role in ROLES]
-            return {token.role: token.token for token in made}
+            access_tokens = [await client.create_access_token(f"test-{role}", role=role) for role in ROLES]
+            return {token.role: token.token for token in access_tokens}
 
     return node.run(create())
 
@@ -62,7 +62,7 @@ async def test_a_role_may_do_what_its_operations_say_and_no_more(
             assert status == (200 if route.name == "read_openapi" else 400)
 
 
-async def test_the_description_names_the_role(http: ClientSession) -> None:
+async def test_the_openapi_document_names_the_required_role(http: ClientSession) -> None:
     async with http.get("/openapi.json") as response:
         paths = (await response.json())["paths"]
     assert paths["/v1/tasks"]["post"]["security"] == [{"token": ["operator"]}]

@@ -7,18 +7,18 @@ import pytest
 from aiohttp import ClientSession
 from msgspec import Meta
 
-from node.api.openapi import describe
+from node.api.openapi import build_openapi
 from node.api.request import IfMatch, PageSize
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import find_routes, get, post
 from node.api.signature import Param
-from node.spec.model import Section
-from tests.node.api.conftest import serve
+from node.spec.model import RequestBody
+from tests.node.api.conftest import serve_routes
 
 Topic = Annotated[str, Meta(pattern="^[a-z]+$"), Param(error="is not a word")]
 
 
-class Note(Section):
+class Note(RequestBody):
     text: str
 
 
@@ -53,7 +53,7 @@ class NoteRoutes:
 
 @pytest.fixture
 async def http() -> AsyncIterator[ClientSession]:
-    async with serve(*find_routes(NoteRoutes())) as url, ClientSession(url) as session:
+    async with serve_routes(*find_routes(NoteRoutes())) as url, ClientSession(url) as session:
         yield session
 
 
@@ -91,7 +91,7 @@ async def test_bodies_and_headers_are_checked(http: ClientSession) -> None:
 
 
 def test_the_description_follows_signature_and_docstring() -> None:
-    paths = describe(tuple(find_routes(NoteRoutes)), "1")["paths"]
+    paths = build_openapi(tuple(find_routes(NoteRoutes)), "1")["paths"]
     listing = paths["/notes/{topic}"]["get"]
     assert (listing["summary"], listing["description"]) == (
         "List the notes on a topic.",

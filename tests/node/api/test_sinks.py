@@ -9,19 +9,19 @@ from collect_node import Client, ProblemError
 
 SOURCE = {"plugin": "bench", "records": 10}
 SINK = {"plugin": "discard"}
-LATER = {"schedule": "0 0 1 1 *"}
+YEARLY = {"schedule": "0 0 1 1 *"}
 
 
-def spec(name: str, *sinks: str, **more: Any) -> dict[str, Any]:
-    return {"name": name, "source": SOURCE, "sinks": dict.fromkeys(sinks, SINK), **LATER, **more}
+def make_spec(name: str, *sinks: str, **more: Any) -> dict[str, Any]:
+    return {"name": name, "source": SOURCE, "sinks": dict.fromkeys(sinks, SINK), **YEARLY, **more}
 
 
-async def names(client: Client, name: str) -> list[str]:
+async def list_task_names(client: Client, name: str) -> list[str]:
     return sorted(task.name or "" for task in (await client.list_tasks(name=name)).items)
 
 
 async def test_the_answer_is_a_task_for_each_sink(client: Client, http: ClientSession) -> None:
-    body, key = spec("apart", "lake", "shop"), {"Idempotency-Key": "apart"}
+    body, key = make_spec("apart", "lake", "shop"), {"Idempotency-Key": "apart"}
     answers = []
     for status in (201, 200):
         async with http.post("/v1/tasks", json=body, headers=key) as response:
@@ -33,8 +33,8 @@ async def test_the_answer_is_a_task_for_each_sink(client: Client, http: ClientSe
 
 
 async def test_a_name_finds_all_its_sinks(client: Client) -> None:
-    await client.submit_with_sinks(spec("found", "lake", "shop"))
-    assert await names(client, "found") == ["found.lake", "found.shop"]
+    await client.submit_with_sinks(make_spec("found", "lake", "shop"))
+    assert await list_task_names(client, "found") == ["found.lake", "found.shop"]
     assert [task.name for task in await client.find_tasks("found")] == ["found.lake", "found.shop"]
     assert await client.control_tasks("pause", name="found", tenant="default") == 2
     await client.control_task("found.lake", "resume")
@@ -47,38 +47,38 @@ async def test_a_name_finds_all_its_sinks(client: Client) -> None:
 
 
 async def test_all_are_created_or_none(client: Client) -> None:
-    await client.submit_with_sinks(spec("whole", "shop"))
+    await client.submit_with_sinks(make_spec("whole", "shop"))
     with pytest.raises(ProblemError, match="another spec"):
-        await client.submit_with_sinks(spec("whole", "lake", "shop", priority=7))
-    assert await names(client, "whole") == ["whole.shop"]
-    await client.submit_with_sinks(spec("whole", "lake", "shop"))
-    assert await names(client, "whole") == ["whole.lake", "whole.shop"], "a sink can be added"
+        await client.submit_with_sinks(make_spec("whole", "lake", "shop", priority=7))
+    assert await list_task_names(client, "whole") == ["whole.shop"]
+    await client.submit_with_sinks(make_spec("whole", "lake", "shop"))
+    assert await list_task_names(client, "whole") == ["whole.lake", "whole.shop"], "a sink can be added"
 
 
 async def test_one_key_is_for_one_request(client: Client) -> None:
-    await client.submit_with_sinks(spec("keyed", "lake", "shop"), key="keyed")
+    await client.submit_with_sinks(make_spec("keyed", "lake", "shop"), key="keyed")
     with pytest.raises(ProblemError, match="another spec"):
-        await client.submit_with_sinks(spec("keyed", "lake", "shop", priority=7), key="keyed")
+        await client.submit_with_sinks(make_spec("keyed", "lake", "shop", priority=7), key="keyed")
     await client.delete_task("keyed.lake")
     with pytest.raises(ProblemError, match="since been deleted"):
-        await client.submit_with_sinks(spec("keyed", "lake", "shop"), key="keyed")
-    await client.submit_with_sinks(spec("keyed", "lake", "shop"), key="other")
-    assert await names(client, "keyed") == ["keyed.lake", "keyed.shop"]
+        await client.submit_with_sinks(make_spec("keyed", "lake", "shop"), key="keyed")
+    await client.submit_with_sinks(make_spec("keyed", "lake", "shop"), key="other")
+    assert await list_task_names(client, "keyed") == ["keyed.lake", "keyed.shop"]
 
 
-async def test_a_name_is_one_task_or_that_of_several_sinks(client: Client) -> None:
+async def test_a_name_cannot_have_both_sink_and_sinks(client: Client) -> None:
     """Otherwise both would go on after a file is changed from one to the other, and store the rows twice."""
-    one = {"name": "taken", "source": SOURCE, "sink": SINK, **LATER}
-    await client.submit_task(one)
+    single_sink = {"name": "taken", "source": SOURCE, "sink": SINK, **YEARLY}
+    await client.submit_task(single_sink)
     with pytest.raises(ProblemError, match="task taken exists, with one sink"):
-        await client.submit_with_sinks(spec("taken", "lake"))
+        await client.submit_with_sinks(make_spec("taken", "lake"))
     await client.delete_task("taken")
-    await client.submit_with_sinks(spec("taken", "lake"))
+    await client.submit_with_sinks(make_spec("taken", "lake"))
     with pytest.raises(ProblemError, match="task taken exists, with several sinks"):
-        await client.submit_task(one)
-    await client.submit_task({**one, "tenant": "other"})
+        await client.submit_task(single_sink)
+    await client.submit_task({**single_sink, "tenant": "other"})
     await client.delete_task("taken.lake")
-    await client.submit_task(one)
+    await client.submit_task(single_sink)
 
 
 async def test_a_line_of_a_batch_is_one_task(client: Client) -> None:

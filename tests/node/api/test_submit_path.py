@@ -12,14 +12,14 @@ import pytest
 from aiohttp import ClientSession
 
 from collect_node.schema.spec import TaskSpec
-from node.runtime.calls import Routes
+from node.runtime.calls import SlotRouter
 from node.spec import effective
 from node.spec.check import parse_json
-from tests.node.running import RunningNode, ready
-from tests.node.transport.kit import until
+from tests.node.running import RunningNode, wait_until_ready
+from tests.node.transport.kit import wait_until
 
 
-class Steps:
+class CallProfiler:
     """Sees every call on the loop of a node, so a new decoder anywhere is counted too.
 
     `decodes`: the file of each call that decodes a spec. `questions`: the operations that replicas are asked for.
@@ -32,26 +32,26 @@ class Steps:
     def __call__(self, frame: FrameType, event: str, called: Any) -> None:
         if event == "c_call" and (frame.f_code is parse_json.__code__ or _decodes_a_spec(called)):
             self.decodes.append("/".join(Path(frame.f_code.co_filename).parts[-2:]))
-        elif event == "call" and frame.f_code is Routes.replicas.__code__ and frame.f_back:
+        elif event == "call" and frame.f_code is SlotRouter.list_replicas.__code__ and frame.f_back:
             self.questions.append(frame.f_back.f_locals["call"].wire_name)
 
 
 def _decodes_a_spec(called: Any) -> bool:
     owner = getattr(called, "__self__", None)
-    return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, effective.Brief)
+    return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, effective.BriefSpec)
 
 
-async def watch(steps: Steps | None) -> None:
+async def set_profiler(steps: CallProfiler | None) -> None:
     sys.setprofile(steps)
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     """Without the tasks of other tests."""
-    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as made, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(effective, "REMEMBERED", 1 << 20)  # other nodes in this process would push its specs out
-        made.run(ready(made.app))
-        yield made
+    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as new_node, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(effective, "MAX_CACHED_SPECS", 1 << 20)  # other nodes in this process would push its specs out
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node
 
 
 @pytest.mark.parametrize(
@@ -63,18 +63,18 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         ({"name": "live", "expect": {"deadline": "1h"}}, {}),
     ],
 )
-async def test_two_decodes_and_one_question(
+async def test_a_submit_decodes_the_spec_twice_and_calls_one_replica(
     node: RunningNode, http: ClientSession, more: dict[str, Any], headers: dict[str, str]
 ) -> None:
     task = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}, **more}
-    steps, runs = Steps(), node.app.core.steward.results.counters.runs
+    steps, runs = CallProfiler(), node.app.core.steward.results.counters.runs
     before = runs["default", "succeeded"]
-    node.run(watch(steps))
+    node.run(set_profiler(steps))
     try:
         async with http.post("/v1/tasks", json=task, headers=headers) as response:
             assert response.status == 201
-        await until(lambda: runs["default", "succeeded"] > before, "the task has succeeded")
+        await wait_until(lambda: runs["default", "succeeded"] > before, "the task has succeeded")
     finally:
-        node.run(watch(None))
+        node.run(set_profiler(None))
     assert steps.decodes == ["spec/check.py", "execution/plugins.py"]
     assert steps.questions == ["submit"]

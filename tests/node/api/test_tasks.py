@@ -11,22 +11,24 @@ from aiohttp import ClientSession
 
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Problem, Task, VerifyLine
-from node.services.tasks.bulk_routes import TOGETHER
+from node.services.tasks.bulk_routes import MAX_CONCURRENT_SUBMITS
 from node.services.tasks.submit import TaskSubmits
-from tests.node.running import RunningNode, over
+from tests.node.running import RunningNode, wait_for_task
 
-GOOD: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
-LATER = {**GOOD, "schedule": "0 0 1 1 *"}
+VALID_TASK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
+YEARLY_TASK = {**VALID_TASK, "schedule": "0 0 1 1 *"}
 """It has not ended when the test looks at it."""
-LINES = {"Content-Type": "application/x-ndjson"}
+NDJSON_HEADERS = {"Content-Type": "application/x-ndjson"}
 
 
-def lines(*values: Any) -> bytes:
+def encode_lines(*values: Any) -> bytes:
     return b"\n".join(value if isinstance(value, bytes) else msgspec.json.encode(value) for value in values)
 
 
-async def test_created_then_found(node: RunningNode, client: Client, http: ClientSession) -> None:
-    async with http.post("/v1/tasks", json=GOOD, headers={"Idempotency-Key": "found"}) as response:
+async def test_a_created_task_has_its_headers_and_can_be_read(
+    node: RunningNode, client: Client, http: ClientSession
+) -> None:
+    async with http.post("/v1/tasks", json=VALID_TASK, headers={"Idempotency-Key": "found"}) as response:
         assert response.status == 201
         body = await response.json()
         assert response.headers["ETag"] == '"0"'
@@ -34,10 +36,10 @@ async def test_created_then_found(node: RunningNode, client: Client, http: Clien
         assert response.headers["X-Collect-Durability"] == "1"
         assert response.headers["X-Collect-Node"] == node.app.me
     spec = (await client.get_task(body["id"])).spec
-    assert (spec["source"], spec["sink"]) == (GOOD["source"], [GOOD["sink"]])
+    assert (spec["source"], spec["sink"]) == (VALID_TASK["source"], [VALID_TASK["sink"]])
 
 
-async def test_a_task_file_as_it_is(http: ClientSession) -> None:
+async def test_a_toml_task_file_is_accepted_as_the_body(http: ClientSession) -> None:
     toml = {"Content-Type": "application/toml"}
     text = 'name = "file"\nschedule = "every 1d"\nsource.plugin = "bench"\nsink.plugin = "discard"\n'
     async with http.post("/v1/tasks", data=text, headers=toml) as response:
@@ -55,11 +57,11 @@ async def test_a_task_file_as_it_is(http: ClientSession) -> None:
 
 
 async def test_the_same_key_is_the_same_task(client: Client, http: ClientSession) -> None:
-    first = await client.submit_task(GOOD, key="k")
-    async with http.post("/v1/tasks", json=GOOD, headers={"Idempotency-Key": "k"}) as response:
+    first = await client.submit_task(VALID_TASK, key="k")
+    async with http.post("/v1/tasks", json=VALID_TASK, headers={"Idempotency-Key": "k"}) as response:
         assert response.status == 200
         assert (await response.json())["id"] == first.id
-    assert (await client.submit_task(GOOD)).id != first.id
+    assert (await client.submit_task(VALID_TASK)).id != first.id
 
 
 async def test_the_key_of_an_answer_repeats_the_request(http: ClientSession) -> None:
@@ -79,17 +81,17 @@ async def test_the_key_of_an_answer_repeats_the_request(http: ClientSession) -> 
 
 
 async def test_a_named_task_is_found_by_name_and_keeps_its_spec(client: Client) -> None:
-    named = {**GOOD, "name": "mine", "tenant": "found"}
-    made = await client.submit_task(named)
-    assert (await client.submit_task(named)).id == made.id
-    assert (await client.get_task("mine", tenant="found")).id == made.id
+    named = {**VALID_TASK, "name": "mine", "tenant": "found"}
+    submitted = await client.submit_task(named)
+    assert (await client.submit_task(named)).id == submitted.id
+    assert (await client.get_task("mine", tenant="found")).id == submitted.id
     with pytest.raises(ProblemError) as caught:
         await client.submit_task({**named, "priority": 9})
     assert caught.value.problem.status == 409
 
 
 async def test_every_error_comes_with_the_request_id(http: ClientSession) -> None:
-    bad = {**GOOD, "sink": {"plugin": "discrad"}, "priority": 12}
+    bad = {**VALID_TASK, "sink": {"plugin": "discrad"}, "priority": 12}
     async with http.post("/v1/tasks", json=bad, headers={"X-Request-Id": "abc"}) as response:
         assert response.status == 422
         assert response.content_type == "application/problem+json"
@@ -99,8 +101,8 @@ async def test_every_error_comes_with_the_request_id(http: ClientSession) -> Non
     assert not problem.state_changed
 
 
-@pytest.mark.parametrize("spec", [GOOD, {**GOOD, "name": "two-disks"}])
-async def test_durability_that_cannot_be_had(http: ClientSession, spec: dict[str, Any]) -> None:
+@pytest.mark.parametrize("spec", [VALID_TASK, {**VALID_TASK, "name": "two-disks"}])
+async def test_unreachable_durability_gets_503_also_when_repeated(http: ClientSession, spec: dict[str, Any]) -> None:
     """The same request again was taken as if its task lay on two disks."""
     key = {"Idempotency-Key": f"two-disks/{spec.get('name')}"}
     for _ in range(2):
@@ -109,8 +111,8 @@ async def test_durability_that_cannot_be_had(http: ClientSession, spec: dict[str
             assert (await response.json(content_type=None))["state_changed"], "it was accepted and runs"
 
 
-async def test_control_of_many(client: Client, http: ClientSession) -> None:
-    await client.submit_batch(lines(*({**LATER, "tenant": f"many{number % 2}"} for number in range(10))))
+async def test_a_filter_controls_many_tasks_at_once(client: Client, http: ClientSession) -> None:
+    await client.submit_batch(encode_lines(*({**YEARLY_TASK, "tenant": f"many{number % 2}"} for number in range(10))))
     assert await client.control_tasks("pause", tenant="many0") == 5
     assert await client.control_tasks("cancel", tenant="many0", state=["paused"]) == 5
     assert await client.control_tenant("many1", "pause") == 5
@@ -124,9 +126,17 @@ async def test_control_of_many(client: Client, http: ClientSession) -> None:
 
 
 async def test_a_batch_answers_each_line(client: Client) -> None:
-    named = {**GOOD, "name": "mine", "tenant": "lines"}
+    named = {**VALID_TASK, "name": "mine", "tenant": "lines"}
     answer = await client.submit_batch(
-        lines(GOOD, {**GOOD, "priority": 10}, b"", named, b"nonsense", GOOD, {**GOOD, "tenant": "lines"})
+        encode_lines(
+            VALID_TASK,
+            {**VALID_TASK, "priority": 10},
+            b"",
+            named,
+            b"nonsense",
+            VALID_TASK,
+            {**VALID_TASK, "tenant": "lines"},
+        )
     )
     assert answer.accepted == 4
     assert [task is not None for task in answer.ids] == [True, False, False, True, False, True, True]
@@ -140,7 +150,7 @@ async def test_a_batch_answers_each_line(client: Client) -> None:
 
 
 async def test_a_batch_sent_again_is_the_same_tasks(client: Client) -> None:
-    body = lines(*({**GOOD, "tenant": "again", "priority": number % 10} for number in range(600)))
+    body = encode_lines(*({**VALID_TASK, "tenant": "again", "priority": number % 10} for number in range(600)))
     first = await client.submit_batch(body, key="k")
     again = await client.submit_batch(body + b"\n", key="k")
     assert first.accepted == len(set(first.ids)) == 600
@@ -148,10 +158,10 @@ async def test_a_batch_sent_again_is_the_same_tasks(client: Client) -> None:
     assert again == first
 
 
-async def test_a_refused_name_keeps_back_no_other_line(client: Client) -> None:
-    named = {**GOOD, "name": "kept"}
+async def test_a_refused_name_does_not_block_other_lines_of_a_batch(client: Client) -> None:
+    named = {**VALID_TASK, "name": "kept"}
     await client.submit_task(named)
-    answer = await client.submit_batch(lines({**named, "priority": 1}, GOOD))
+    answer = await client.submit_batch(encode_lines({**named, "priority": 1}, VALID_TASK))
     assert [task is not None for task in answer.ids] == [False, True]
     assert answer.rejected[0].problem.status == 409
 
@@ -159,7 +169,7 @@ async def test_a_refused_name_keeps_back_no_other_line(client: Client) -> None:
 async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit, now, most = TaskSubmits.submit, 0, 0
+    submit, now, most = TaskSubmits.submit_tasks, 0, 0
 
     async def counted(*arguments: Any, **named: Any) -> Any:
         nonlocal now, most
@@ -170,31 +180,33 @@ async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
         finally:
             now -= 1
 
-    monkeypatch.setattr(TaskSubmits, "submit", counted)
-    count = 3 * TOGETHER
-    answer = await client.submit_batch(lines(*({**GOOD, "name": f"n{number}"} for number in range(count))))
+    monkeypatch.setattr(TaskSubmits, "submit_tasks", counted)
+    count = 3 * MAX_CONCURRENT_SUBMITS
+    answer = await client.submit_batch(encode_lines(*({**VALID_TASK, "name": f"n{number}"} for number in range(count))))
     assert answer.accepted == count
-    assert most == TOGETHER
+    assert most == MAX_CONCURRENT_SUBMITS
 
 
 @pytest.mark.parametrize(
     ("body", "headers", "status"),
     [
-        (b"x" * (300 * 1024), LINES, 413),
-        ((b"x" * 1000 + b"\n") * 17000, LINES, 413),
-        (b"\n" * 100_001, LINES, 413),
+        (b"x" * (300 * 1024), NDJSON_HEADERS, 413),
+        ((b"x" * 1000 + b"\n") * 17000, NDJSON_HEADERS, 413),
+        (b"\n" * 100_001, NDJSON_HEADERS, 413),
         (b"{}", {"Content-Type": "application/json"}, 415),
-        (b"no gzip", {**LINES, "Content-Encoding": "gzip"}, 400),
-        (b"{}", {**LINES, "Idempotency-Key": "a b"}, 400),
+        (b"no gzip", {**NDJSON_HEADERS, "Content-Encoding": "gzip"}, 400),
+        (b"{}", {**NDJSON_HEADERS, "Idempotency-Key": "a b"}, 400),
     ],
 )
-async def test_batches_that_are_refused(http: ClientSession, body: bytes, headers: dict[str, str], status: int) -> None:
+async def test_an_oversized_or_malformed_batch_is_refused(
+    http: ClientSession, body: bytes, headers: dict[str, str], status: int
+) -> None:
     async with http.post("/v1/tasks/batch", data=io.BytesIO(body), headers=headers) as response:
         assert response.status == status
 
 
-async def test_pages(client: Client, http: ClientSession) -> None:
-    await client.submit_batch(lines(*({**GOOD, "tenant": f"page{number % 2}"} for number in range(25))))
+async def test_the_task_list_is_paginated(client: Client, http: ClientSession) -> None:
+    await client.submit_batch(encode_lines(*({**VALID_TASK, "tenant": f"page{number % 2}"} for number in range(25))))
     page = await client.list_tasks(tenant="page0", limit=10)
     assert len(page.items) == 10
     rest = await client.list_tasks(tenant="page0", limit=10, cursor=page.next)
@@ -209,11 +221,13 @@ async def test_pages(client: Client, http: ClientSession) -> None:
         assert response.headers["X-Collect-Next"] == page.next
 
 
-async def test_sorted_pages(client: Client) -> None:
+async def test_sorting_holds_across_pages(client: Client) -> None:
     """Each node sorts its part, and the parts are merged."""
     for number, priority in enumerate((3, 9, 1, 9, 5)):
-        await client.submit_task({**LATER, "tenant": "order", "name": f"n{number}", "priority": priority})
-    await over(client, (await client.submit_task({**GOOD, "tenant": "order", "name": "n5", "priority": 0})).id)
+        await client.submit_task({**YEARLY_TASK, "tenant": "order", "name": f"n{number}", "priority": priority})
+    await wait_for_task(
+        client, (await client.submit_task({**VALID_TASK, "tenant": "order", "name": "n5", "priority": 0})).id
+    )
     pages, cursor = [], None
     for _ in range(3):
         page = await client.list_tasks(tenant="order", sort="-priority", limit=2, cursor=cursor)
@@ -227,10 +241,10 @@ async def test_sorted_pages(client: Client) -> None:
         assert last.name == "n5", "it has no next run"
 
 
-async def test_too_many_tasks_to_sort(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    await client.submit_batch(lines(*({**LATER, "tenant": "crowd"} for _ in range(12))))
+async def test_a_list_with_too_many_tasks_is_marked_unsorted(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    await client.submit_batch(encode_lines(*({**YEARLY_TASK, "tenant": "crowd"} for _ in range(12))))
     assert not (await client.list_tasks(tenant="crowd", sort="name")).unsorted
-    monkeypatch.setattr("node.services.tasks.listing.MOST_SORTED", 10)
+    monkeypatch.setattr("node.services.tasks.listing.MAX_SORTED_TASKS", 10)
     page = await client.list_tasks(tenant="crowd", sort="name")
     assert (len(page.items), page.unsorted) == (10, True)
 
@@ -240,7 +254,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: Client, 
     for file in files:
         file.write_text("id\n1\n")
         source = {"plugin": "csv", "path": file.name}
-        task = await client.submit_task({**LATER, "tenant": "broken", "name": file.stem, "source": source})
+        task = await client.submit_task({**YEARLY_TASK, "tenant": "broken", "name": file.stem, "source": source})
         file.unlink()
         await client.control_task(task.id, "run")
     async with asyncio.timeout(20):
@@ -263,7 +277,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: Client, 
         ("limit=x", "whole number"),
     ],
 )
-async def test_a_wrong_filter_matches_nothing_but_says_so(http: ClientSession, query: str, words: str) -> None:
+async def test_an_invalid_filter_gets_400_with_the_reason(http: ClientSession, query: str, words: str) -> None:
     async with http.get(f"/v1/tasks?{query}") as response:
         assert response.status == 400
         assert words in (await response.json(content_type=None))["detail"]
@@ -283,7 +297,9 @@ async def test_shards_come_in_pages(
     assert await client.list_shards(partial.id) == whole
 
 
-async def test_a_closer_look(client: Client, http: ClientSession, partial: Task) -> None:
+async def test_runs_shards_errors_and_dead_letters_can_be_read(
+    client: Client, http: ClientSession, partial: Task
+) -> None:
     task = partial.id
     (run,) = await client.list_runs(task)
     assert (run.state, run.records.written, run.records.dead) == ("partial", 3, 1100)
@@ -305,22 +321,22 @@ async def test_a_closer_look(client: Client, http: ClientSession, partial: Task)
 
 
 @pytest.mark.usefixtures("partial")
-async def test_what_is_missing_of_a_range(client: Client) -> None:
-    spec = {**LATER, "mode": "range", "range": {"field": "n", "from": 0, "to": 9}}
+async def test_coverage_lists_the_gaps_of_a_range(client: Client) -> None:
+    spec = {**YEARLY_TASK, "mode": "range", "range": {"field": "n", "from": 0, "to": 9}}
     spec["source"] = {"plugin": "jsonl", "path": "partial.jsonl"}
     coverage = await client.get_coverage((await client.submit_task(spec)).id)
     assert (coverage.wanted, coverage.covered, coverage.gaps) == ([0, 9], [], [[0, 9]])
 
 
-async def test_export(client: Client, partial: Task, tmp_path: Path) -> None:
+async def test_an_export_returns_the_published_rows(client: Client, partial: Task, tmp_path: Path) -> None:
     await client.export_records(partial.id, tmp_path / "rows")
     assert (tmp_path / "rows").read_bytes() == b'{"n":0}\n{"n":1}\n{"n":2}\n'
     with pytest.raises(ProblemError):
         await client.export_records("none", tmp_path / "none")
 
 
-async def test_control_of_one(client: Client) -> None:
-    task = await client.submit_task(LATER)
+async def test_one_task_is_paused_resumed_retried_and_deleted(client: Client) -> None:
+    task = await client.submit_task(YEARLY_TASK)
     assert (await client.control_task(task.id, "pause")).state == "paused"
     assert (await client.control_task(task.id, "resume", if_match=1)).revision == 2
     with pytest.raises(ProblemError) as caught:
@@ -334,7 +350,7 @@ async def test_control_of_one(client: Client) -> None:
 
 
 async def test_a_scheduled_task_runs_now_and_stays_scheduled(client: Client) -> None:
-    task = await client.submit_task(LATER)
+    task = await client.submit_task(YEARLY_TASK)
     assert task.state == "scheduled"
     await client.control_task(task.id, "run")
     async with asyncio.timeout(20):
@@ -343,14 +359,14 @@ async def test_a_scheduled_task_runs_now_and_stays_scheduled(client: Client) -> 
     assert (await client.get_task(task.id)).state == "scheduled"
 
 
-async def test_changes(client: Client) -> None:
-    task = await client.submit_task({**LATER, "limits": {"shards": 3, "concurrency": 2}})
+async def test_patch_and_replace_change_a_task_or_are_refused(client: Client) -> None:
+    task = await client.submit_task({**YEARLY_TASK, "limits": {"shards": 3, "concurrency": 2}})
     changed = await client.update_task(task.id, {"priority": 9, "limits": {"rate": "600/m", "shards": None}})
     assert (changed.priority, changed.spec["limits"]) == (9, {"rate": 10.0, "concurrency": 2})
     again = await client.update_task(task.id, {"limits": {"concurrency": 4}})
     assert again.spec["limits"] == {"rate": 10.0, "concurrency": 4}, "an earlier change stays"
     assert (await client.update_task(task.id, {"retry": {"attempts": 7}})).spec["retry"] == {"attempts": 7}
-    replaced = await client.replace_task(task.id, {**LATER, "priority": 1})
+    replaced = await client.replace_task(task.id, {**YEARLY_TASK, "priority": 1})
     assert replaced.spec["priority"] == 1
     wrong: list[Any] = [
         {"priority": 10},
@@ -370,7 +386,7 @@ async def test_changes(client: Client) -> None:
 async def test_verify_streams_findings_and_ends_with_the_summary(
     node: RunningNode, client: Client, partial: Task, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.verify.verifier.PAUSE", 0.01)
+    monkeypatch.setattr("node.services.verify.verifier.RECHECK_DELAY", 0.01)
     (node.root / "partial" / "_manifest.json").unlink()
     for repair in (False, True):
         lines = [line async for line in client.verify_data(repair=repair, deep=True)]

@@ -12,20 +12,20 @@ import pytest
 
 from collect_node import Client, Unreachable
 from node.api.certificate import Certificate, TlsError, load_tls
-from tests.node.api.conftest import serve
+from tests.node.api.conftest import serve_routes
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="makes its certificates with openssl")
 
 
-class Pair(NamedTuple):
+class CertificateFiles(NamedTuple):
     cert: Path
     key: Path
 
 
-def issue(folder: Path) -> Pair:
+def issue_certificate(folder: Path) -> CertificateFiles:
     """A new key and its own certificate for localhost, in new files."""
     folder.mkdir()
-    pair = Pair(folder / "cert.pem", folder / "key.pem")
+    pair = CertificateFiles(folder / "cert.pem", folder / "key.pem")
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=a"
     names = ["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
     subprocess.run(
@@ -36,29 +36,29 @@ def issue(folder: Path) -> Pair:
     return pair
 
 
-async def greeted(client: Client) -> bool:
+async def gets_hello(client: Client) -> bool:
     return await client.request("GET", "/small", dict[str, str]) == {"hello": "you"}
 
 
-class Served(NamedTuple):
+class TlsServer(NamedTuple):
     """files: what the server was told to use. first, second: pairs to put there."""
 
     url: str
     certificate: Certificate
-    files: Pair
-    first: Pair
-    second: Pair
+    files: CertificateFiles
+    first: CertificateFiles
+    second: CertificateFiles
 
-    def put(self, cert: Path, key: Path) -> None:
+    def install_files(self, cert: Path, key: Path) -> None:
         for source, target in zip((cert, key), self.files, strict=True):
             shutil.copy(source, target.with_suffix(".new"))
             target.with_suffix(".new").replace(target)
 
-    async def shows(self, pair: Pair) -> bool:
+    async def presents_certificate(self, pair: CertificateFiles) -> bool:
         """Whether a new connection gets this certificate."""
         async with Client([self.url], tls=ssl.create_default_context(cafile=pair.cert)) as client:
             try:
-                return await greeted(client)
+                return await gets_hello(client)
             except Unreachable as error:
                 if "certificate" not in str(error):
                     raise
@@ -66,14 +66,14 @@ class Served(NamedTuple):
 
 
 @pytest.fixture
-async def served(tmp_path: Path) -> AsyncIterator[Served]:
-    first, second = issue(tmp_path / "first"), issue(tmp_path / "second")
-    files = Pair(tmp_path / "cert.pem", tmp_path / "key.pem")
+async def served(tmp_path: Path) -> AsyncIterator[TlsServer]:
+    first, second = issue_certificate(tmp_path / "first"), issue_certificate(tmp_path / "second")
+    files = CertificateFiles(tmp_path / "cert.pem", tmp_path / "key.pem")
     for source, target in zip(first, files, strict=True):
         shutil.copy(source, target)
     certificate = Certificate(*files)
-    async with serve(tls=certificate.context) as url:
-        yield Served(url, certificate, files, first, second)
+    async with serve_routes(tls=certificate.context) as url:
+        yield TlsServer(url, certificate, files, first, second)
 
 
 def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
@@ -87,47 +87,49 @@ def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
 
 
 @needs_openssl
-async def test_only_who_trusts_the_certificate_talks(served: Served) -> None:
+async def test_a_client_must_trust_the_certificate(served: TlsServer) -> None:
     assert served.url.startswith("https")
-    assert await served.shows(served.first)
+    assert await served.presents_certificate(served.first)
     async with Client([served.url]) as client:
         with pytest.raises(Unreachable, match="SSL_CERT_FILE"):
-            await greeted(client)
+            await gets_hello(client)
 
 
 @needs_openssl
-async def test_a_renewed_certificate_is_for_new_connections(served: Served) -> None:
+async def test_a_renewed_certificate_is_for_new_connections(served: TlsServer) -> None:
     trust = ssl.create_default_context(cafile=served.first.cert)
     async with Client([served.url], tls=trust) as opened:
-        assert await greeted(opened)
-        served.put(*served.second)
-        assert await served.shows(served.first), "nobody has looked yet"
-        served.certificate.check()
-        assert await served.shows(served.second)
-        assert not await served.shows(served.first)
-        assert await greeted(opened), "what is open stays open"
+        assert await gets_hello(opened)
+        served.install_files(*served.second)
+        assert await served.presents_certificate(served.first), "nobody has looked yet"
+        served.certificate.reload_if_changed()
+        assert await served.presents_certificate(served.second)
+        assert not await served.presents_certificate(served.first)
+        assert await gets_hello(opened), "what is open stays open"
 
 
 @needs_openssl
-async def test_half_a_renewal_leaves_the_old_pair(served: Served, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_mismatched_certificate_and_key_leave_the_old_pair_in_use(
+    served: TlsServer, caplog: pytest.LogCaptureFixture
+) -> None:
     with caplog.at_level(logging.WARNING):
-        served.put(served.second.cert, served.first.key)
-        served.certificate.check()
-        served.certificate.check()
+        served.install_files(served.second.cert, served.first.key)
+        served.certificate.reload_if_changed()
+        served.certificate.reload_if_changed()
     assert [str(served.files.cert) in record.getMessage() for record in caplog.records] == [True]
-    assert await served.shows(served.first)
-    served.put(*served.second)
-    served.certificate.check()
-    assert await served.shows(served.second)
+    assert await served.presents_certificate(served.first)
+    served.install_files(*served.second)
+    served.certificate.reload_if_changed()
+    assert await served.presents_certificate(served.second)
 
 
 @needs_openssl
-async def test_files_that_are_gone_leave_the_old_pair(served: Served, caplog: pytest.LogCaptureFixture) -> None:
+async def test_files_that_are_gone_leave_the_old_pair(served: TlsServer, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         served.files.key.unlink()
-        served.certificate.check()
+        served.certificate.reload_if_changed()
     assert "tls_key: there is no file" in caplog.text
-    assert await served.shows(served.first)
-    served.put(*served.first)
-    served.certificate.check()
-    assert await served.shows(served.first)
+    assert await served.presents_certificate(served.first)
+    served.install_files(*served.first)
+    served.certificate.reload_if_changed()
+    assert await served.presents_certificate(served.first)

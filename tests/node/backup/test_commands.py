@@ -10,23 +10,23 @@ import pytest
 
 from node.backup import objects
 from node.cli.failures import FAILED, USAGE
-from node.clock import wall_ms
-from node.core.task_view import instant
-from tests.node.backup.conftest import Terminal
+from node.clock import read_wall_ms
+from node.core.task_view import format_timestamp
+from tests.node.backup.conftest import CliRunner
 
 RESTORE = "restore backup --identity key"
 
 
 @pytest.mark.skipif(not shutil.which("age"), reason="needs age")
-def test_age_opens_an_object_with_the_key_file(collect: Terminal) -> None:
+def test_age_opens_an_object_with_the_key_file(collect: CliRunner) -> None:
     recipients = tomllib.loads(collect("backup key new.key"))["backup"]["recipients"]
-    data = objects.encrypted(objects.Object(name="canary", node="a", until_ms=0, entries=[]), recipients)
+    data = objects.encrypt_object(objects.BackupObject(name="canary", node="a", until_ms=0, entries=[]), recipients)
     assert b"canary" in gzip.decompress(subprocess.check_output(["age", "-d", "-i", "new.key"], input=data))
     assert "exists" in collect("backup key new.key", USAGE)
 
 
-def test_a_restored_task_continues_at_its_cursor(collect: Terminal) -> None:
-    collect.submit("cursor", 5)
+def test_a_restored_task_continues_at_its_cursor(collect: CliRunner) -> None:
+    collect.submit_task("cursor", 5)
     collect("access create grafana --role viewer")
     assert "passed" in collect("backup drill")
     command = f"{RESTORE} --task cursor --context far --settings"
@@ -37,21 +37,21 @@ def test_a_restored_task_continues_at_its_cursor(collect: Terminal) -> None:
     assert "in the mesh already" in collect(f"{command} --yes")
     assert "grafana" in collect("access list --context far")
     assert "tasks compared: 1" in collect("compare cursor --to far")
-    collect.fill("cursor", 8)
+    collect.write_rows("cursor", 8)
     collect("run cursor --context far")
     collect("wait cursor --context far")
-    assert collect.published("cursor") == list(range(8))
+    assert collect.read_published("cursor") == list(range(8))
     assert collect("compare cursor --to far", FAILED).split()[-3:] == ["cursor", "4", "7"]
 
 
 @pytest.mark.parametrize(("sinks", "rows"), [("current", range(2, 8)), ("restored", range(8))])
-def test_a_task_runs_after_a_restore_to_before_it_began_anew(collect: Terminal, sinks: str, rows: range) -> None:
+def test_a_task_runs_after_a_restore_to_before_a_full_refresh(collect: CliRunner, sinks: str, rows: range) -> None:
     name, sink = sinks, collect.root / sinks
-    collect.submit(name, 3)
+    collect.submit_task(name, 3)
     collect("backup drill")
-    command = f"{RESTORE} --task {name} --context far --at {instant(wall_ms())} --yes"
+    command = f"{RESTORE} --task {name} --context far --at {format_timestamp(read_wall_ms())} --yes"
     shutil.copytree(sink, "saved")
-    collect.fill(name, 5)
+    collect.write_rows(name, 5)
     for _ in range(2):
         collect("submit task.json --force --wait")
     collect("backup drill")
@@ -64,27 +64,27 @@ def test_a_task_runs_after_a_restore_to_before_it_began_anew(collect: Terminal, 
     sink.with_suffix(".jsonl").write_text("".join(f'{{"n": {n}}}\n' for n in range(2, 8)))
     collect(f"run {name} --context far")
     collect(f"wait {name} --context far")
-    assert collect.published(name) == list(rows)
+    assert collect.read_published(name) == list(rows)
 
 
-def test_a_deleted_task_comes_back_and_so_does_a_copy(collect: Terminal) -> None:
-    collect.submit("yearly", 1, wait=False, schedule="0 0 1 1 *")
-    before = instant(wall_ms())
+def test_a_deleted_task_comes_back_and_so_does_a_copy(collect: CliRunner) -> None:
+    collect.submit_task("yearly", 1, wait=False, schedule="0 0 1 1 *")
+    before = format_timestamp(read_wall_ms())
     collect("backup drill")
     collect("delete yearly --yes")
     collect("backup drill")
     assert "no such tasks" in collect(f"{RESTORE} --task yearly --yes", FAILED)
     collect(f"{RESTORE} --task yearly --at {before} --yes --prefix old-")
     collect(f"{RESTORE} --task yearly --at {before} --yes --resume")
-    assert [collect.json(f"show {name}")["state"] for name in ("old-yearly", "yearly")] == [
+    assert [collect.run_json(f"show {name}")["state"] for name in ("old-yearly", "yearly")] == [
         "paused",
         "scheduled",
     ]
 
 
-def test_mistakes_name_their_remedy(collect: Terminal) -> None:
+def test_mistakes_name_their_remedy(collect: CliRunner) -> None:
     collect("backup drill")
-    Path("other").write_text(objects.new_keys().identity)
+    Path("other").write_text(objects.generate_keys().identity)
     assert "another key" in collect("restore backup --identity other", FAILED)
     assert "collect backup key" in collect("restore backup --identity absent", USAGE)
     assert "with its zone" in collect(f"{RESTORE} --at 2026-01-01", USAGE)
@@ -93,20 +93,20 @@ def test_mistakes_name_their_remedy(collect: Terminal) -> None:
     assert "this mesh already" in collect("move any --to lab", USAGE)
 
 
-def test_a_task_moves_there_and_back_and_collects_each_row_once(collect: Terminal) -> None:
-    collect.submit("moved", 3)
+def test_a_task_moves_there_and_back_and_collects_each_row_once(collect: CliRunner) -> None:
+    collect.submit_task("moved", 3)
     for rows, here, there in ((6, "lab", "far"), (9, "far", "lab"), (12, "lab", "far")):
         collect(f"move moved --context {here} --to {there}")
         collect(f"show moved --context {here}", FAILED)
-        collect.fill("moved", rows)
+        collect.write_rows("moved", rows)
         collect(f"run moved --context {there}")
         collect(f"wait moved --context {there}")
-        assert collect.published("moved") == list(range(rows))
+        assert collect.read_published("moved") == list(range(rows))
 
 
-def test_a_run_over_a_range_continues_in_the_other_mesh(collect: Terminal) -> None:
+def test_a_run_over_a_range_continues_in_the_other_mesh(collect: CliRunner) -> None:
     wanted = {"field": "n", "from": 0, "to": 10}
-    collect.submit("ranged", 5000, mode="range", incremental=None, range=wanted)
+    collect.submit_task("ranged", 5000, mode="range", incremental=None, range=wanted)
     Path("task.json").write_text(
         Path("task.json").read_text().replace('"to": 10}', '"to": 5000}, "limits": {"rate": 20}')
     )
@@ -115,20 +115,20 @@ def test_a_run_over_a_range_continues_in_the_other_mesh(collect: Terminal) -> No
     collect("move ranged --to far")
     collect("set ranged rate=1000000 --context far")
     collect("wait ranged --context far")
-    assert collect.published("ranged") == list(range(5000))
+    assert collect.read_published("ranged") == list(range(5000))
 
 
-def test_a_run_continues_when_its_task_moves_back(collect: Terminal) -> None:
-    collect.submit("back", 5000, wait=False, limits={"rate": 20})
+def test_a_run_continues_when_its_task_moves_back(collect: CliRunner) -> None:
+    collect.submit_task("back", 5000, wait=False, limits={"rate": 20})
     for here, there in (("lab", "far"), ("far", "lab"), ("lab", "far")):
         assert "cancelled" not in collect(f"move back --context {here} --to {there}")
     collect("set back rate=1000000 --context far")
     collect("wait back --context far")
-    assert collect.published("back") == list(range(5000))
+    assert collect.read_published("back") == list(range(5000))
 
 
-def test_a_move_replaces_no_task(collect: Terminal) -> None:
-    collect.submit("twice", 1, wait=False, schedule="0 0 1 1 *")
+def test_a_move_replaces_no_task(collect: CliRunner) -> None:
+    collect.submit_task("twice", 1, wait=False, schedule="0 0 1 1 *")
     collect("submit task.json --context far")
     assert "another task of this name" in collect("move twice --to far", FAILED)
-    assert collect.json("show twice")["state"] == "scheduled"
+    assert collect.run_json("show twice")["state"] == "scheduled"

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from collect_node import Client
-from node.app import App
+from node.app import NodeApp
 from node.calls import SubmitTaskFile
 from node.cli.failures import FAILED, PARTLY, USAGE
-from tests.node.backup.conftest import Terminal
-from tests.node.running import RunningNode, local_config, over, ready
-from tests.node.transport.kit import until
+from tests.node.backup.conftest import CliRunner
+from tests.node.running import RunningNode, make_local_config, wait_for_task, wait_until_ready
+from tests.node.transport.kit import wait_until
 
 LINES = """\
 {"n": 0, "who": "ann", "at": "2001-01-01"}
@@ -27,7 +27,7 @@ broken, joanna
 """
 
 
-def task(root: Path, name: str) -> dict[str, Any]:
+def make_task(root: Path, name: str) -> dict[str, Any]:
     (root / f"{name}.jsonl").write_text(LINES)
     return {
         "name": name,
@@ -36,28 +36,28 @@ def task(root: Path, name: str) -> dict[str, Any]:
     }
 
 
-def collected(collect: Terminal, name: str) -> None:
-    Path("task.json").write_text(json.dumps(task(collect.root, name)))
+def run_task(collect: CliRunner, name: str) -> None:
+    Path("task.json").write_text(json.dumps(make_task(collect.root, name)))
     collect("submit task.json --wait", PARTLY)
 
 
-def counts(found: list[Any]) -> list[tuple[int, ...]]:
-    return [(one["tasks"], one["records"], one["dead_letters"]) for one in found]
+def get_counts(results: list[Any]) -> list[tuple[int, ...]]:
+    return [(result["tasks"], result["records"], result["dead_letters"]) for result in results]
 
 
-def test_a_person_is_erased(collect: Terminal) -> None:
-    collected(collect, "people")
+def test_a_person_is_erased(collect: CliRunner) -> None:
+    run_task(collect, "people")
     collect("erase who ann", USAGE)
     collect("erase who ann --task people --tenant other --yes", FAILED)
     assert "in the field 'woh'" in collect("erase woh bob --task people --yes", FAILED)
     for flag in ("--plan", "--yes"):
-        assert counts(collect.json(f"erase who ann --task people {flag}")) == [(0, 1, 1)]
+        assert get_counts(collect.run_json(f"erase who ann --task people {flag}")) == [(0, 1, 1)]
     assert "nothing is erased" in collect("erase who ann --task people --yes", FAILED)
-    assert collect.published("people") == [1, 2]
+    assert collect.read_published("people") == [1, 2]
     assert '"ann"' not in collect("audit -o json")
     collect("backup drill")
     collect("move people --to far")
-    assert counts(collect.json("erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
+    assert get_counts(collect.run_json("erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_person_is_erased(collect: Terminal) -> None:
 )
 @pytest.mark.parametrize(("plugin", "place"), [("jsonl", "_manifest.json"), ("sqlite", "_collect_positions")])
 def test_an_erasure_says_where_a_key_stays(
-    collect: Terminal, kind: str, keys: list[str], *, plugin: str, place: str
+    collect: CliRunner, kind: str, keys: list[str], *, plugin: str, place: str
 ) -> None:
     name = f"keys-{kind}-{plugin}".lower()
     with closing(sqlite3.connect(collect.root / f"{name}.db")) as db, db:
@@ -82,62 +82,62 @@ def test_an_erasure_says_where_a_key_stays(
         assert "shard bounds" in output
 
 
-def test_an_erasure_says_that_a_cursor_stays(collect: Terminal) -> None:
-    spec = task(collect.root, "cursors") | {"mode": "incremental", "incremental": {"field": "n"}}
+def test_an_erasure_says_that_a_cursor_stays(collect: CliRunner) -> None:
+    spec = make_task(collect.root, "cursors") | {"mode": "incremental", "incremental": {"field": "n"}}
     Path("task.json").write_text(json.dumps(spec))
     collect("submit task.json --wait", PARTLY)
     collect("erase who ann --task cursors --yes")
     assert "the cursor" in collect("erase n 2 --task cursors --yes -o json", PARTLY)
 
 
-def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: Terminal, lab: RunningNode) -> None:
+def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: CliRunner, lab: RunningNode) -> None:
     async def submit() -> list[str]:
-        specs = (task(collect.root, name) | {"name": None, "tenant": "pair"} for name in ("left", "right"))
-        call, me = lab.app.driver.rpc.call, lab.app.core.me
-        answers = await asyncio.gather(*(call(me, SubmitTaskFile(one, None), timeout=30) for one in specs))
+        specs = (make_task(collect.root, name) | {"name": None, "tenant": "pair"} for name in ("left", "right"))
+        call, me = lab.app.driver.rpc.call_node, lab.app.core.me
+        answers = await asyncio.gather(*(call(me, SubmitTaskFile(item, None), timeout=30) for item in specs))
         async with Client([lab.url]) as client:
-            return [(await over(client, answer[0])).id for answer in answers]
+            return [(await wait_for_task(client, answer[0])).id for answer in answers]
 
     left, right = lab.run(submit())
     assert left[:-3] == right[:-3]
-    for one, who in ((left, "ann"), (right, "bob")):
-        assert [found["task"] for found in collect.json(f"erase who {who} --task {one} --yes")] == [one]
-    assert (collect.published("left"), collect.published("right")) == ([1, 2], [0, 2])
+    for item, who in ((left, "ann"), (right, "bob")):
+        assert [result["task"] for result in collect.run_json(f"erase who {who} --task {item} --yes")] == [item]
+    assert (collect.read_published("left"), collect.read_published("right")) == ([1, 2], [0, 2])
     collect("backup drill")
     collect(f"restore backup --identity key --task {right} --yes --context far")
     collect('config set retention.pair {tasks="1ms"}')
-    assert counts(collect.json(f"retention --task {left}")) == [(1, 0, 0)]
-    assert counts(collect.json("retention --tenant pair")) == [(1, 0, 0)]
+    assert get_counts(collect.run_json(f"retention --task {left}")) == [(1, 0, 0)]
+    assert get_counts(collect.run_json("retention --tenant pair")) == [(1, 0, 0)]
     collect("config unset retention.pair")
 
 
-def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(collect: Terminal) -> None:
-    collected(collect, "both")
+def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(collect: CliRunner) -> None:
+    run_task(collect, "both")
     collect("tenant create sales")
     Path("token").write_text(collect("access create anna --role admin --tenant sales"))
     (own := collect.root / "tenants" / "sales").mkdir(parents=True, exist_ok=True)
-    task(own, "both")
+    make_task(own, "both")
     collect("submit task.json --wait --token-file token", PARTLY)
-    assert counts(collect.json("erase who bob --yes --token-file token")) == [(0, 1, 0)]
-    assert (collect.published("tenants/sales/both"), collect.published("both")) == ([0, 2], [0, 1, 2])
+    assert get_counts(collect.run_json("erase who bob --yes --token-file token")) == [(0, 1, 0)]
+    assert (collect.read_published("tenants/sales/both"), collect.read_published("both")) == ([0, 2], [0, 1, 2])
     assert "tenant create sales" in collect("move both --tenant sales --to far", FAILED)
     collect("backup drill")
     collect("restore backup --identity key --task none --settings --yes --context far")
     collect("move both --tenant sales --to far")
 
 
-def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: Terminal) -> None:
+def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: CliRunner) -> None:
     for tenant in ("brief", "lasting"):
         collect(f"tenant create {tenant}")
         Path("token").write_text(collect(f"access create {tenant} --role admin --tenant {tenant}"))
         collect("retention --token-file token")
     for long in ('"1d"', "1e308"):
         collect(f"config set retention.brief {{audit={long}}}")
-        assert collect.json("retention --tenant brief") == []
+        assert collect.run_json("retention --tenant brief") == []
     collect('config set retention.brief {audit="1ms"}')
-    assert collect.json("retention --token-file token") == []
+    assert collect.run_json("retention --token-file token") == []
     for flag in ("--plan", ""):
-        assert [one["audit"] for one in collect.json(f"retention --tenant brief {flag}")] == [1]
+        assert [result["audit"] for result in collect.run_json(f"retention --tenant brief {flag}")] == [1]
     assert "apply_retention" not in collect("audit --who brief")
     assert "apply_retention" in collect("audit --who lasting")
     collect("audit verify")
@@ -146,90 +146,90 @@ def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: Terminal) -> No
     collect("config unset retention.brief:orders")
 
 
-def test_rules_delete_what_is_too_old(collect: Terminal) -> None:
-    collected(collect, "aging")
+def test_rules_delete_what_is_too_old(collect: CliRunner) -> None:
+    run_task(collect, "aging")
     rule = "config set retention.default:aging"
     assert "needs both" in collect(rule + ' {records="1d"}', USAGE)
     assert "minutes" in collect(rule + ' {records="6m",field="at"}', USAGE)
     collect(rule + ' {records="300d",field="at",tasks="1ms",dead_letters="1ms",plan=true}')
-    assert counts(collect.json("retention")) == [(1, 2, 2)]
+    assert get_counts(collect.run_json("retention")) == [(1, 2, 2)]
     collect(rule + ' {records="300d",field="at",tasks="1d",dead_letters="1d"}')
-    assert counts(collect.json("retention")) == [(0, 2, 0)]
-    assert collect.published("aging") == [2]
+    assert get_counts(collect.run_json("retention")) == [(0, 2, 0)]
+    assert collect.read_published("aging") == [2]
     collect(rule + ' {tasks="1ms"}')
-    assert counts(collect.json("retention")) == [(1, 0, 0)]
+    assert get_counts(collect.run_json("retention")) == [(1, 0, 0)]
     collect("show aging", FAILED)
     collect("backup drill")
     collect("restore backup --identity key --task none --settings --yes --context far")
     assert "tasks" in collect("config get retention.default:aging --context far")
 
 
-def test_only_its_own_rule_deletes_a_task_with_a_cursor(collect: Terminal) -> None:
-    collect.submit("monthly", 3, tenant="slow")
-    collect.submit("once", 3, tenant="slow", mode=None, incremental=None)
+def test_only_its_own_rule_deletes_a_task_with_a_cursor(collect: CliRunner) -> None:
+    collect.submit_task("monthly", 3, tenant="slow")
+    collect.submit_task("once", 3, tenant="slow", mode=None, incremental=None)
     for key, deleted in (("slow", "once"), ("slow:monthly", "monthly")):
         collect(f'config set retention.{key} {{tasks="1ms"}}')
-        assert [one["name"] for one in collect.json("retention --tenant slow")] == [deleted]
+        assert [result["name"] for result in collect.run_json("retention --tenant slow")] == [deleted]
 
 
-def test_an_erasure_leaves_dead_letters_that_have_the_value_in_another_field(collect: Terminal) -> None:
-    spec = task(collect.root, "stock") | {"sink": {"plugin": "csv", "path": "stock", "columns": ["n"]}}
+def test_an_erasure_leaves_dead_letters_that_have_the_value_in_another_field(collect: CliRunner) -> None:
+    spec = make_task(collect.root, "stock") | {"sink": {"plugin": "csv", "path": "stock", "columns": ["n"]}}
     (collect.root / "stock.jsonl").write_text('{"n": 1}\n{"n": 2, "boxes": 17}\n{"n": 3, "customer": 17}\n')
     Path("task.json").write_text(json.dumps(spec))
     collect("submit task.json --wait", PARTLY)
-    assert counts(collect.json("erase customer 17 --task stock --yes")) == [(0, 0, 1)]
+    assert get_counts(collect.run_json("erase customer 17 --task stock --yes")) == [(0, 0, 1)]
 
 
-def on_disk(data: Path) -> bool:
+def has_dead_letter_on_disk(data: Path) -> bool:
     """Whether the log or the archive has the record of a dead letter."""
     try:
-        found = [path.read_bytes() for path in data.glob("log/*.log")]
+        contents = [path.read_bytes() for path in data.glob("log/*.log")]
     except FileNotFoundError:
         return True
     with closing(sqlite3.connect(data / "archive.sqlite")) as db:
-        found += [row for (row,) in db.execute("select data from base")]
-        found += [zlib.decompress(row) for (row,) in db.execute("select data from archived")]
-    return b"joanna" in b"".join(found)
+        contents += [row for (row,) in db.execute("select data from base")]
+        contents += [zlib.decompress(row) for (row,) in db.execute("select data from archived")]
+    return b"joanna" in b"".join(contents)
 
 
 async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.retention.service.EVERY", 0.3)
-    monkeypatch.setattr("node.services.verify.verifier.PAUSE", 0.02)
-    app = App(local_config(tmp_path, "a"))
+    monkeypatch.setattr("node.services.retention.service.SWEEP_INTERVAL", 0.3)
+    monkeypatch.setattr("node.services.verify.verifier.RECHECK_DELAY", 0.02)
+    app = NodeApp(make_local_config(tmp_path, "a"))
     await app.start()
     try:
-        await ready(app)
+        await wait_until_ready(app)
         async with Client([app.url]) as client:
-            await over(client, (await client.submit_task(task(tmp_path, "out"))).id)
-            await until(lambda: on_disk(tmp_path / ".a"), within=60)
+            await wait_for_task(client, (await client.submit_task(make_task(tmp_path, "out"))).id)
+            await wait_until(lambda: has_dead_letter_on_disk(tmp_path / ".a"), within=60)
             changes = {"retention.default": {"dead_letters": "1ms", "records": "1d", "field": "at"}}
             await client.request("PATCH", "/v1/config", dict[str, Any], body=json.dumps({"changes": changes}).encode())
-            await until(lambda: not on_disk(tmp_path / ".a"), within=60)
-            await until(lambda: "erased" in (tmp_path / "out" / "_manifest.json").read_text(), within=60)
+            await wait_until(lambda: not has_dead_letter_on_disk(tmp_path / ".a"), within=60)
+            await wait_until(lambda: "erased" in (tmp_path / "out" / "_manifest.json").read_text(), within=60)
             assert (await client.list_dead_letters("out")).items == []
             assert [line.finding async for line in client.verify_data(deep=True) if line.finding] == []
     finally:
         await app.stop()
 
 
-def test_a_task_moves_and_returns_without_its_old_runs(collect: Terminal) -> None:
+def test_a_task_moves_and_returns_without_its_old_runs(collect: CliRunner) -> None:
     def run(rows: int, context: str) -> None:
-        collect.fill("aged", rows)
+        collect.write_rows("aged", rows)
         collect(f"submit task.json --wait --context {context}")
 
-    collect.submit("aged", 1)
+    collect.submit_task("aged", 1)
     run(2, "lab")
     collect("move aged --to far")
     run(3, "far")
     collect("config set retention.default:aged {runs=0.001} --context far")
     for flag, runs in (("--plan", 2), ("", 2), ("", 0)):
-        assert collect.json(f"retention --task aged {flag} --context far")[0]["runs"] == runs
+        assert collect.run_json(f"retention --task aged {flag} --context far")[0]["runs"] == runs
     collect("config unset retention.default:aged --context far")
     collect("move aged --to lab --context far")
     run(4, "lab")
-    assert len(collect.json("show aged --runs")) == 2
+    assert len(collect.run_json("show aged --runs")) == 2
     assert "2 succeeded; 2 records written" in collect("show aged")
     assert "commit records" in collect("erase n 0 --task aged --yes", PARTLY), "it was the first cursor"
-    assert collect.published("aged") == [1, 2, 3]
+    assert collect.read_published("aged") == [1, 2, 3]

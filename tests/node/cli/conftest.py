@@ -10,10 +10,10 @@ __all__ = ["node"]
 
 
 PAUSES = (
-    "node.cli.watch.POLL",
-    "node.cli.drain.POLL",
+    "node.cli.watch.POLL_INTERVAL",
+    "node.cli.drain.POLL_INTERVAL",
     "collect_node.client.connection.RETRY_DELAY",
-    "node.services.verify.verifier.PAUSE",
+    "node.services.verify.verifier.RECHECK_DELAY",
 )
 
 

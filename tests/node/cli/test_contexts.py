@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.contexts import DEFAULT_URL, Target, target
-from node.cli.failures import USAGE, Failure
+from node.cli.contexts import DEFAULT_URL, ConnectionTarget, resolve_target
+from node.cli.failures import USAGE, CommandError
 
 
 @pytest.fixture
@@ -20,28 +20,30 @@ def home(tmp_path: Path) -> dict[str, str]:
     return {"HOME": str(tmp_path)}
 
 
-def test_default(tmp_path: Path) -> None:
-    assert target((), None, None, {"HOME": str(tmp_path)}) == Target((DEFAULT_URL,), None)
+def test_the_default_url_is_used_without_a_context(tmp_path: Path) -> None:
+    assert resolve_target((), None, None, {"HOME": str(tmp_path)}) == ConnectionTarget((DEFAULT_URL,), None)
 
 
-def test_precedence(home: dict[str, str]) -> None:
-    assert target((), None, None, home) == Target(("http://lab:1", "http://lab:2"), None)
+def test_flags_override_the_environment_and_the_current_context(home: dict[str, str]) -> None:
+    assert resolve_target((), None, None, home) == ConnectionTarget(("http://lab:1", "http://lab:2"), None)
     environ = {**home, "COLLECT_URL": "a:1,b:2 http://c", "COLLECT_TOKEN": "env"}
-    assert target((), None, None, environ) == Target(("http://a:1", "http://b:2", "http://c"), "env")
-    assert target((), None, "prod", environ) == Target(("https://prod",), "from-file")
+    assert resolve_target((), None, None, environ) == ConnectionTarget(("http://a:1", "http://b:2", "http://c"), "env")
+    assert resolve_target((), None, "prod", environ) == ConnectionTarget(("https://prod",), "from-file")
     token = Path(home["HOME"], "token")
-    assert target(("x:9",), token, None, environ) == Target(("http://x:9",), "from-file")
+    assert resolve_target(("x:9",), token, None, environ) == ConnectionTarget(("http://x:9",), "from-file")
 
 
 def test_the_token_of_the_current_context_goes_to_its_nodes_alone(home: dict[str, str]) -> None:
     path = Path(home["HOME"], ".config/collect/contexts.toml")
     path.write_text(path.read_text().replace('"lab"', '"prod"', 1))
-    assert target((), None, None, home) == Target(("https://prod",), "from-file")
-    assert target(("x:9",), None, None, home).token is None
-    assert target((), None, None, {**home, "COLLECT_URL": "x:9"}).token is None
-    assert target(("x:9",), None, "prod", home) == Target(("http://x:9",), "from-file"), "it was asked for"
+    assert resolve_target((), None, None, home) == ConnectionTarget(("https://prod",), "from-file")
+    assert resolve_target(("x:9",), None, None, home).token is None
+    assert resolve_target((), None, None, {**home, "COLLECT_URL": "x:9"}).token is None
+    assert resolve_target(("x:9",), None, "prod", home) == ConnectionTarget(("http://x:9",), "from-file"), (
+        "it was asked for"
+    )
     path.write_text("no contexts")
-    assert target(("x:9",), None, None, home).urls == ("http://x:9",)
+    assert resolve_target(("x:9",), None, None, home).urls == ("http://x:9",)
 
 
 @pytest.mark.parametrize(
@@ -54,22 +56,24 @@ def test_the_token_of_the_current_context_goes_to_its_nodes_alone(home: dict[str
         (("http://[",), None, "not the URL"),
     ],
 )
-def test_refusals(home: dict[str, str], urls: tuple[str, ...], context: str | None, part: str) -> None:
-    with pytest.raises(Failure, match=part) as caught:
-        target(urls, None, context, home)
+def test_an_invalid_url_or_context_is_a_usage_error(
+    home: dict[str, str], urls: tuple[str, ...], context: str | None, part: str
+) -> None:
+    with pytest.raises(CommandError, match=part) as caught:
+        resolve_target(urls, None, context, home)
     assert caught.value.code == USAGE
 
 
-def test_unusable_files(home: dict[str, str]) -> None:
+def test_an_unusable_token_or_contexts_file_is_explained(home: dict[str, str]) -> None:
     empty = Path(home["HOME"], "empty")
     empty.write_text("\n")
-    with pytest.raises(Failure, match="one line with the token"):
-        target((), empty, None, home)
-    with pytest.raises(Failure, match="COLLECT_TOKEN must hold one line") as caught:
-        target((), None, None, {**home, "COLLECT_TOKEN": "canary\nx"})
+    with pytest.raises(CommandError, match="one line with the token"):
+        resolve_target((), empty, None, home)
+    with pytest.raises(CommandError, match="COLLECT_TOKEN must hold one line") as caught:
+        resolve_target((), None, None, {**home, "COLLECT_TOKEN": "canary\nx"})
     assert "canary" not in str(caught.value)
-    with pytest.raises(Failure, match="cannot be read"):
-        target((), empty / "no", None, home)
+    with pytest.raises(CommandError, match="cannot be read"):
+        resolve_target((), empty / "no", None, home)
     Path(home["HOME"], ".config/collect/contexts.toml").write_text("[contexts.a]\nurl = 1\n")
-    with pytest.raises(Failure, match="unknown field"):
-        target((), None, None, home)
+    with pytest.raises(CommandError, match="unknown field"):
+        resolve_target((), None, None, home)

@@ -1,8 +1,8 @@
 """Problems as text."""
 
 from collect_node.schema.tasks import Problem, ProblemItem
-from node.cli.failures import clean, problem_text
-from node.problems import bad_parameter, invalid
+from node.cli.failures import format_problem, sanitize_text
+from node.problems import build_parameter_error, build_validation_error
 
 
 def test_a_problem_lists_every_error_with_value_allowed_and_remedy() -> None:
@@ -23,7 +23,7 @@ def test_a_problem_lists_every_error_with_value_allowed_and_remedy() -> None:
             ProblemItem(pointer="/source", message="is missing"),
         ],
     )
-    assert problem_text(problem).splitlines() == [
+    assert format_problem(problem).splitlines() == [
         "Invalid request: the task has 2 errors",
         '  /mode = "ful": unknown mode',
         "      allowed: full, range",
@@ -34,19 +34,19 @@ def test_a_problem_lists_every_error_with_value_allowed_and_remedy() -> None:
 
 
 def test_a_single_error_is_printed_once() -> None:
-    task = invalid([ProblemItem(pointer="/mode", message="unknown mode", allowed=[])]).problem
-    assert problem_text(task).splitlines() == [
+    task = build_validation_error([ProblemItem(pointer="/mode", message="unknown mode", allowed=[])]).problem
+    assert format_problem(task).splitlines() == [
         "Invalid request: the task has one error",
         "  /mode: unknown mode",
     ]
-    parameter = bad_parameter("limit", "must be a number", value="x").problem
-    assert problem_text(parameter).splitlines() == ["Invalid parameter", '  / = "x": limit: must be a number']
+    parameter = build_parameter_error("limit", "must be a number", value="x").problem
+    assert format_problem(parameter).splitlines() == ["Invalid parameter", '  / = "x": limit: must be a number']
 
 
-def test_what_was_changed_is_said() -> None:
+def test_a_partly_applied_request_is_reported() -> None:
     problem = Problem(type="t", title="Busy", status=503, detail="Busy", state_changed=True)
-    assert problem_text(problem) == "Busy\n  part of the request was carried out"
+    assert format_problem(problem) == "Busy\n  part of the request was carried out"
 
 
-def test_text_from_elsewhere_cannot_steer_the_terminal() -> None:
-    assert clean("a\x1b[2Jb\rc") == "a·[2Jb·c"
+def test_terminal_control_characters_are_replaced() -> None:
+    assert sanitize_text("a\x1b[2Jb\rc") == "a·[2Jb·c"

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.app import run
+from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, UNREACHABLE
-from tests.node.running import RunningNode, ready
+from tests.node.running import RunningNode, wait_until_ready
 
 Capture = pytest.CaptureFixture[str]
 
@@ -17,24 +17,24 @@ def test_a_report_has_the_stages_nodes_and_causes_of_a_run(mesh: RunningNode, ca
     (mesh.root / "reported.jsonl").write_text('{"n":1}\n' * 20 + "broken\n" * 2)
     task = {"source": {"plugin": "jsonl", "path": "reported.jsonl"}, "sink": {"plugin": "discard"}}
     Path("task.json").write_text(json.dumps({"name": "reported", "limits": {"rate": 200, "batch_records": 5}, **task}))
-    run(["submit", "task.json", "--wait"])
+    run_command(["submit", "task.json", "--wait"])
     capsys.readouterr()
-    assert run(["report", "reported", "-o", "json"]) == OK
+    assert run_command(["report", "reported", "-o", "json"]) == OK
     assert [(node["node"], node["records"]) for node in json.loads(capsys.readouterr().out)["nodes"]] == [("first", 22)]
-    assert run(["report", "reported"]) == OK
+    assert run_command(["report", "reported"]) == OK
     out = capsys.readouterr().out
     assert "Most time went to the" in out
     assert "2 records set aside by source" in out
-    assert run(["report", "reported", "--run", "none"]) == FAILED
+    assert run_command(["report", "reported", "--run", "none"]) == FAILED
 
 
 def test_the_doctor_examines_a_node_or_says_why_none_answers(tmp_path: Path, capsys: Capture) -> None:
     """The node is a fresh one, because the doctor also reports the failed tasks of other tests."""
     with closing(RunningNode(tmp_path)) as node:
-        node.run(ready(node.app))
-        assert run(["doctor", "--url", node.url]) == OK
+        node.run(wait_until_ready(node.app))
+        assert run_command(["doctor", "--url", node.url]) == OK
         assert "good     clocks" in capsys.readouterr().out
-        assert run(["doctor", "--url", node.url.replace("http", "https")]) == UNREACHABLE
+        assert run_command(["doctor", "--url", node.url.replace("http", "https")]) == UNREACHABLE
         assert "is open, but" in capsys.readouterr().out
-    assert run(["doctor", "--url", "http://127.0.0.1:9"]) == UNREACHABLE
+    assert run_command(["doctor", "--url", "http://127.0.0.1:9"]) == UNREACHABLE
     assert "nothing listens on port 9" in capsys.readouterr().out

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from node.cli.app import run
+from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, USAGE
-from node.security.data_keys import secrets_cipher
+from node.security.data_keys import load_secrets_cipher
 from tests.node.running import RunningNode
 
 CANARY = "canary-0b6e"
@@ -17,26 +17,26 @@ HOSTS = ("--host", "api.example.com", "--host", "*.example.org")
 Capture = pytest.CaptureFixture[str]
 
 
-def stored(node: RunningNode, name: str) -> str:
+def read_stored_secret(node: RunningNode, name: str) -> str:
     data = (node.app.config.node.data_dir / "secrets" / name).read_bytes()
     assert CANARY.encode() not in data
-    return secrets_cipher(node.app.config).decrypt(data).decode()
+    return load_secrets_cipher(node.app.config).decrypt(data).decode()
 
 
-def piped(monkeypatch: pytest.MonkeyPatch, text: str, *argv: str) -> int:
+def run_with_stdin(monkeypatch: pytest.MonkeyPatch, text: str, *argv: str) -> int:
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
-    return run(["secrets", *argv])
+    return run_command(["secrets", *argv])
 
 
 def test_a_piped_secret_is_stored_listed_and_deleted(
     mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    assert piped(monkeypatch, f"{CANARY}\n", "set", "PIPED", *HOSTS) == OK
-    assert mesh.app.health.facts().bindings["PIPED"] == ("api.example.com", "*.example.org")
-    assert stored(mesh, "PIPED") == CANARY
-    assert run(["secrets", "list"]) == OK
-    assert run(["secrets", "delete", "PIPED"]) == OK
-    assert run(["secrets", "delete", "PIPED"]) == FAILED
+    assert run_with_stdin(monkeypatch, f"{CANARY}\n", "set", "PIPED", *HOSTS) == OK
+    assert mesh.app.health.build_facts().bindings["PIPED"] == ("api.example.com", "*.example.org")
+    assert read_stored_secret(mesh, "PIPED") == CANARY
+    assert run_command(["secrets", "list"]) == OK
+    assert run_command(["secrets", "delete", "PIPED"]) == OK
+    assert run_command(["secrets", "delete", "PIPED"]) == FAILED
     out, err = capsys.readouterr()
     assert "PIPED  api.example.com *.example.org  first" in out
     assert "`collect secrets list` names them" in err
@@ -47,15 +47,17 @@ def test_a_piped_secret_is_stored_listed_and_deleted(
 def test_a_secret_for_any_host_is_warned_of(
     mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    assert piped(monkeypatch, CANARY, "set", "LOOSE") == OK
+    assert run_with_stdin(monkeypatch, CANARY, "set", "LOOSE") == OK
     assert "any task may send LOOSE to any host; bind it with --host" in capsys.readouterr().err
-    assert run(["secrets", "delete", "LOOSE"]) == OK
+    assert run_command(["secrets", "delete", "LOOSE"]) == OK
 
 
-def test_what_is_wrong_is_said(mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
-    assert piped(monkeypatch, "\n", "set", "EMPTY") == USAGE
-    assert piped(monkeypatch, CANARY, "set", "A", "--host", "https://api.example.com/v1") == USAGE
-    assert piped(monkeypatch, CANARY, "set", "A.hosts") == USAGE
+def test_invalid_arguments_are_explained_without_the_value(
+    mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
+    assert run_with_stdin(monkeypatch, "\n", "set", "EMPTY") == USAGE
+    assert run_with_stdin(monkeypatch, CANARY, "set", "A", "--host", "https://api.example.com/v1") == USAGE
+    assert run_with_stdin(monkeypatch, CANARY, "set", "A.hosts") == USAGE
     err = capsys.readouterr().err
     assert "the value is empty" in err
     assert "without scheme, port and path" in err
@@ -64,7 +66,15 @@ def test_what_is_wrong_is_said(mesh: RunningNode, monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_typed_value_is_not_shown(mesh: RunningNode) -> None:
-    command = [sys.executable, "-c", "from node.cli.app import run; run()", "secrets", "set", "TYPED", *HOSTS]
+    command = [
+        sys.executable,
+        "-c",
+        "from node.cli.app import run_command; run_command()",
+        "secrets",
+        "set",
+        "TYPED",
+        *HOSTS,
+    ]
     terminal = [sys.executable, "-c", f"import pty; pty.spawn({command})"]
     with subprocess.Popen(terminal, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None
@@ -77,4 +87,4 @@ def test_a_typed_value_is_not_shown(mesh: RunningNode) -> None:
         shown += process.stdout.read()
     assert b"stored" in shown
     assert CANARY.encode() not in shown
-    assert stored(mesh, "TYPED") == CANARY
+    assert read_stored_secret(mesh, "TYPED") == CANARY

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.failures import USAGE, Failure
+from node.cli.failures import USAGE, CommandError
 from node.cli.spec_files import read_specs
 
 
@@ -13,7 +13,7 @@ from node.cli.spec_files import read_specs
     "text",
     ['{"source": {"plugin": "csv"}}', '[source]\nplugin = "csv"\n', "source:\n  plugin: csv\n"],
 )
-def test_standard_input_in_any_form(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_standard_input_may_be_json_toml_or_yaml(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
     assert read_specs("-") == [("-", {"source": {"plugin": "csv"}})]
 
@@ -28,29 +28,29 @@ def test_several_documents_are_labelled(tmp_path: Path) -> None:
     ("text", "part"),
     [("- 1\n", "is a table"), ("[]", "is a table"), ("a: [", "not valid YAML"), ("{", "not valid JSON")],
 )
-def test_refused_input(text: str, part: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_input_is_a_usage_error(text: str, part: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
-    with pytest.raises(Failure, match=part) as caught:
+    with pytest.raises(CommandError, match=part) as caught:
         read_specs("-")
     assert caught.value.code == USAGE
 
 
-def test_nested_aliases_are_not_unfolded_without_end(tmp_path: Path) -> None:
+def test_the_expansion_of_yaml_aliases_is_limited(tmp_path: Path) -> None:
     file = tmp_path / "task.yaml"
     lines = ["a0: &a0 [1, 1, 1, 1, 1, 1, 1, 1]"]
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 8)}]" for n in range(1, 12)]
     file.write_text("\n".join(lines))
-    with pytest.raises(Failure, match="more than 65,536 values") as caught:
+    with pytest.raises(CommandError, match="more than 65,536 values") as caught:
         read_specs(str(file))
     assert caught.value.code == USAGE
 
 
-def test_instants_become_text(tmp_path: Path) -> None:
+def test_toml_dates_become_iso_strings(tmp_path: Path) -> None:
     file = tmp_path / "task.toml"
     file.write_text("a = 2026-01-01T02:00:00+02:00\nb = [2026-01-01]\n")
     assert read_specs(str(file)) == [(str(file), {"a": "2026-01-01T00:00:00Z", "b": ["2026-01-01"]})]
 
 
 def test_an_unreadable_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(Failure, match=r"absent\.toml"):
+    with pytest.raises(CommandError, match=r"absent\.toml"):
         read_specs(str(tmp_path / "absent.toml"))

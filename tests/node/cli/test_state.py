@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.app import run
+from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, USAGE
 from tests.node.running import RunningNode
 
@@ -19,29 +19,29 @@ sink = {plugin = "jsonl", path = "moved"}
 
 def test_a_cursor_is_moved_and_forgotten(mesh: RunningNode, capsys: pytest.CaptureFixture[str]) -> None:
     def collect(line: str, code: int = OK) -> str:
-        assert run(line.split()) == code
+        assert run_command(line.split()) == code
         return "".join(capsys.readouterr())
 
-    def result_of_a_run(records: int) -> list[int]:
+    def run_and_export(records: int) -> list[int]:
         (mesh.root / "moved.jsonl").write_text("".join(f'{{"n":{n}}}\n' for n in range(records)))
         collect("submit task.toml --wait")
         collect("export moved all.jsonl --force")
         return sorted(json.loads(line)["n"] for line in Path("all.jsonl").read_text().splitlines())
 
     Path("task.toml").write_text(TASK)
-    assert result_of_a_run(3) == [0, 1, 2]
+    assert run_and_export(3) == [0, 1, 2]
     Path("saved.json").write_text(collect("state get moved"))
     assert "such as 2" in collect("state set moved yesterday --yes", FAILED)
     collect("state set moved 3 --yes")
-    assert result_of_a_run(5) == [0, 1, 2, 4]
+    assert run_and_export(5) == [0, 1, 2, 4]
     collect("state set moved --file saved.json --yes")
-    assert result_of_a_run(5) == [0, 1, 2, 3, 4, 4]
+    assert run_and_export(5) == [0, 1, 2, 3, 4, 4]
 
     Path("other.toml").write_text(TASK.replace('"n"', '"m"'))
     assert 'incremental.field: "n" -> "m"' in collect("apply other.toml", USAGE)
     assert json.loads(collect("state get moved"))["cursor"] == 4
     collect("state reset moved --yes")
-    assert result_of_a_run(5) == [0, 1, 2, 3, 4]
+    assert run_and_export(5) == [0, 1, 2, 3, 4]
     collect("apply other.toml --yes")
     assert json.loads(collect("state get moved"))["cursor"] is None
 

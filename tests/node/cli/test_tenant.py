@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.app import run
+from node.cli.app import run_command
 from node.cli.failures import FAILED, OK, USAGE
 
 Capture = pytest.CaptureFixture[str]
@@ -14,11 +14,11 @@ pytestmark = pytest.mark.usefixtures("mesh")
 
 
 def test_a_tenant_is_created_used_and_changed(capsys: Capture) -> None:
-    assert run(["tenant", "create", "team", "weight=3", "bytes_per_day=5GB", "roots=a", "tasks=1"]) == OK
+    assert run_command(["tenant", "create", "team", "weight=3", "bytes_per_day=5GB", "roots=a", "tasks=1"]) == OK
     assert "0 of 5,000,000,000" in capsys.readouterr().out
-    assert run(["tenant", "set", "team", "roots+=b", "bytes_per_day=none", "-o", "json"]) == OK
+    assert run_command(["tenant", "set", "team", "roots+=b", "bytes_per_day=none", "-o", "json"]) == OK
     assert json.loads(capsys.readouterr().out)["policy"] == {"weight": 3, "tasks": 1, "roots": ["a", "b"]}
-    assert run(["access", "create", "anna", "--role", "admin", "--tenant", "team"]) == OK
+    assert run_command(["access", "create", "anna", "--role", "admin", "--tenant", "team"]) == OK
     Path("token").write_text(capsys.readouterr().out)
     Path("task.toml").write_text(TASK)
     for command in (
@@ -29,22 +29,22 @@ def test_a_tenant_is_created_used_and_changed(capsys: Capture) -> None:
         "tenant list",
         "audit",
     ):
-        assert run([*command.split(), "--token-file", "token"]) == OK
+        assert run_command([*command.split(), "--token-file", "token"]) == OK
     out = capsys.readouterr().out
     assert "yearly: unchanged" in out
     assert "priority: 5 -> 9" in out.splitlines()[-1]
-    assert run(["tenant", "set", "team", "tasks=none", "--token-file", "token"]) == FAILED
-    assert run(["delete", "yearly", "--yes", "--token-file", "token"]) == OK
+    assert run_command(["tenant", "set", "team", "tasks=none", "--token-file", "token"]) == FAILED
+    assert run_command(["delete", "yearly", "--yes", "--token-file", "token"]) == OK
 
 
-def test_the_tokens_of_a_deleted_tenant_stay_dead(capsys: Capture) -> None:
-    assert run(["tenant", "create", "brief"]) == OK
+def test_the_tokens_of_a_deleted_tenant_stay_invalid(capsys: Capture) -> None:
+    assert run_command(["tenant", "create", "brief"]) == OK
     capsys.readouterr()
-    assert run(["access", "create", "anna", "--role", "viewer", "--tenant", "brief"]) == OK
+    assert run_command(["access", "create", "anna", "--role", "viewer", "--tenant", "brief"]) == OK
     Path("token").write_text(capsys.readouterr().out)
-    assert run(["tenant", "delete", "brief"]) == OK
-    assert run(["tenant", "create", "brief"]) == OK
-    assert run(["list", "--token-file", "token"]) == FAILED
+    assert run_command(["tenant", "delete", "brief"]) == OK
+    assert run_command(["tenant", "create", "brief"]) == OK
+    assert run_command(["list", "--token-file", "token"]) == FAILED
 
 
 @pytest.mark.parametrize(
@@ -59,16 +59,16 @@ def test_the_tokens_of_a_deleted_tenant_stay_dead(capsys: Capture) -> None:
         ("access create x --role viewer --tenant default", FAILED, "is not isolated"),
     ],
 )
-def test_what_is_wrong_is_said(capsys: Capture, command: str, code: int, told: str) -> None:
-    assert run(command.split()) == code
+def test_invalid_arguments_are_explained(capsys: Capture, command: str, code: int, told: str) -> None:
+    assert run_command(command.split()) == code
     assert told in capsys.readouterr().err
 
 
 def test_a_token_is_refused_when_the_settings_lose_its_tenant(capsys: Capture) -> None:
-    assert run(["tenant", "create", "unset"]) == OK
+    assert run_command(["tenant", "create", "unset"]) == OK
     capsys.readouterr()
-    assert run(["access", "create", "anna", "--role", "viewer", "--tenant", "unset"]) == OK
+    assert run_command(["access", "create", "anna", "--role", "viewer", "--tenant", "unset"]) == OK
     Path("token").write_text(capsys.readouterr().out)
-    assert run(["config", "unset", "tenants.unset"]) == OK
-    assert run(["list", "--token-file", "token"]) == FAILED
+    assert run_command(["config", "unset", "tenants.unset"]) == OK
+    assert run_command(["list", "--token-file", "token"]) == FAILED
     assert "which does not exist" in capsys.readouterr().err

@@ -7,7 +7,7 @@ import pytest
 
 from collect_node.plugin import Batch, PluginContext, PluginOptions, RecordError, Transform
 from collect_node.plugin.options import Secret
-from node.cli.app import run
+from node.cli.app import run_command
 from plugins.registry import Registry
 from plugins.starter.source import StarterSource
 
@@ -32,15 +32,15 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_the_first_records_are_shown_and_nothing_is_written(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     before = sorted(folder.rglob("*"))
-    assert run(["try", "towns.toml"]) == 0
+    assert run_command(["try", "towns.toml"]) == 0
     shown = capsys.readouterr().out
     for part in (f"jsonl {folder}/out/towns", "town  ", "Ulm", "Bonn", "left out: 1 "):
         assert part in shown
     assert sorted(folder.rglob("*")) == before
 
 
-def test_only_a_part_is_read(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(["try", "towns.toml", "--records", "1", "-o", "json"]) == 0
+def test_the_records_flag_limits_the_sample(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(["try", "towns.toml", "--records", "1", "-o", "json"]) == 0
     assert '"Ulm"' in (shown := capsys.readouterr().out)
     assert '"Bonn"' not in shown
 
@@ -48,7 +48,7 @@ def test_only_a_part_is_read(folder: Path, capsys: pytest.CaptureFixture[str]) -
 def test_an_incremental_task_is_tried_from_its_start(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     more = 'mode = "incremental"\n[incremental]\nfield = "id"\nstart = 2\n'
     (folder / "towns.toml").write_text(more + TASK.replace('name = "towns"\n', ""))
-    assert run(["try", "towns.toml"]) == 0
+    assert run_command(["try", "towns.toml"]) == 0
     assert "Bonn" in (shown := capsys.readouterr().out)
     assert "Ulm" not in shown
 
@@ -66,11 +66,11 @@ def test_an_incremental_task_is_tried_from_its_start(folder: Path, capsys: pytes
         ),
     ],
 )
-def test_what_is_wrong_is_said(
+def test_an_invalid_task_or_failing_source_is_explained(
     folder: Path, capsys: pytest.CaptureFixture[str], old: str, new: str, code: int, told: str
 ) -> None:
     (folder / "towns.toml").write_text(TASK.replace(old, new, 1))
-    assert run(["try", "towns.toml"]) == code
+    assert run_command(["try", "towns.toml"]) == code
     assert told in capsys.readouterr().err
 
 
@@ -80,12 +80,12 @@ def test_the_keys_of_a_node_are_closed_to_its_tasks(folder: Path, capsys: pytest
     key.chmod(0o600)
     (folder / "node.toml").write_text(f'[http]\ntoken_file = "{key}"\n')
     (folder / "towns.toml").write_text(TASK.replace("towns.csv", "api.csv"))
-    assert run(["try", "towns.toml", "--config", "node.toml"]) != 0
+    assert run_command(["try", "towns.toml", "--config", "node.toml"]) != 0
     shown = capsys.readouterr()
     assert "hidden-4711" not in shown.out + shown.err
 
 
-class Leaky(StarterSource):
+class PasswordLeakingSource(StarterSource):
     """It fails by accident, and tells its password."""
 
     class Options(PluginOptions, kw_only=True):
@@ -95,7 +95,7 @@ class Leaky(StarterSource):
         raise ValueError(f"cannot sign in with {context.options.password}")
 
 
-class Short(Transform):
+class ShortNameTransform(Transform):
     """Refuses long names."""
 
     class Options(PluginOptions, kw_only=True):
@@ -111,38 +111,38 @@ class Short(Transform):
 @pytest.fixture
 def plugins(monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of this environment, and the two above."""
-    registry = Registry.installed()
-    registry.add("collector", "leaky", Leaky)
-    registry.add("transform", "short", Short)
-    monkeypatch.setattr(Registry, "installed", lambda: registry)
+    registry = Registry.from_entry_points()
+    registry.add("collector", "leaky", PasswordLeakingSource)
+    registry.add("transform", "short", ShortNameTransform)
+    monkeypatch.setattr(Registry, "from_entry_points", lambda: registry)
 
 
 @pytest.mark.usefixtures("plugins")
-def test_an_accident_in_a_plugin_is_told_without_secrets(
+def test_a_plugin_exception_is_shown_without_secrets(
     folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLLECT_SECRET_DOOR", "hidden-4711")
     source = 'plugin = "leaky"\npassword = { secret = "DOOR" }'
     (folder / "towns.toml").write_text(TASK.replace('plugin = "csv"\npath = "towns.csv"', source))
-    assert run(["try", "towns.toml"]) == 1
-    told = capsys.readouterr().err
-    assert "source leaky: ValueError: cannot sign in with ***\n  at " in told
-    assert "test_trial.py:" in told
-    assert "hidden-4711" not in told
+    assert run_command(["try", "towns.toml"]) == 1
+    stderr = capsys.readouterr().err
+    assert "source leaky: ValueError: cannot sign in with ***\n  at " in stderr
+    assert "test_trial.py:" in stderr
+    assert "hidden-4711" not in stderr
 
 
 @pytest.mark.usefixtures("plugins")
 def test_a_record_that_a_transform_refuses_is_left_out(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "towns.toml").write_text(TASK + '[[transform]]\nplugin = "short"\n')
-    assert run(["try", "towns.toml"]) == 0
+    assert run_command(["try", "towns.toml"]) == 0
     shown = capsys.readouterr().out
     assert "Ulm" in shown
     assert "Bonn" not in shown
     assert "left out: 1 the name is too long" in shown
 
 
-def test_types_are_shown_with_what_a_text_means(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_fields_are_shown_with_the_type_that_they_fit(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (folder / "towns.csv").write_text("id,town,since\n1,Ulm,31.01.1854\n2,Bonn,28.02.1989\n")
-    assert run(["try", "towns.toml", "-o", "json"]) == 0
+    assert run_command(["try", "towns.toml", "-o", "json"]) == 0
     fields = json.loads(capsys.readouterr().out)["fields"]
     assert fields == {"id": "text, fits integer", "town": "text", "since": "text, fits date as %d.%m.%Y"}

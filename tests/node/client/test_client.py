@@ -16,20 +16,20 @@ from collect_node import Client, ProblemError, Unreachable
 from collect_node.client import connection
 from gossip.member import Member
 from node.api.server import HttpServer
-from node.problems import Refused, refuse
-from node.service import Host, Service
+from node.problems import Refused, build_refusal
+from node.service import Service, ServiceHost
 from node.services import SERVICES
-from sharding.ids import parse
-from tests.node.core.harness import Desk, member
-from tests.node.host import host_of, serve, url_of
+from sharding.ids import parse_task_id
+from tests.node.core.harness import CoreHarness, make_member
+from tests.node.host import get_server_url, open_host, serve_services
 
-GOOD: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
+VALID_TASK: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
 
 
-class Intake(Service):
+class RefusingService(Service):
     """Refuses every submit while `refusal` is set."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.refusal: Refused | None = None
         self.checks = (self._check,)
@@ -39,23 +39,23 @@ class Intake(Service):
             raise self.refusal
 
 
-class Node:
+class HttpNode:
     """A node that is reached by HTTP alone."""
 
-    def __init__(self, desk: Desk, host: Host, server: HttpServer) -> None:
-        self.desk, self.host, self.stop, self.url = desk, host, server.stop, url_of(server)
-        (self.intake,) = (service for service in host.services if isinstance(service, Intake))
+    def __init__(self, desk: CoreHarness, host: ServiceHost, server: HttpServer) -> None:
+        self.desk, self.host, self.stop, self.url = desk, host, server.stop, get_server_url(server)
+        (self.intake,) = (service for service in host.services if isinstance(service, RefusingService))
 
 
 @asynccontextmanager
-async def running(folder: Path, name: str) -> AsyncIterator[Node]:
-    desk = Desk(name)
-    desk.join()
-    async with host_of(desk, folder) as host, serve(host, (*SERVICES, Intake)) as server:
-        yield Node(desk, host, server)
+async def run_node(folder: Path, name: str) -> AsyncIterator[HttpNode]:
+    desk = CoreHarness(name)
+    desk.set_members()
+    async with open_host(desk, folder) as host, serve_services(host, (*SERVICES, RefusingService)) as server:
+        yield HttpNode(desk, host, server)
 
 
-Nodes = tuple[Node, Node]
+Nodes = tuple[HttpNode, HttpNode]
 
 
 @pytest.fixture
@@ -63,11 +63,11 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
     """Nodes a and b, which do not know each other."""
     (tmp_path / "in.csv").touch()
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(running(tmp_path, "a"))
-        yield first, await stack.enter_async_context(running(tmp_path, "b"))
+        first = await stack.enter_async_context(run_node(tmp_path, "a"))
+        yield first, await stack.enter_async_context(run_node(tmp_path, "b"))
 
 
-def dead_url() -> str:
+def make_dead_url() -> str:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         return f"http://127.0.0.1:{free.getsockname()[1]}"
@@ -80,13 +80,13 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def test_the_client_continues_with_another_node(nodes: Nodes) -> None:
     node, _ = nodes
-    async with Client([dead_url(), node.url.removeprefix("http://")]) as client:
+    async with Client([make_dead_url(), node.url.removeprefix("http://")]) as client:
         assert (await client.get_cluster()).node == "a"
         assert client.url == node.url
         assert client.answered_by == "a"
 
 
-async def answering(reply: bytes) -> asyncio.Server:
+async def start_canned_server(reply: bytes) -> asyncio.Server:
     async def reply_at_once(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(reply)
         await writer.drain()
@@ -97,7 +97,7 @@ async def answering(reply: bytes) -> asyncio.Server:
 
 async def test_a_mesh_port_is_not_taken_for_a_stopped_node() -> None:
     """ZMTP's greeting is no HTTP: it was a traceback."""
-    async with await answering(b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE") as mesh:
+    async with await start_canned_server(b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE") as mesh:
         url = f"http://127.0.0.1:{mesh.sockets[0].getsockname()[1]}"
         async with Client([url]) as client:
             with pytest.raises(Unreachable, match="does not speak HTTP; use the node's HTTP port"):
@@ -105,7 +105,7 @@ async def test_a_mesh_port_is_not_taken_for_a_stopped_node() -> None:
 
 
 async def test_another_service_is_named_with_its_port() -> None:
-    async with await answering(b"HTTP/1.0 404 Nothing\r\n\r\n") as other:
+    async with await start_canned_server(b"HTTP/1.0 404 Nothing\r\n\r\n") as other:
         url = f"http://127.0.0.1:{other.sockets[0].getsockname()[1]}"
         async with Client([url]) as client:
             with pytest.raises(ProblemError, match=f"{url} answered 404 Nothing, but is not a collect-node"):
@@ -113,23 +113,25 @@ async def test_another_service_is_named_with_its_port() -> None:
 
 
 async def test_the_error_names_the_nodes_that_were_asked() -> None:
-    url = dead_url()
+    url = make_dead_url()
     async with Client([url]) as client:
         with pytest.raises(Unreachable, match=url) as caught:
             await client.get_cluster()
         assert caught.value.urls == [url]
 
 
-def at(name: str, http: str) -> Member:
+def make_member_at(name: str, http: str) -> Member:
     """A member whose API has this address."""
-    found = member(name)
-    return msgspec.structs.replace(found, meta=msgspec.structs.replace(found.meta, http=http))
+    base = make_member(name)
+    return msgspec.structs.replace(base, meta=msgspec.structs.replace(base.meta, http=http))
 
 
 async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes) -> None:
     first, second = nodes
     same = second.url.removeprefix("http://")
-    first.desk.join(member("a"), at("b", second.url), at("c", same), at("d", "0.0.0.0:1"))
+    first.desk.set_members(
+        make_member("a"), make_member_at("b", second.url), make_member_at("c", same), make_member_at("d", "0.0.0.0:1")
+    )
     async with Client([first.url]) as client:
         await client.get_cluster()
         assert client.urls == [first.url, second.url]
@@ -137,17 +139,17 @@ async def test_the_client_continues_with_a_node_that_it_learned_of(nodes: Nodes)
         assert (await client.get_cluster()).node == "b"
 
 
-async def test_a_refusal_for_now_is_tried_at_another_node_and_an_error_is_not(nodes: Nodes) -> None:
+async def test_only_a_temporary_refusal_is_retried_on_another_node(nodes: Nodes) -> None:
     first, second = nodes
-    first.intake.refusal = refuse(503, "not-ready", "starting")
+    first.intake.refusal = build_refusal(503, "not-ready", "starting")
     async with Client([first.url, second.url]) as client:
-        task = parse((await client.submit_task(GOOD)).id)
+        task = parse_task_id((await client.submit_task(VALID_TASK)).id)
         assert task is not None
-        assert task.batch in second.desk.core.replicator.ledger(task.slot).batches
-    second.intake.refusal = refuse(422, "invalid", "no")
+        assert task.batch in second.desk.core.replicator.ensure_ledger(task.slot).batches
+    second.intake.refusal = build_refusal(422, "invalid", "no")
     async with Client([second.url, first.url]) as client:
         with pytest.raises(ProblemError, match="no"):
-            await client.submit_task(GOOD)
+            await client.submit_task(VALID_TASK)
 
 
 @pytest.mark.parametrize("status", [503, 507])
@@ -155,7 +157,7 @@ async def test_a_change_waits_until_one_of_several_nodes_is_back(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, status: int
 ) -> None:
     node, compute_retry_delay = nodes[0], connection.compute_retry_delay
-    node.intake.refusal = refuse(status, "not-now", "not now")
+    node.intake.refusal = build_refusal(status, "not-now", "not now")
 
     def recover(rounds: int, left: float) -> float | None:
         if rounds > connection.MIN_ROUNDS:
@@ -163,14 +165,14 @@ async def test_a_change_waits_until_one_of_several_nodes_is_back(
         return compute_retry_delay(rounds, left)
 
     monkeypatch.setattr(connection, "compute_retry_delay", recover)
-    async with Client([dead_url(), node.url]) as client:
-        assert (await client.submit_task(GOOD)).id
-    async with Client([dead_url(), dead_url()], timeout=0.1) as client:
+    async with Client([make_dead_url(), node.url]) as client:
+        assert (await client.submit_task(VALID_TASK)).id
+    async with Client([make_dead_url(), make_dead_url()], timeout=0.1) as client:
         with pytest.raises(Unreachable):
-            await client.submit_task(GOOD)
+            await client.submit_task(VALID_TASK)
 
 
-async def test_all_attempts_have_one_key() -> None:
+async def test_all_attempts_use_the_same_idempotency_key() -> None:
     seen: list[str] = []
 
     async def drop(request: web.Request) -> web.Response:
@@ -187,7 +189,7 @@ async def test_all_attempts_have_one_key() -> None:
     await web.TCPSite(runner, "127.0.0.1", 0).start()
     async with Client([f"http://127.0.0.1:{runner.addresses[0][1]}"]) as client:
         with pytest.raises(Unreachable):
-            await client.submit_task(GOOD)
+            await client.submit_task(VALID_TASK)
     assert len(seen) >= connection.MIN_ROUNDS
     assert len(set(seen)) == 1
     await runner.cleanup()
@@ -207,8 +209,8 @@ async def test_not_found_is_no_answer_while_another_node_may_have_made_the_chang
 
     holder, stranger = nodes
     async with Client([holder.url]) as client:
-        task = (await client.submit_task({**GOOD, "schedule": "every 1d"})).id
-    async with Client([dead_url(), stranger.url, holder.url]) as client:
+        task = (await client.submit_task({**VALID_TASK, "schedule": "every 1d"})).id
+    async with Client([make_dead_url(), stranger.url, holder.url]) as client:
         with pytest.raises(ProblemError, match="there is no task"):
             await client.control_task(task, "cancel")
     async with await asyncio.start_server(drop, "127.0.0.1") as server:
@@ -231,7 +233,7 @@ async def test_a_node_that_dies_during_a_request_may_have_made_the_change(method
         writer.close()
 
     async def answer(_: web.BaseRequest) -> web.Response:
-        return web.Response(status=status, body=msgspec.json.encode(refuse(status, "stopping", "no").problem))
+        return web.Response(status=status, body=msgspec.json.encode(build_refusal(status, "stopping", "no").problem))
 
     async with await asyncio.start_server(die, "127.0.0.1") as dying, RawTestServer(answer) as other:
         urls = [f"127.0.0.1:{dying.sockets[0].getsockname()[1]}", str(other.make_url(""))]
@@ -251,14 +253,14 @@ async def test_a_node_that_dies_during_a_request_may_have_made_the_change(method
         ([(503, "no-answer"), (404, "not-found")], 404),
     ],
 )
-async def test_a_refusal_neither_raises_nor_ends_the_doubt(
+async def test_a_refusal_does_not_change_whether_a_request_is_in_doubt(
     nodes: Nodes, answers: list[tuple[int, str]], status: int
 ) -> None:
     later = iter(answers)
 
     async def answer(_: web.BaseRequest) -> web.Response:
-        said = refuse(*next(later, answers[-1]), "no").problem
-        return web.Response(status=said.status, body=msgspec.json.encode(said))
+        problem = build_refusal(*next(later, answers[-1]), "no").problem
+        return web.Response(status=problem.status, body=msgspec.json.encode(problem))
 
     async with RawTestServer(answer) as first, Client([str(first.make_url("")), nodes[0].url]) as client:
         client._retry_period = 0

@@ -9,26 +9,26 @@ from typing import Any
 
 import pytest
 
-from node.config.config import Address, ConfigError, RootConfig, example_text, load
-from node.membership.seeds import Seeds
+from node.config.config import Address, ConfigError, RootConfig, load_config, read_example_config
+from node.membership.seeds import SeedDiscovery
 
 REPOSITORY = Path(__file__).parents[3]
 
 
-def write(folder: Path, text: str) -> Path:
+def write_config(folder: Path, text: str) -> Path:
     file = folder / "node.toml"
     file.write_text(text)
     return file
 
 
-def mistakes(path: Path | None, environ: dict[str, str], flags: dict[str, Any], cwd: Path) -> list[str]:
+def load_errors(path: Path | None, environ: dict[str, str], flags: dict[str, Any], cwd: Path) -> list[str]:
     with pytest.raises(ConfigError) as caught:
-        load(path, environ, flags, cwd=cwd)
+        load_config(path, environ, flags, cwd=cwd)
     return [str(item) for item in caught.value.items]
 
 
-def test_defaults(tmp_path: Path) -> None:
-    config = load(None, {}, {}, cwd=tmp_path)
+def test_defaults_apply_without_a_file(tmp_path: Path) -> None:
+    config = load_config(None, {}, {}, cwd=tmp_path)
     assert config.http.bind == Address("127.0.0.1", 8700)
     assert config.mesh.bind == Address("0.0.0.0", 8701)
     assert config.node.data_dir == Path.home() / ".local/share/collect-node"
@@ -38,32 +38,32 @@ def test_defaults(tmp_path: Path) -> None:
 
 
 def test_no_default_root_when_started_in_the_top_folder() -> None:
-    assert load(None, {}, {}, cwd=Path("/")).roots == {}
+    assert load_config(None, {}, {}, cwd=Path("/")).roots == {}
 
 
 def test_a_home_folder_is_never_the_default_root(tmp_path: Path) -> None:
     """Tasks could read the user's keys, and write new ones."""
-    assert load(None, {}, {}, cwd=Path(pwd.getpwuid(os.getuid()).pw_dir)).roots == {}
+    assert load_config(None, {}, {}, cwd=Path(pwd.getpwuid(os.getuid()).pw_dir)).roots == {}
     other = tmp_path / "of another user"
     (other / ".ssh").mkdir(parents=True)
-    assert load(None, {}, {}, cwd=other).roots == {}
-    assert load(None, {}, {}, cwd=tmp_path / "work").roots
+    assert load_config(None, {}, {}, cwd=other).roots == {}
+    assert load_config(None, {}, {}, cwd=tmp_path / "work").roots
 
 
 def test_flag_beats_environment_beats_file_beats_default(tmp_path: Path) -> None:
-    file = write(tmp_path, '[node]\nname = "file"\nregion = "file"\nzone = "file"\n')
+    file = write_config(tmp_path, '[node]\nname = "file"\nregion = "file"\nzone = "file"\n')
     environ = {"COLLECT_NODE__NAME": "environ", "COLLECT_NODE__REGION": "environ"}
-    node = load(file, environ, {"node.name": "flag"}, cwd=tmp_path).node
+    node = load_config(file, environ, {"node.name": "flag"}, cwd=tmp_path).node
     assert (node.name, node.region, node.zone, node.weight) == ("flag", "environ", "file", 1.0)
 
 
 def test_file_in_the_current_folder_is_found(tmp_path: Path) -> None:
-    file = write(tmp_path, '[node]\nname = "here"\n')
-    config = load(None, {}, {}, cwd=tmp_path)
+    file = write_config(tmp_path, '[node]\nname = "here"\n')
+    config = load_config(None, {}, {}, cwd=tmp_path)
     assert (config.source, config.node.name) == (file, "here")
 
 
-def test_text_forms_of_the_environment(tmp_path: Path) -> None:
+def test_environment_variables_are_parsed_by_type(tmp_path: Path) -> None:
     (tmp_path / "shared").mkdir()
     environ = {
         "COLLECT_MESH__SEEDS": "10.0.0.1:8701, nodes.example.org, _mesh._tcp.example.org",
@@ -77,9 +77,9 @@ def test_text_forms_of_the_environment(tmp_path: Path) -> None:
         "COLLECT_SECRET_A__B": "no key",
         "COLLECT_URL": "http://elsewhere",
     }
-    config = load(None, environ, {}, cwd=tmp_path)
+    config = load_config(None, environ, {}, cwd=tmp_path)
     assert config.mesh.seeds == ("10.0.0.1:8701", "nodes.example.org:8701", "_mesh._tcp.example.org")
-    Seeds(config.mesh.seeds, rng=random.Random(1))  # takes what the configuration takes
+    SeedDiscovery(config.mesh.seeds, rng=random.Random(1))  # takes what the configuration takes
     assert not config.mesh.mdns
     assert (config.node.weight, config.resources.workers) == (2.5, 3)
     assert config.node.labels == {"disk": "ssd", "rack": "7"}
@@ -89,19 +89,19 @@ def test_text_forms_of_the_environment(tmp_path: Path) -> None:
 
 def test_paths_of_a_file_start_at_its_folder(tmp_path: Path) -> None:
     (tmp_path / "etc" / "data").mkdir(parents=True)
-    file = write(tmp_path / "etc", '[node]\ndata_dir = "state"\n[roots.default]\npath = "data"\n')
-    config = load(file, {}, {}, cwd=tmp_path)
+    file = write_config(tmp_path / "etc", '[node]\ndata_dir = "state"\n[roots.default]\npath = "data"\n')
+    config = load_config(file, {}, {}, cwd=tmp_path)
     assert config.node.data_dir == tmp_path / "etc" / "state"
     assert config.roots["default"].path == tmp_path / "etc" / "data"
 
 
-def test_every_mistake_at_once_with_its_line(tmp_path: Path) -> None:
-    file = write(
+def test_all_errors_are_reported_with_their_lines(tmp_path: Path) -> None:
+    file = write_config(
         tmp_path,
         '[node]\nregion = "EU-1"\nwieght = 2\n\n[http]\nbind = "127.0.0.1"\n[gossp]\nprofile = "lan"\n'
         '[roots.data]\npath = "absent"\n[network]\ndeny = ["10.0.0.0/33"]\n',
     )
-    found = mistakes(file, {"COLLECT_STATE__REPLICAS": "many"}, {"gossip.profile": "moon"}, tmp_path)
+    messages = load_errors(file, {"COLLECT_STATE__REPLICAS": "many"}, {"gossip.profile": "moon"}, tmp_path)
     expected = [
         (f"{file}:3: node.wieght", "nearest key is node.weight"),
         (f"{file}:8: gossp.profile", "nearest key is gossip.profile"),
@@ -112,9 +112,9 @@ def test_every_mistake_at_once_with_its_line(tmp_path: Path) -> None:
         ("environment COLLECT_STATE__REPLICAS: state.replicas = 'many'", "whole number from 1 to 7"),
         ("flag --profile: gossip.profile = 'moon'", 'one of "local", "lan", "wan"'),
     ]
-    assert len(found) == len(expected)
+    assert len(messages) == len(expected)
     for start, part in expected:
-        assert any(line.startswith(start) and part in line for line in found), (start, found)
+        assert any(line.startswith(start) and part in line for line in messages), (start, messages)
 
 
 @pytest.mark.parametrize(
@@ -150,9 +150,9 @@ def test_every_mistake_at_once_with_its_line(tmp_path: Path) -> None:
         ("node = 'a'\n", ":1", "is a section"),
     ],
 )
-def test_one_mistake(tmp_path: Path, text: str, where: str, part: str) -> None:
-    file = write(tmp_path, text)
-    (line,) = mistakes(file, {}, {}, tmp_path)
+def test_an_invalid_value_is_one_error_with_its_line(tmp_path: Path, text: str, where: str, part: str) -> None:
+    file = write_config(tmp_path, text)
+    (line,) = load_errors(file, {}, {}, tmp_path)
     assert line.startswith(f"{file}{where}:")
     assert part in line
 
@@ -171,66 +171,66 @@ def test_one_mistake(tmp_path: Path, text: str, where: str, part: str) -> None:
     ids=["file", "folder", "number", "digits", "duration", "brackets", "size"],
 )
 def test_a_huge_value_is_one_short_mistake(tmp_path: Path, head: str, body: str, tail: str, part: str) -> None:
-    (line,) = mistakes(write(tmp_path, f"{head}{body}{tail}\n"), {}, {}, tmp_path)
+    (line,) = load_errors(write_config(tmp_path, f"{head}{body}{tail}\n"), {}, {}, tmp_path)
     assert part in line
     assert len(line) < 800
 
 
 def test_a_byte_order_mark_is_no_mistake(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_bytes(b'\xef\xbb\xbf[node]\nname = "here"\n')
-    assert load(None, {}, {}, cwd=tmp_path).node.name == "here"
+    assert load_config(None, {}, {}, cwd=tmp_path).node.name == "here"
 
 
 def test_the_key_of_the_mesh_may_come_from_a_pipe(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
-    config = load(None, {}, {"mesh.key_file": "pipe"}, cwd=tmp_path)
+    config = load_config(None, {}, {"mesh.key_file": "pipe"}, cwd=tmp_path)
     assert config.mesh.key_file == tmp_path / "pipe"
-    assert "file that exists" in mistakes(None, {}, {"http.token_file": "pipe"}, tmp_path)[0]
+    assert "file that exists" in load_errors(None, {}, {"http.token_file": "pipe"}, tmp_path)[0]
 
 
 def test_an_existing_file_is_never_ignored(tmp_path: Path) -> None:
     """A broken link, or a folder, under the default name is a mistake: without it the defaults would count."""
     (tmp_path / "node.toml").symlink_to(tmp_path / "gone")
-    assert "No such file" in mistakes(None, {}, {}, tmp_path)[0]
+    assert "No such file" in load_errors(None, {}, {}, tmp_path)[0]
     (tmp_path / "node.toml").unlink()
     (tmp_path / "node.toml").mkdir()
-    assert "Is a directory" in mistakes(None, {}, {}, tmp_path)[0]
+    assert "Is a directory" in load_errors(None, {}, {}, tmp_path)[0]
 
 
-def test_a_deleted_current_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    gone = tmp_path / "gone"
-    gone.mkdir()
-    monkeypatch.chdir(gone)
-    gone.rmdir()
+def test_a_deleted_current_folder_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    deleted = tmp_path / "gone"
+    deleted.mkdir()
+    monkeypatch.chdir(deleted)
+    deleted.rmdir()
     with pytest.raises(ConfigError, match="the current folder no longer exists"):
-        load(None, {}, {})
+        load_config(None, {}, {})
 
 
-def test_files_that_this_user_may_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_token_file_without_read_permission_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "token").write_text("x")
     (tmp_path / "token").chmod(0)
     if os.geteuid() == 0:  # who may read everything
         monkeypatch.setattr(os, "access", lambda path, mode: bool(path.stat().st_mode & (mode << 6)))
-    assert "that this user can read" in mistakes(None, {}, {"http.token_file": "token"}, tmp_path)[0]
+    assert "that this user can read" in load_errors(None, {}, {"http.token_file": "token"}, tmp_path)[0]
 
 
-def test_unreadable_file(tmp_path: Path) -> None:
-    assert "cannot be read: No such file" in mistakes(tmp_path / "none.toml", {}, {}, tmp_path)[0]
+def test_an_unreadable_config_file_is_an_error(tmp_path: Path) -> None:
+    assert "cannot be read: No such file" in load_errors(tmp_path / "none.toml", {}, {}, tmp_path)[0]
     (tmp_path / "bytes.toml").write_bytes(b"\xff")
-    assert "not UTF-8" in mistakes(tmp_path / "bytes.toml", {}, {}, tmp_path)[0]
+    assert "not UTF-8" in load_errors(tmp_path / "bytes.toml", {}, {}, tmp_path)[0]
 
 
 def test_http_off_loopback_needs_tls_or_consent(tmp_path: Path) -> None:
     for name in ("cert", "key"):
         (tmp_path / name).write_text("x")
-    (found,) = mistakes(None, {}, {"http.bind": "0.0.0.0:8700"}, tmp_path)
-    assert "http.insecure = true" in found
+    (message,) = load_errors(None, {}, {"http.bind": "0.0.0.0:8700"}, tmp_path)
+    assert "http.insecure = true" in message
     environ = {"COLLECT_HTTP__INSECURE": "true"}
-    assert load(None, environ, {"http.bind": "0.0.0.0:1"}, cwd=tmp_path).http.insecure
+    assert load_config(None, environ, {"http.bind": "0.0.0.0:1"}, cwd=tmp_path).http.insecure
     tls = {"COLLECT_HTTP__TLS_CERT": "cert", "COLLECT_HTTP__TLS_KEY": "key"}
-    assert load(None, tls, {"http.bind": "0.0.0.0:1"}, cwd=tmp_path).http.tls_key == tmp_path / "key"
+    assert load_config(None, tls, {"http.bind": "0.0.0.0:1"}, cwd=tmp_path).http.tls_key == tmp_path / "key"
     del tls["COLLECT_HTTP__TLS_KEY"]
-    assert "needs http.tls_key" in mistakes(None, tls, {}, tmp_path)[0]
+    assert "needs http.tls_key" in load_errors(None, tls, {}, tmp_path)[0]
 
 
 @pytest.mark.parametrize(
@@ -245,7 +245,7 @@ def test_http_off_loopback_needs_tls_or_consent(tmp_path: Path) -> None:
 )
 def test_ports_that_overlap_are_refused(tmp_path: Path, http: str | None, mesh: str | None, where: str) -> None:
     flags = {key: value for key, value in (("http.bind", http), ("mesh.bind", mesh)) if value}
-    (line,) = mistakes(None, {}, flags, tmp_path)
+    (line,) = load_errors(None, {}, flags, tmp_path)
     assert line.startswith(f"flag --{where.partition('.')[0]}: {where} = ")
     assert "http.bind" in line
     assert "mesh.bind uses ports" in line
@@ -262,13 +262,13 @@ def test_ports_that_overlap_are_refused(tmp_path: Path, http: str | None, mesh: 
     ],
 )
 def test_ports_that_do_not_overlap_are_taken(tmp_path: Path, http: str, mesh: str) -> None:
-    config = load(None, {}, {"http.bind": http, "mesh.bind": mesh}, cwd=tmp_path)
+    config = load_config(None, {}, {"http.bind": http, "mesh.bind": mesh}, cwd=tmp_path)
     assert (str(config.http.bind), str(config.mesh.bind)) == (http, mesh)
 
 
 def test_example_changes_no_default_and_names_every_key(tmp_path: Path) -> None:
-    file = write(tmp_path, example_text())
-    example, plain = load(file, {}, {}, cwd=tmp_path), load(None, {}, {}, cwd=tmp_path / "..")
+    file = write_config(tmp_path, read_example_config())
+    example, plain = load_config(file, {}, {}, cwd=tmp_path), load_config(None, {}, {}, cwd=tmp_path / "..")
     for section in (
         "node",
         "http",
@@ -283,15 +283,15 @@ def test_example_changes_no_default_and_names_every_key(tmp_path: Path) -> None:
     ):
         assert getattr(example, section) == getattr(plain, section)
         for key in getattr(plain, section).__struct_fields__:
-            assert f"\n{key} = " in example_text() or f"\n# {key} = " in example_text(), (section, key)
+            assert f"\n{key} = " in read_example_config() or f"\n# {key} = " in read_example_config(), (section, key)
 
 
 def test_example_at_the_top_is_generated() -> None:
-    assert (REPOSITORY / "node.example.toml").read_text() == example_text(), "run `make docs`"
+    assert (REPOSITORY / "node.example.toml").read_text() == read_example_config(), "run `make docs`"
 
 
 def test_commented_examples_are_valid(tmp_path: Path) -> None:
-    text = re.sub(r"^# (?=\[[a-z.]+\]$|[\w-]+ = \S)", "", example_text(), flags=re.MULTILINE)
-    config = load(write(tmp_path, text.replace("/srv/collect", ".")), {}, {}, cwd=tmp_path)
+    text = re.sub(r"^# (?=\[[a-z.]+\]$|[\w-]+ = \S)", "", read_example_config(), flags=re.MULTILINE)
+    config = load_config(write_config(tmp_path, text.replace("/srv/collect", ".")), {}, {}, cwd=tmp_path)
     assert (config.node.name, set(config.exec.programs)) == ("collector-1", {"orders", "tap-mysql"})
     assert set(config.stores) == {"mysql", "postgresql", "mongodb", "rabbitmq", "redis"}

@@ -1,6 +1,7 @@
-"""The production core of one node with a passive driver: the test decides how jobs end, and when.
+"""Drives the production core of one node by hand: the test moves the clock and decides how and when jobs end.
 
-Several desks make a mesh. `settle` delivers their messages at once and in order.
+Tests call a `CoreHarness` a desk. Several desks make a mesh; `deliver_messages` delivers their messages at once and in
+order.
 """
 
 import itertools
@@ -12,40 +13,40 @@ import msgspec
 
 from collect_node.plugin import ShardPlan
 from gossip.identity import Boot, NodeId
-from gossip.member import Member, Meta, State
+from gossip.member import Member, MemberState, Meta
 from gossip.versions import PROTOCOL
 from node.core import user_facts
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
-from node.core.protocol.effects import Keep, Notice, Rate, Run, Stop
-from node.core.protocol.jobs import Bundle, Counts, Job, JobKey, Report
+from node.core.protocol.effects import Notice, RunJobs, SavePromises, SetRate, StopJob
+from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey, JobReport
 from node.core.protocol.messages import NodeFacts
 from node.core.task_view import TaskReader
-from node.core.user_facts import Origin
-from sharding.ids import parse
+from node.core.user_facts import SubmitOrigin
+from sharding.ids import parse_task_id
 from state import merge
 from state.commands import COMMAND_TYPES
-from state.entries import Batch
+from state.entries import TaskGroup
 from state.facts import FIRST_RUN, RunFact
-from state.replication.messages import Append, Resend, Send, Settled
+from state.replication.messages import Append, Resend, Send, WriteSettled
 
-WALL = 1_700_000_000_000
+WALL_START_MS = 1_700_000_000_000
 
 
-def spec(plugin: str = "solo", **fields: Any) -> bytes:
+def make_spec(plugin: str = "solo", **fields: Any) -> bytes:
     """A canonical spec. The source plugin "solo" does not split its runs into shards; every other one does."""
     return json.dumps({"source": {"plugin": plugin}, "sink": [{"plugin": "s", "key": ["id"]}], **fields}).encode()
 
 
-def facts_of(name: str, **fields: Any) -> NodeFacts:
+def make_node_facts(name: str, **fields: Any) -> NodeFacts:
     plugins = {"collector:solo": "1", "collector:many": "1", "sink:s": "1", "transform:t": "1"}
     return NodeFacts(name=name, roots={}, plugins=plugins, secrets=[], labels={}, http="", version="1", **fields)
 
 
-def member(
+def make_member(
     name: str,
     *,
-    state: State = State.ALIVE,
+    state: MemberState = MemberState.ALIVE,
     boot: int = 1,
     since: float = 0.0,
     ready: bool = True,
@@ -55,7 +56,7 @@ def member(
     return Member(NodeId(name), Boot(boot), 0, state, name, meta, since)
 
 
-class Desk:
+class CoreHarness:
     """`jobs`: what the core has asked its runner to run and the test has not ended. `stops`: (key, drain), oldest
     first.
     """
@@ -70,32 +71,32 @@ class Desk:
         )  # fmt: skip
         self.jobs: dict[JobKey, Job] = {}
         self.started: list[Job] = []
-        self.bundles: list[Bundle] = []
+        self.bundles: list[JobBundle] = []
         self.stops: list[tuple[JobKey, bool]] = []
         self.rates: dict[JobKey, float | None] = {}
         """The last rate that the runner was told for each job."""
         self.levels: dict[int, int] = {}
         self.notices: list[Notice] = []
-        self.outbox: list[tuple[NodeId, messages.Message]] = []
+        self.outbox: list[tuple[NodeId, messages.ReplicaMessage]] = []
         self.log: dict[tuple[int, str, int], bytes] = {}
         self.appends: list[int] = []
         self.durable = True
         """Whether the disk answers at once."""
-        self.ahead = 0.0
+        self.clock_offset = 0.0
         """Seconds by which its clock is wrong."""
         self._keys = itertools.count()
 
     @property
     def wall(self) -> int:
-        return WALL + int((self.now + self.ahead) * 1000)
+        return WALL_START_MS + int((self.now + self.clock_offset) * 1000)
 
-    def join(self, *members: Member) -> None:
-        """The mesh has these members from now on."""
+    def set_members(self, *members: Member) -> None:
+        """Set the members of the mesh, by default this node alone. The first call starts the core."""
         if self.core._loading:
             self.core.start(self.now, self.wall)
-        self.core.members({m.id: m for m in members or (member(self.name),)}, self.now, self.wall)
-        for m in members or (member(self.name),):
-            self.core.receive(m.id, facts_of(m.id), self.now, self.wall)
+        self.core.update_members({m.id: m for m in members or (make_member(self.name),)}, self.now, self.wall)
+        for m in members or (make_member(self.name),):
+            self.core.handle_message(m.id, make_node_facts(m.id), self.now, self.wall)
         self.flush()
 
     def flush(self) -> None:
@@ -104,46 +105,46 @@ class Desk:
             if not effects:
                 return
             for effect in effects:
-                self._carry_out(effect)
+                self._apply_effect(effect)
         raise AssertionError("the core does not come to rest")
 
-    def _carry_out(self, effect: object) -> None:
+    def _apply_effect(self, effect: object) -> None:
         match effect:
             case Append(batch, items):
                 self.log.update({item[:3]: item[3] for item in items})
                 self.appends.append(batch)
                 if self.durable:
-                    self.synced()
-            case Run(jobs):
+                    self.sync_disk()
+            case RunJobs(jobs):
                 self.started += jobs
-                self.bundles += [jobs] if isinstance(jobs, Bundle) else []
+                self.bundles += [jobs] if isinstance(jobs, JobBundle) else []
                 self.jobs.update({job.key: job for job in jobs})
                 self.rates.update({job.key: job.rate for job in jobs})
-            case Rate(key, rate):
+            case SetRate(key, rate):
                 self.rates[key] = rate
-            case Stop(key, drain):
+            case StopJob(key, drain):
                 self.stops.append((key, drain))
             case Send(to, message):
                 self.outbox.append((to, message))
             case Resend(to, ranges):
-                found = [self.log[s, a, n] for s, a, low, high in ranges for n in range(low, high + 1)]
-                self.outbox.append((to, messages.Envelopes(found)))
-            case Keep(batch, _):
-                self.core.kept(batch, self.now, self.wall)
-            case Settled(write_id, level):
+                envelopes = [self.log[s, a, n] for s, a, low, high in ranges for n in range(low, high + 1)]
+                self.outbox.append((to, messages.Envelopes(envelopes)))
+            case SavePromises(batch, _):
+                self.core.on_promises_saved(batch, self.now, self.wall)
+            case WriteSettled(write_id, level):
                 self.levels[write_id] = level
             case Notice():
                 self.notices.append(effect)
             case _:
                 pass
 
-    def synced(self) -> None:
+    def sync_disk(self) -> None:
         batches, self.appends = self.appends, []
         for batch in batches:
-            self.core.appended(batch, self.now, self.wall)
+            self.core.on_appended(batch, self.now, self.wall)
 
-    def step(self, seconds: float = 0.1, *, pace: float = 0.1) -> None:
-        """Time passes, with a tick every `pace` seconds."""
+    def advance(self, seconds: float = 0.1, *, pace: float = 0.1) -> None:
+        """Advance the clock, with a tick every `pace` seconds."""
         end = self.now + seconds
         while self.now < end - 1e-9:
             self.now = min(end, self.now + pace)
@@ -154,91 +155,93 @@ class Desk:
 
     def submit(self, *specs: bytes, key: str = "", tenant: str = "t", name: str | None = None) -> list[str]:
         key = key or f"{self.name}{next(self._keys)}"
-        origin = Origin(node=self.name, writer=self.core.writer)
+        origin = SubmitOrigin(node=self.name, writer=self.core.writer)
         ids: list[str] = []
-        for part in user_facts.group(list(specs), tenant=tenant, key=key, region="local", name=name, slots=8):
-            facts = user_facts.submit_facts(part, origin, tenant=tenant, key=key, now_ms=self.wall)
-            self.core.write(part.slot, facts, self.now, self.wall)
+        for part in user_facts.split_submit(list(specs), tenant=tenant, key=key, region="local", name=name, slots=8):
+            facts = user_facts.build_submit_facts(part, origin, tenant=tenant, key=key, now_ms=self.wall)
+            self.core.write_facts(part.slot, facts, self.now, self.wall)
             ids += part.ids
         self.flush()
         return ids
 
-    def wish(self, task: str, kind: str, *, run: str = "", **arguments: Any) -> None:
-        at = parse(task)
+    def send_command(self, task: str, kind: str, *, run: str = "", **arguments: Any) -> None:
+        at = parse_task_id(task)
         assert at is not None
         command = msgspec.convert({**arguments, "run": run}, COMMAND_TYPES[kind])
         fact = user_facts.build_command_fact(
-            self.core.replicator.ledger(at.slot), at.batch, [at.place], command, writer=self.core.writer,
+            self.core.replicator.ensure_ledger(at.slot), at.batch, [at.group_index], command, writer=self.core.writer,
             key=str(next(self._keys)), now_ms=self.wall,
         )  # fmt: skip
-        self.core.write(at.slot, [fact], self.now, self.wall)
+        self.core.write_facts(at.slot, [fact], self.now, self.wall)
         self.flush()
 
     # ---- the runner
 
-    def end(self, job: Job, state: str = "done", *, written: int = 0, **fields: Any) -> None:
-        """The runner reports the end of a job."""
+    def end_job(self, job: Job, state: str = "done", *, written: int = 0, **fields: Any) -> None:
+        """Report the end of a job, or its progress, as the runner would."""
         if state != "progress":
             self.jobs.pop(job.key, None)
         fields.setdefault("seconds", 0.01)
-        fields.setdefault("counts", Counts(written, written))
-        self.core.reported([Report(key=job.key, state=state, token=job.token, **fields)], self.now, self.wall)
+        fields.setdefault("counts", JobCounts(written, written))
+        self.core.handle_runner_reports(
+            [JobReport(key=job.key, state=state, token=job.token, **fields)], self.now, self.wall
+        )
         self.flush()
 
-    def plan(self, job: Job, *shards: str, **covers: tuple[Any, Any]) -> None:
+    def end_plan(self, job: Job, *shards: str, **covers: tuple[Any, Any]) -> None:
         plans = tuple(ShardPlan(key=key, start=0, end=10, covers=covers.get(key)) for key in shards)
-        self.end(job, "planned", plans=plans)
+        self.end_job(job, "planned", plans=plans)
 
-    def next_run(
+    def complete_next_run(
         self, number: int, *, notes: dict[str, Any], fails: bool = False, written: int = 1, **fields: Any
     ) -> None:
         """A minute passes, and the run that is due collects the value `number` in one shard."""
-        self.step(60 - self.wall / 1000 % 60 + 1, pace=61)
-        covers = (number, number + 1) if self.one("plan").range else None
-        self.end(self.one("plan"), "planned", plans=(ShardPlan(key="0", covers=covers),), notes=notes)
+        self.advance(60 - self.wall / 1000 % 60 + 1, pace=61)
+        covers = (number, number + 1) if self.only_job("plan").range else None
+        self.end_job(self.only_job("plan"), "planned", plans=(ShardPlan(key="0", covers=covers),), notes=notes)
         if fails:
-            self.end(self.one("shard"), "failed", retryable=False)
+            self.end_job(self.only_job("shard"), "failed", retryable=False)
             return
-        self.end(self.one("shard"), written=written, high=number, **fields)
-        self.step()
-        self.end(self.one("publish"))
+        self.end_job(self.only_job("shard"), written=written, high=number, **fields)
+        self.advance()
+        self.end_job(self.only_job("publish"))
 
-    def waiting(self, kind: str, task: str | None = None) -> list[Job]:
+    def find_jobs(self, kind: str, task: str | None = None) -> list[Job]:
         return [job for key, job in self.jobs.items() if key.kind == kind and task in (None, key.task)]
 
-    def one(self, kind: str, task: str | None = None) -> Job:
-        (job,) = self.waiting(kind, task)
+    def only_job(self, kind: str, task: str | None = None) -> Job:
+        (job,) = self.find_jobs(kind, task)
         return job
 
-    # ---- what is known
+    # ---- queries
 
-    def batch(self, task: str) -> tuple[Batch, int]:
-        at = parse(task)
+    def locate_task(self, task: str) -> tuple[TaskGroup, int]:
+        at = parse_task_id(task)
         assert at is not None
-        return self.core.replicator.ledger(at.slot).batches[at.batch], at.place
+        return self.core.replicator.ensure_ledger(at.slot).batches[at.batch], at.group_index
 
-    def reader(self, task: str) -> TaskReader:
-        at = parse(task)
+    def get_reader(self, task: str) -> TaskReader:
+        at = parse_task_id(task)
         assert at is not None
         return TaskReader(self.core, at, self.wall)
 
-    def run_fact(self, task: str, run: str = FIRST_RUN) -> RunFact | None:
-        batch, place = self.batch(task)
+    def get_run_fact(self, task: str, run: str = FIRST_RUN) -> RunFact | None:
+        batch, place = self.locate_task(task)
         facts = batch.tasks.get(place)
-        return merge.run_fact(facts.runs[run].facts) if facts is not None and run in facts.runs else None
+        return merge.pick_run_fact(facts.runs[run].facts) if facts is not None and run in facts.runs else None
 
-    def state(self, task: str, run: str = FIRST_RUN) -> str:
+    def run_state(self, task: str, run: str = FIRST_RUN) -> str:
         """The state of a run in the ledger; "" if it is not there yet."""
-        batch, place = self.batch(task)
+        batch, place = self.locate_task(task)
         if run == FIRST_RUN and place in batch.done:
-            outcome = batch.outcome(place)
+            outcome = batch.find_outcome(place)
             assert outcome is not None
             return outcome.group.state
-        fact = self.run_fact(task, run)
+        fact = self.get_run_fact(task, run)
         return fact.state if fact is not None else ""
 
 
-def settle(*desks: Desk, lose: type[messages.Message] | None = None) -> None:
+def deliver_messages(*desks: CoreHarness, lose: type[messages.ReplicaMessage] | None = None) -> None:
     """Deliver the messages between the desks until there are none. `lose`: the kind of message that is lost."""
     by_name = {desk.name: desk for desk in desks}
     for _ in range(200):
@@ -250,15 +253,17 @@ def settle(*desks: Desk, lose: type[messages.Message] | None = None) -> None:
         for sender, to, message in sent:
             if to in by_name and not (lose is not None and isinstance(message, lose)):
                 desk = by_name[to]
-                desk.core.receive(sender, messages.decode(messages.encode(message)), desk.now, desk.wall)
+                desk.core.handle_message(
+                    sender, messages.decode_message(messages.encode_message(message)), desk.now, desk.wall
+                )
                 desk.flush()
     raise AssertionError("the desks do not come to rest")
 
 
-def run_all(
-    desks: list[Desk], seconds: float, *, pace: float = 0.1, lose: type[messages.Message] | None = None
+def advance_all(
+    desks: list[CoreHarness], seconds: float, *, pace: float = 0.1, lose: type[messages.ReplicaMessage] | None = None
 ) -> None:
     for _ in range(round(seconds / pace)):
         for desk in desks:
-            desk.step(pace, pace=pace)
-        settle(*desks, lose=lose)
+            desk.advance(pace, pace=pace)
+        deliver_messages(*desks, lose=lose)

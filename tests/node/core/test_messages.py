@@ -15,25 +15,25 @@ from gossip.member import Meta, decode_meta, encode_meta
 from node.core.protocol import messages
 from node.core.protocol.jobs import JobKey
 from node.core.protocol.messages import (
-    PACKED,
+    COMPRESSED_VERSION,
     VERSION,
     BadMessage,
     Digest,
+    ElectorateSync,
     Envelopes,
-    LeaseMaps,
     NodeFacts,
-    PauseAsk,
-    PauseTold,
-    decode,
-    encode,
+    PermitReply,
+    PermitRequest,
+    decode_message,
+    encode_message,
 )
-from node.core.quorum.quorum import LeaseConfig, Leases
+from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from state.replication.messages import Send
 
 FACTS = NodeFacts(
     name="a", roots={}, plugins={}, secrets=[], labels={}, http="", version="1", region="eu", holds=["us"]
 )
-MAPS = LeaseMaps(1, False, [[("a", 1.0, "eu/z1"), ("b", 0.5, "")]], True)
+MAPS = ElectorateSync(1, False, [[("a", 1.0, "eu/z1"), ("b", 0.5, "")]], True)
 
 
 @pytest.mark.parametrize(
@@ -41,10 +41,10 @@ MAPS = LeaseMaps(1, False, [[("a", 1.0, "eu/z1"), ("b", 0.5, "")]], True)
 )
 def test_an_invalid_region_is_refused(name: str) -> None:
     """Each listing was answered 500 while a member said that it has tasks of such a region."""
-    assert decode(encode(FACTS)) == FACTS
+    assert decode_message(encode_message(FACTS)) == FACTS
     for facts in ({"holds": ["us", name]}, {"region": name or "-"}):
         with pytest.raises(BadMessage):
-            decode(encode(msgspec.structs.replace(FACTS, **facts)))
+            decode_message(encode_message(msgspec.structs.replace(FACTS, **facts)))
     with pytest.raises(Malformed):
         decode_meta(encode_meta(Meta("a", region=name)))
 
@@ -53,48 +53,48 @@ def test_an_invalid_region_is_refused(name: str) -> None:
     "candidate", [("a", -1.0, ""), ("a", float("inf"), ""), ("a", 1.0, "BAD/z"), ("a", 1.0, "eu/a/b")]
 )
 def test_an_invalid_candidate_is_refused(candidate: Any) -> None:
-    assert decode(encode(MAPS)) == MAPS
+    assert decode_message(encode_message(MAPS)) == MAPS
     with pytest.raises(BadMessage):
-        decode(encode(msgspec.structs.replace(MAPS, maps=[[candidate]])))
+        decode_message(encode_message(msgspec.structs.replace(MAPS, maps=[[candidate]])))
 
 
 def test_jobs_of_an_invalid_task_are_reported_as_not_leased() -> None:
-    leases = Leases(NodeId("a"), Boot(1), LeaseConfig(), replicas=3, slots=4, rng=random.Random(1))
+    leases = QuorumLeases(NodeId("a"), Boot(1), LeaseConfig(), replicas=3, slots=4, rng=random.Random(1))
     nonsense = JobKey("no task", "r", "shard", "s")
-    leases.asked(NodeId("b"), PauseAsk(1.0, [1], [nonsense]), [nonsense], 1.0)
+    leases.handle_permit_request(NodeId("b"), PermitRequest(1.0, [1], [nonsense]), [nonsense], 1.0)
     (answer,) = [effect for effect in leases.flush() if isinstance(effect, Send)]
-    assert answer.message == PauseTold(1.0, {}, [nonsense])
+    assert answer.message == PermitReply(1.0, {}, [nonsense])
 
 
 @given(st.lists(st.binary(max_size=2000), max_size=20), st.booleans())
 def test_a_compressed_message_is_the_same_message(items: list[bytes], packed: bool) -> None:
     message = Envelopes(items)
-    assert decode(encode(message, packed=packed)) == message
+    assert decode_message(encode_message(message, compress=packed)) == message
 
 
 def test_only_messages_that_shrink_are_compressed() -> None:
-    assert encode(Digest(b"x" * 16), packed=True)[0] == VERSION
+    assert encode_message(Digest(b"x" * 16), compress=True)[0] == VERSION
     spec = b'{"source":{"plugin":"http","url":"https://api.example.com/v1/things"},"sink":[{"plugin":"jsonl"}]}'
-    plain, packed = encode(Envelopes([spec] * 50)), encode(Envelopes([spec] * 50), packed=True)
-    assert packed[0] == PACKED
+    plain, packed = encode_message(Envelopes([spec] * 50)), encode_message(Envelopes([spec] * 50), compress=True)
+    assert packed[0] == COMPRESSED_VERSION
     assert 5 * len(packed) < len(plain)
 
 
 def test_a_compression_bomb_is_refused_before_it_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(messages, "MAX_UNPACKED", 1 << 16)
+    monkeypatch.setattr(messages, "MAX_DECOMPRESSED_BYTES", 1 << 16)
     for size in (1 << 17, 1 << 24):
         with pytest.raises(BadMessage, match="more than"):
-            decode(bytes((PACKED,)) + zlib.compress(bytes(size)))
+            decode_message(bytes((COMPRESSED_VERSION,)) + zlib.compress(bytes(size)))
 
 
 def test_damaged_compressed_data_is_refused() -> None:
     rng = random.Random(1)
-    whole = encode(Envelopes([rng.randbytes(2000)]), packed=True)
+    whole = encode_message(Envelopes([rng.randbytes(2000)]), compress=True)
     for data in (
-        bytes((PACKED,)),
-        bytes((PACKED,)) + rng.randbytes(100),
+        bytes((COMPRESSED_VERSION,)),
+        bytes((COMPRESSED_VERSION,)) + rng.randbytes(100),
         whole[:-1],
         whole[: len(whole) // 2],
     ):
         with pytest.raises(BadMessage):
-            decode(data)
+            decode_message(data)

@@ -9,19 +9,19 @@ import msgspec
 import pytest
 
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, JobKey, Report
+from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.job import JobRun
-from node.execution.loop import Turn
-from node.execution.plugin_context import Tally
+from node.execution.loop import TimeSlice
+from node.execution.plugin_context import PluginCounters
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.roots import FolderRoots
 from node.execution.secrets import Secrets
-from tests.node.execution.samples import STORES, CountSource, Store, registry
+from tests.node.execution.samples import STORES, CountSource, MemoryStore, registry
 
-_names = itertools.count()
+_store_numbers = itertools.count()
 
 
-class Clock:
+class ManualClock:
     """Seconds that pass when the test says so."""
 
     def __init__(self) -> None:
@@ -39,61 +39,61 @@ def job(
     **fields: Any,
 ) -> Job:
     """A job of the counting source into the given sinks; `spec`: more of the task's spec."""
-    made = msgspec.convert(
+    task_spec = msgspec.convert(
         {"source": {"plugin": "count", **(source or {})}, "sink": list(sinks), **(spec or {})}, TaskSpec
     )
     key = JobKey("task", "run", kind, {"shard": "part-0", "solo": "0"}.get(kind, ""))
     defaults: dict[str, Any] = {"key": key, "tenant": "default", "token": (1, "node", 1)}
-    return Job(spec=msgspec.json.encode(made), **{**defaults, **fields})
+    return Job(spec=msgspec.json.encode(task_spec), **{**defaults, **fields})
 
 
-class Bench:
-    """Runs jobs in this process and keeps what they say."""
+class JobHarness:
+    """Runs jobs in this process, and records their reports and logs."""
 
     def __init__(self, folder: Path) -> None:
-        self.clock = Clock()
-        self.reports: list[Report] = []
+        self.clock = ManualClock()
+        self.reports: list[JobReport] = []
         self.logs: list[tuple[str, dict[str, Any]]] = []
         self.environment: dict[str, str] = {}
         self.folder = folder
         self.cadence = Cadence()
 
-    def host(self) -> PluginHost:
+    def make_host(self) -> PluginHost:
         return PluginHost(
             registry=registry(),
             roots=FolderRoots({"default": self.folder}),
             secrets=Secrets(None, self.environment),
-            metrics=Tally().for_plugin,
+            metrics=PluginCounters().get_metrics,
             clock=self.clock,
             monotonic=self.clock,
             log=lambda event, **fields: self.logs.append((event, fields)),
-            turn=Turn(self.clock),
+            turn=TimeSlice(self.clock),
             cadence=self.cadence,
         )
 
-    def duty(self, job: Job) -> JobRun:
-        host = self.host()
+    def make_job_run(self, job: Job) -> JobRun:
+        host = self.make_host()
         return JobRun(JobPlugins(job, host), host, self.reports.append)
 
-    async def run(self, job: Job) -> Report:
-        await self.duty(job).run()
+    async def run(self, job: Job) -> JobReport:
+        await self.make_job_run(job).run()
         return self.reports[-1]
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Bench:
+def bench(tmp_path: Path) -> JobHarness:
     CountSource.acknowledged.clear()
     CountSource.opened.clear()
-    return Bench(tmp_path)
+    return JobHarness(tmp_path)
 
 
 @pytest.fixture
-def store() -> Callable[[], tuple[dict[str, Any], Store]]:
+def store() -> Callable[[], tuple[dict[str, Any], MemoryStore]]:
     """A sink in memory of its own: its part of the spec, and what it holds."""
 
-    def make() -> tuple[dict[str, Any], Store]:
-        name = f"store-{next(_names)}"
-        STORES[name] = Store()
+    def make() -> tuple[dict[str, Any], MemoryStore]:
+        name = f"store-{next(_store_numbers)}"
+        STORES[name] = MemoryStore()
         return {"plugin": "memory", "store": name}, STORES[name]
 
     return make

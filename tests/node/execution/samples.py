@@ -166,7 +166,7 @@ class FaultySource(HeavySource):
             case "block":
                 time.sleep(options.seconds)  # noqa: ASYNC251 -- the fault
             case "compute":
-                await asyncio.to_thread(_compute, options.seconds)
+                await asyncio.to_thread(_burn_cpu, options.seconds)
             case "ignore-cancel":
                 while True:
                     with contextlib.suppress(asyncio.CancelledError):
@@ -176,7 +176,7 @@ class FaultySource(HeavySource):
         return await super()._trouble(at)
 
 
-def _compute(seconds: float) -> None:
+def _burn_cpu(seconds: float) -> None:
     end = time.thread_time() + seconds
     while time.thread_time() < end:
         pass
@@ -209,8 +209,8 @@ class LockedHeavySource(LockedSource):
     inline: ClassVar[bool] = False
 
 
-class Store:
-    """What a sink in memory holds, by its name: positions and records per shard, and what was published."""
+class MemoryStore:
+    """The contents of a `MemorySink`: positions and records per shard, and the published runs."""
 
     def __init__(self) -> None:
         self.positions: dict[tuple[str, str], Any] = {}
@@ -222,11 +222,11 @@ class Store:
         self.before: Callable[[str, Any], None] = lambda _step, _value: None
         """called with ("write" | "commit" | "committed", value); may raise"""
 
-    def all(self) -> list[Any]:
+    def all_records(self) -> list[Any]:
         return [record for records in self.records.values() for record in records]
 
 
-STORES: dict[str, Store] = {}
+STORES: dict[str, MemoryStore] = {}
 
 
 class MemorySink(Sink):
@@ -241,7 +241,7 @@ class MemorySink(Sink):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self.store = STORES.setdefault(self.options.store, Store())
+        self.store = STORES.setdefault(self.options.store, MemoryStore())
         self.pending: list[Any] = []
 
     @property
@@ -328,7 +328,7 @@ class FileSink(MemorySink):
         return position, records
 
 
-class Picky(Transform):
+class PickyTransform(Transform):
     """Drops multiples of `drop`, refuses those in `refuse`, adds "seen"."""
 
     class Options(PluginOptions, kw_only=True):
@@ -347,17 +347,17 @@ class Picky(Transform):
 
 
 def registry() -> Registry:
-    made = Registry()
-    made.add("collector", "count", CountSource)
-    made.add("collector", "faulty", FaultySource)
-    made.add("collector", "heavy", HeavySource)
-    made.add("collector", "http", HttpSource)
-    made.add("collector", "latin", LatinSource)
-    made.add("collector", "locked", LockedSource)
-    made.add("collector", "queue", QueueSource)
-    made.add("collector", "locked-heavy", LockedHeavySource)
-    made.add("sink", "memory", MemorySink)
-    made.add("sink", "file", FileSink)
-    made.add("transform", "picky", Picky)
-    made.add("transform", "fields", FieldsTransform)
-    return made
+    plugins = Registry()
+    plugins.add("collector", "count", CountSource)
+    plugins.add("collector", "faulty", FaultySource)
+    plugins.add("collector", "heavy", HeavySource)
+    plugins.add("collector", "http", HttpSource)
+    plugins.add("collector", "latin", LatinSource)
+    plugins.add("collector", "locked", LockedSource)
+    plugins.add("collector", "queue", QueueSource)
+    plugins.add("collector", "locked-heavy", LockedHeavySource)
+    plugins.add("sink", "memory", MemorySink)
+    plugins.add("sink", "file", FileSink)
+    plugins.add("transform", "picky", PickyTransform)
+    plugins.add("transform", "fields", FieldsTransform)
+    return plugins

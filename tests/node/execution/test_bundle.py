@@ -10,21 +10,21 @@ import pytest
 
 from collect_node import plugin
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
-from node.core.protocol.jobs import Bundle, BundleReport, Job, JobKey, Report
+from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobKey, JobReport
 from node.execution import loop
 from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
-from tests.node.execution.samples import STORES, CountSource, MemorySink, Store, registry
-from tests.node.transport.kit import until
+from tests.node.execution.samples import STORES, CountSource, MemorySink, MemoryStore, registry
+from tests.node.transport.kit import wait_until
 
-ODD = JobKey("2", "run", "solo", "0")
+FAULTY_JOB = JobKey("2", "run", "solo", "0")
 TOKEN = (7, "node", 1)
 
 
-class Source(CountSource):
+class LoggingSource(CountSource):
     acknowledge = plugin.Source.acknowledge
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -33,13 +33,13 @@ class Source(CountSource):
 
 
 class TaskSink(MemorySink):
-    """Keeps tasks apart. `trouble`: (step, what happens there to the task ODD)."""
+    """Stores each task separately. `trouble`: a step, and what happens to `FAULTY_JOB` at that step."""
 
     trouble: ClassVar[tuple[str, Any]] = ("", None)
 
-    async def _at(self, step: str, task: str) -> None:
+    async def _inject_fault(self, step: str, task: str) -> None:
         where, what = self.trouble
-        if (step, task) != (where, ODD.task):
+        if (step, task) != (where, FAULTY_JOB.task):
             return
         if what == "raises":
             raise Retryable("later", after=3)
@@ -52,71 +52,74 @@ class TaskSink(MemorySink):
     async def open(self, context: SinkContext) -> Checkpoint:
         assert context.token == TOKEN
         self.key = (context.task, context.shard)
-        await self._at("open", context.task)
+        await self._inject_fault("open", context.task)
         return await super().open(msgspec.structs.replace(context, run=context.task))
 
     async def write(self, batch: Batch) -> None:
-        await self._at("write", self.key[0])
+        await self._inject_fault("write", self.key[0])
         await super().write(batch)
 
     async def commit(self, expected: Any, to: Checkpoint) -> None:
-        await self._at("commit", self.key[0])
+        await self._inject_fault("commit", self.key[0])
         await super().commit(expected, to)
 
     async def publish(self, run: RunSummary) -> None:
-        await self._at("publish", run.task)
+        await self._inject_fault("publish", run.task)
         await super().publish(run)
 
 
-def solo(task: str, spec: Any = None, **source: Any) -> Job:
+def make_solo_job(task: str, spec: Any = None, **source: Any) -> Job:
     sink = {"plugin": "memory", "store": "bundles", "refuse": [9]}
     return job({"total": 3, **source}, sink, spec=spec, key=JobKey(task, "run", "solo", "0"), token=TOKEN)
 
 
-class Trial:
-    """A bundle of four jobs, the third `odd`, and a bundle of one. `together`: those that succeeded in a bundle."""
+class BundleHarness:
+    """Runs a bundle of four jobs and a bundle of one. `overrides` apply to the third job.
 
-    def __init__(self, folder: Path, **odd: Any) -> None:
-        self.jobs = [solo(task, **(odd if task == ODD.task else {})) for task in "01234"]
-        self.ends: dict[str, Report] = {}
+    `together`: the tasks that succeeded inside a bundle.
+    """
+
+    def __init__(self, folder: Path, **overrides: Any) -> None:
+        self.jobs = [make_solo_job(task, **(overrides if task == FAULTY_JOB.task else {})) for task in "01234"]
+        self.ends: dict[str, JobReport] = {}
         self.together = ""
         self.logs: list[dict[str, Any]] = []
         self.plugins = registry()
-        self.plugins.add("collector", "count", Source)
+        self.plugins.add("collector", "count", LoggingSource)
         self.plugins.add("sink", "memory", TaskSink)
         self.runner = Runner(
             registry=self.plugins,
             roots=FolderRoots({"default": folder}),
             secrets=Secrets(None),
             network=NetworkRules(),
-            on_report=self._hear,
+            on_report=self._on_report,
             log=lambda _, **fields: self.logs.append(fields),
         )
 
-    def _hear(self, report: Report | BundleReport) -> None:
+    def _on_report(self, report: JobReport | BundleReport) -> None:
         if isinstance(report, BundleReport):
             for counts, keys in report.done:
                 for key in keys:
                     self.together += key.task
-                    self._hear(Report(key=key, state="done", token=TOKEN, counts=counts))
+                    self._on_report(JobReport(key=key, state="done", token=TOKEN, counts=counts))
         elif report.state != "progress":
             assert self.ends.setdefault(report.key.task, report) is report
 
     async def start(self, *, bundled: bool = True, **first: Any) -> None:
         """`first`: options of the job from which the runner learns about the plugins."""
-        STORES["bundles"] = Store()
-        self.runner.submit(solo("first", **first))
-        await until(lambda: bool(self.ends.pop("first", None)), "the first job has ended")
-        self.store = STORES["bundles"] = Store()
-        for some in (self.jobs[:4], self.jobs[4:]):
-            self.runner.submit_many(Bundle(some[0], {job.key: job.spec for job in some}) if bundled else some)
+        STORES["bundles"] = MemoryStore()
+        self.runner.submit_job(make_solo_job("first", **first))
+        await wait_until(lambda: bool(self.ends.pop("first", None)), "the first job has ended")
+        self.store = STORES["bundles"] = MemoryStore()
+        for group in (self.jobs[:4], self.jobs[4:]):
+            self.runner.submit_jobs(JobBundle(group[0], {job.key: job.spec for job in group}) if bundled else group)
 
-    async def result(self) -> Any:
-        await until(lambda: len(self.ends) == 5, "all jobs have ended")
-        assert not self.runner.running()
+    async def wait_for_results(self) -> Any:
+        await wait_until(lambda: len(self.ends) == 5, "all jobs have ended")
+        assert not self.runner.list_running()
         await self.runner.close()
         assert all(fields.get("of", fields["task"]) == fields["task"] for fields in self.logs)
-        told = {
+        outcomes = {
             task: (
                 end.state,
                 end.counts,
@@ -127,20 +130,20 @@ class Trial:
             )
             for task, end in self.ends.items()
         }
-        return told, self.store.records, sorted(self.store.published, key=lambda run: run.task)
+        return outcomes, self.store.records, sorted(self.store.published, key=lambda run: run.task)
 
 
 @pytest.fixture(autouse=True)
 def endless_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop, "TURN", 1e9)
+    monkeypatch.setattr(loop, "TURN_SECONDS", 1e9)
 
 
-async def compared(folder: Path, **odd: Any) -> str:
-    single, bundled = Trial(folder, **odd), Trial(folder, **odd)
+async def compare_with_single_jobs(folder: Path, **overrides: Any) -> str:
+    single, bundled = BundleHarness(folder, **overrides), BundleHarness(folder, **overrides)
     await single.start(bundled=False)
-    expected = await single.result()
+    expected = await single.wait_for_results()
     await bundled.start()
-    assert await bundled.result() == expected
+    assert await bundled.wait_for_results() == expected
     return bundled.together
 
 
@@ -160,8 +163,8 @@ async def compared(folder: Path, **odd: Any) -> str:
     ],
     ids=str,
 )
-async def test_an_odd_source_ends_as_it_does_alone(tmp_path: Path, odd: Any, together: str) -> None:
-    assert await compared(tmp_path, **odd) == together
+async def test_a_misbehaving_source_ends_the_same_in_a_bundle_as_alone(tmp_path: Path, odd: Any, together: str) -> None:
+    assert await compare_with_single_jobs(tmp_path, **odd) == together
 
 
 @pytest.mark.parametrize(
@@ -173,20 +176,22 @@ async def test_an_odd_source_ends_as_it_does_alone(tmp_path: Path, odd: Any, tog
     ],
     ids=str,
 )
-async def test_an_odd_sink_ends_as_it_does_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: Any) -> None:
+async def test_a_misbehaving_sink_ends_the_same_in_a_bundle_as_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: Any
+) -> None:
     monkeypatch.setattr(TaskSink, "trouble", trouble)
-    assert await compared(tmp_path) == "014"
+    assert await compare_with_single_jobs(tmp_path) == "014"
 
 
 async def test_a_member_is_stopped_between_two_turns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    trial = Trial(tmp_path)
+    trial = BundleHarness(tmp_path)
     await trial.start()
-    monkeypatch.setattr(loop, "TURN", -1.0)
+    monkeypatch.setattr(loop, "TURN_SECONDS", -1.0)
     while not trial.together:
         await asyncio.sleep(0)
-    trial.runner.stop_job(ODD, drain=False)
-    await trial.result()
-    assert (trial.together, trial.ends[ODD.task].state) == ("0134", "stopped")
+    trial.runner.stop_job(FAULTY_JOB, drain=False)
+    await trial.wait_for_results()
+    assert (trial.together, trial.ends[FAULTY_JOB.task].state) == ("0134", "stopped")
     assert len(trial.store.records) == 4
 
 
@@ -197,35 +202,35 @@ async def test_a_member_is_stopped_between_two_turns(tmp_path: Path, monkeypatch
 async def test_a_stuck_member_holds_up_no_other_and_can_be_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, state: str, position: int | None
 ) -> None:
-    trial, free = Trial(tmp_path), asyncio.Event()
+    trial, free = BundleHarness(tmp_path), asyncio.Event()
     monkeypatch.setattr(TaskSink, "trouble", (step, free))
     await trial.start()
-    await until(lambda: len(trial.ends) == 4, "the others have ended")
-    trial.runner.stop_job(ODD, drain=False)
+    await wait_until(lambda: len(trial.ends) == 4, "the others have ended")
+    trial.runner.stop_job(FAULTY_JOB, drain=False)
     free.set()
-    await trial.result()
-    assert (trial.ends[ODD.task].state, trial.ends[ODD.task].position) == (state, position)
-    assert trial.store.positions.get((ODD.task, "0")) == position
+    await trial.wait_for_results()
+    assert (trial.ends[FAULTY_JOB.task].state, trial.ends[FAULTY_JOB.task].position) == (state, position)
+    assert trial.store.positions.get((FAULTY_JOB.task, "0")) == position
     assert len(trial.store.published) == 4 + (state == "done")
 
 
 async def test_a_source_that_is_known_to_wait_is_never_read_twice(tmp_path: Path) -> None:
-    trial = Trial(tmp_path, pause=0.001)
+    trial = BundleHarness(tmp_path, pause=0.001)
     await trial.start(pause=0.001)
-    await trial.result()
+    await trial.wait_for_results()
     assert (trial.together, len(trial.logs)) == ("", 6)
 
 
 async def test_a_source_that_wants_acknowledgements_gets_a_pipeline(tmp_path: Path) -> None:
-    trial = Trial(tmp_path)
+    trial = BundleHarness(tmp_path)
     trial.plugins.add("collector", "count", CountSource)
     await trial.start()
-    await trial.result()
+    await trial.wait_for_results()
     assert trial.together == ""
 
 
 async def test_closing_stops_the_members(tmp_path: Path) -> None:
-    trial = Trial(tmp_path)
+    trial = BundleHarness(tmp_path)
     await trial.start()
     await trial.runner.close()
     assert [end.state for end in trial.ends.values()] == ["stopped"] * 5

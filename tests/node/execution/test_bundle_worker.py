@@ -12,7 +12,7 @@ import pytest
 
 from collect_node import plugin
 from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
-from node.core.protocol.jobs import Bundle, BundleReport, JobKey, Report
+from node.core.protocol.jobs import BundleReport, JobBundle, JobKey, JobReport
 from node.execution import loop, worker_pool
 from node.execution.plugins import Cadence
 from node.execution.roots import FolderRoots
@@ -22,16 +22,16 @@ from plugins.net import NetworkRules
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import CountSource, FileSink
-from tests.node.transport.kit import until
+from tests.node.transport.kit import wait_until
 
-PATIENCE = 120.0
+TIMEOUT = 120.0
 
 
-class Source(CountSource):
+class UnacknowledgedSource(CountSource):
     acknowledge = plugin.Source.acknowledge
 
 
-class Sink(FileSink):
+class BlockingFileSink(FileSink):
     """A file for each task. While TASK.hold exists, the task blocks its process after its commit."""
 
     async def open(self, context: SinkContext) -> Checkpoint:
@@ -50,24 +50,24 @@ class Sink(FileSink):
             time.sleep(0.01)  # noqa: ASYNC251 -- a member that waits would leave its bundle
 
 
-class InlineSink(Sink):
+class InlineSink(BlockingFileSink):
     inline = True
 
 
 def registry() -> Registry:
-    loop.TURN = 1e9  # a busy machine must not decide what is prompt
-    made = Registry()
-    made.add("collector", "count", Source)
-    made.add("sink", "file", Sink)
-    made.add("sink", "inline", InlineSink)
-    return made
+    loop.TURN_SECONDS = 1e9  # a busy machine must not decide what is prompt
+    plugins = Registry()
+    plugins.add("collector", "count", UnacknowledgedSource)
+    plugins.add("sink", "file", BlockingFileSink)
+    plugins.add("sink", "inline", InlineSink)
+    return plugins
 
 
-def key_of(task: str) -> JobKey:
+def make_job_key(task: str) -> JobKey:
     return JobKey(task, "run", "solo", "0")
 
 
-class Trial:
+class WorkerBundleHarness:
     """`ends`: task -> its last state, or "together" if it has succeeded in its bundle."""
 
     def __init__(self, folder: Path, slow: float) -> None:
@@ -81,31 +81,31 @@ class Trial:
             roots=FolderRoots({"default": folder}),
             secrets=Secrets(None),
             network=NetworkRules(),
-            on_report=self._hear,
+            on_report=self._on_report,
             log=lambda *_, **__: None,
         )
 
-    def _hear(self, report: Report | BundleReport) -> None:
+    def _on_report(self, report: JobReport | BundleReport) -> None:
         if isinstance(report, BundleReport):
             ends = {key.task: "together" for _, keys in report.done for key in keys}
         else:
             ends = {} if report.state == "progress" else {report.key.task: report.state}
         self.ends |= {task: "twice" if task in self.ends else end for task, end in ends.items()}
 
-    def start(self, name: str, count: int = 3, sink: str = "file", **odd: Any) -> None:
-        """A bundle of the tasks `name`0, `name`1 and so on. `odd`: options of the second."""
+    def start(self, name: str, count: int = 3, sink: str = "file", **overrides: Any) -> None:
+        """A bundle of the tasks `name`0, `name`1 and so on. `overrides`: options of the second."""
         jobs = [
             job(
-                {"total": 3, **(odd if n == 1 else {})},
+                {"total": 3, **(overrides if n == 1 else {})},
                 {"plugin": sink, "path": "x"},
-                key=key_of(f"{name}{n}"),
+                key=make_job_key(f"{name}{n}"),
             )
             for n in range(count)
         ]
-        self.runner.submit_many(Bundle(jobs[0], {one.key: one.spec for one in jobs}))
+        self.runner.submit_jobs(JobBundle(jobs[0], {member.key: member.spec for member in jobs}))
 
-    async def result(self) -> list[str]:
-        await eventually(lambda: not self.runner.running())
+    async def wait_for_results(self) -> list[str]:
+        await wait_for_worker(lambda: not self.runner.list_running())
         ends, self.ends = self.ends, {}
         for task, end in ends.items():
             path = self.folder / task
@@ -113,78 +113,80 @@ class Trial:
             assert stored == ([] if end in ("failed", "stopped") else [1, 2, 3])
         return [ends[task] for task in sorted(ends)]
 
-    async def run(self, name: str, count: int = 3, sink: str = "file", **odd: Any) -> list[str]:
-        self.start(name, count, sink, **odd)
-        return await self.result()
+    async def run(self, name: str, count: int = 3, sink: str = "file", **overrides: Any) -> list[str]:
+        self.start(name, count, sink, **overrides)
+        return await self.wait_for_results()
 
-    async def hold(self, name: str) -> Path:
+    async def block_worker(self, name: str) -> Path:
         """Start a bundle, and wait until its second member blocks the worker. Delete the file to let it go on."""
         hold = self.folder / f"{name}1.hold"
         hold.touch()
         self.start(name)
-        await eventually((self.folder / f"{name}1").exists)
+        await wait_for_worker((self.folder / f"{name}1").exists)
         return hold
 
-    def pid(self, task: str) -> int:
+    def read_pid(self, task: str) -> int:
         return int((self.folder / f"{task}.pid").read_text())
 
 
-async def eventually(holds: Callable[[], bool]) -> None:
-    await until(holds, "the worker has got there", PATIENCE)
+async def wait_for_worker(holds: Callable[[], bool]) -> None:
+    await wait_until(holds, "the worker has got there", TIMEOUT)
 
 
 @pytest.fixture
 async def trial(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> AsyncIterator[Trial]:
-    monkeypatch.setattr(loop, "TURN", loop.TURN)  # undoes what `registry` does
-    trial = Trial(tmp_path, getattr(request, "param", PATIENCE))
+) -> AsyncIterator[WorkerBundleHarness]:
+    monkeypatch.setattr(loop, "TURN_SECONDS", loop.TURN_SECONDS)  # undoes what `registry` does
+    trial = WorkerBundleHarness(tmp_path, getattr(request, "param", TIMEOUT))
     yield trial
     await trial.runner.close()
 
 
-async def test_odd_members_leave_the_bundle(trial: Trial) -> None:
+async def test_failing_or_waiting_members_leave_the_bundle(trial: WorkerBundleHarness) -> None:
     assert await trial.run("first") == ["done"] * 3
     assert await trial.run("plain") == ["together"] * 3
-    assert [trial.pid("plain0")] == trial.runner.processes()
+    assert [trial.read_pid("plain0")] == trial.runner.list_worker_pids()
     assert await trial.run("fails", fail_at=0) == ["together", "failed", "done"]
     assert await trial.run("refused", total=4) == ["together", "done", "done"]
     assert await trial.run("waits", pause=0.01) == ["together", "done", "done"]
 
 
-async def test_a_member_is_stopped_unless_it_has_succeeded(trial: Trial) -> None:
+async def test_a_member_is_stopped_unless_it_has_succeeded(trial: WorkerBundleHarness) -> None:
     await trial.run("first")
-    hold = await trial.hold("a")
+    hold = await trial.block_worker("a")
     trial.start("b")
     for task in ("a0", "b1"):
-        trial.runner.stop_job(key_of(task), drain=False)
+        trial.runner.stop_job(make_job_key(task), drain=False)
     hold.unlink()
-    assert await trial.result() == [*["together"] * 4, "stopped", "together"]
+    assert await trial.wait_for_results() == [*["together"] * 4, "stopped", "together"]
 
 
-async def test_the_members_of_a_dead_worker_start_again(trial: Trial) -> None:
+async def test_the_members_of_a_dead_worker_start_again(trial: WorkerBundleHarness) -> None:
     await trial.run("first")
-    hold = await trial.hold("a")
+    hold = await trial.block_worker("a")
     trial.start("b")
-    trial.runner.stop_job(key_of("b1"), drain=False)
-    os.kill(trial.pid("a1"), signal.SIGKILL)
+    trial.runner.stop_job(make_job_key("b1"), drain=False)
+    os.kill(trial.read_pid("a1"), signal.SIGKILL)
     hold.unlink()
-    assert await trial.result() == [*["done"] * 4, "stopped", "done"]
+    assert await trial.wait_for_results() == [*["done"] * 4, "stopped", "done"]
 
 
 @pytest.mark.parametrize("trial", [0.0], indirect=True)
-async def test_after_slow_members_jobs_run_by_themselves(trial: Trial) -> None:
+async def test_after_slow_members_jobs_run_by_themselves(trial: WorkerBundleHarness) -> None:
     assert [await trial.run(name, 1) for name in "abc"] == [["done"], ["together"], ["done"]]
 
 
-async def test_inline_plugins_move_to_a_worker_after_many_tasks(trial: Trial, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_pool, "WORTH_A_WORKER", 2 * LARGE_BUNDLE)
+async def test_inline_plugins_move_to_a_worker_after_many_tasks(
+    trial: WorkerBundleHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker_pool, "MEMBERS_PER_NEW_WORKER", 2 * LARGE_BUNDLE)
     monkeypatch.setattr(os, "cpu_count", lambda: 2)
     for name, count in (("first", 1), ("a", LARGE_BUNDLE), ("b", LARGE_BUNDLE)):
-        assert not trial.runner.processes()
+        assert not trial.runner.list_worker_pids()
         await trial.run(name, count, "inline")
-    (worker,) = trial.runner.processes()
+    (worker,) = trial.runner.list_worker_pids()
     await trial.run("ready", 1)
     assert await trial.run("c", LARGE_BUNDLE, "inline") == ["together"] * LARGE_BUNDLE
     await trial.run("few", 3, "inline")
-    assert [trial.pid(task) for task in ("b0", "c0", "few0")] == [os.getpid(), worker, os.getpid()]
+    assert [trial.read_pid(task) for task in ("b0", "c0", "few0")] == [os.getpid(), worker, os.getpid()]

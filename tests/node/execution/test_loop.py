@@ -3,22 +3,22 @@
 import asyncio
 import time
 
-from node.execution.loop import BUSY, JobLoop, Turn
+from node.execution.loop import MAX_WAITING_JOBS, JobLoop, TimeSlice
 
 
-async def test_jobs_that_pass_on_and_then_wait_do_not_keep_the_queue() -> None:
-    turn = Turn(time.monotonic)
+async def test_jobs_that_yield_and_then_wait_do_not_block_the_queue() -> None:
+    turn = TimeSlice(time.monotonic)
     gate = asyncio.Event()
     ran = []
 
     async def run(name: str, _task: asyncio.Task[None]) -> None:
         if name == "waits":
-            await turn.pass_on()
+            await turn.yield_turn()
             await gate.wait()
         ran.append(name)
 
     lanes: JobLoop[str] = JobLoop(run, turn)
-    for _ in range(3 * BUSY):
+    for _ in range(3 * MAX_WAITING_JOBS):
         lanes.add("waits")
     lanes.add("quick")
     async with asyncio.timeout(5):
@@ -27,7 +27,7 @@ async def test_jobs_that_pass_on_and_then_wait_do_not_keep_the_queue() -> None:
     assert ran == ["quick"]
     gate.set()
     await lanes.join()
-    assert len(ran) == 3 * BUSY + 1
+    assert len(ran) == 3 * MAX_WAITING_JOBS + 1
 
 
 async def test_jobs_that_never_wait_share_one_lane_with_turns_for_others() -> None:
@@ -40,7 +40,7 @@ async def test_jobs_that_never_wait_share_one_lane_with_turns_for_others() -> No
         seen.append(number)
         most = max(most, len(lanes._tasks))
 
-    lanes = JobLoop(run, Turn(lambda: next(clock)))
+    lanes = JobLoop(run, TimeSlice(lambda: next(clock)))
     for number in range(100):
         lanes.add(number)
     rounds = 0
@@ -59,7 +59,7 @@ async def test_tenants_take_turns() -> None:
     async def run(tenant: str, _: object) -> None:
         order.append(tenant)
 
-    loop = JobLoop(run, Turn(lambda: 0.0))
+    loop = JobLoop(run, TimeSlice(lambda: 0.0))
     for tenant in "aaaabb":
         loop.add(tenant, tenant)
     await loop.join()

@@ -1,8 +1,8 @@
 """Workers share the memory of their node, tenant, task and target."""
 
-from node.execution.watchdog import PER_WORKER, MemoryLimits, Scope
+from node.execution.watchdog import BYTES_PER_WORKER, MemoryLimits, MemoryScope
 
-TENANT, TASK = Scope("tenant", "a"), Scope("task", "a:b")
+TENANT, TASK = MemoryScope("tenant", "a"), MemoryScope("task", "a:b")
 
 
 def test_only_the_largest_worker_under_a_limit_ends() -> None:
@@ -11,13 +11,13 @@ def test_only_the_largest_worker_under_a_limit_ends() -> None:
         ({TENANT: 120, TASK: 50}, []),
         ({TENANT: 119, TASK: 50}, [1]),
         ({TENANT: 119, TASK: 49}, [2]),
-        ({Scope("node", "n"): 1000}, [0]),
+        ({MemoryScope("node", "n"): 1000}, [0]),
     ):
         memory.limits = limits
-        assert [index for index, _ in memory.check(workers)] == ended
+        assert [index for index, _ in memory.find_offenders(workers)] == ended
 
 
 def test_a_small_limit_gets_few_workers() -> None:
     memory = MemoryLimits()
-    memory.limits = {TENANT: 3 * PER_WORKER, TASK: 1}
-    assert [memory.workers(scopes, 8) for scopes in ((), (TENANT,), (TASK, TENANT))] == [8, 3, 1]
+    memory.limits = {TENANT: 3 * BYTES_PER_WORKER, TASK: 1}
+    assert [memory.count_allowed_workers(scopes, 8) for scopes in ((), (TENANT,), (TASK, TENANT))] == [8, 3, 1]

@@ -4,20 +4,20 @@ import random
 
 import pytest
 
-from node.execution.plugin_context import Gcra
-from tests.node.execution.conftest import Clock
+from node.execution.plugin_context import RateLimiter
+from tests.node.execution.conftest import ManualClock
 
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_no_window_holds_more_than_the_rate_and_one_take(seed: int) -> None:
     print("seed", seed)
     rng = random.Random(seed)
-    clock, taken = Clock(), []
+    clock, taken = ManualClock(), []
 
     async def sleep(seconds: float) -> None:
         clock.now += seconds
 
-    budget = Gcra(50.0, clock, sleep)
+    budget = RateLimiter(50.0, clock, sleep)
     for _ in range(300):
         amount = rng.randint(1, 20)
         await budget.take(amount)
@@ -30,13 +30,13 @@ async def test_no_window_holds_more_than_the_rate_and_one_take(seed: int) -> Non
             total += amount
 
 
-async def test_a_wait_that_is_given_up_costs_nothing() -> None:
-    clock = Clock()
+async def test_an_interrupted_wait_uses_no_budget() -> None:
+    clock = ManualClock()
 
     async def interrupted(_seconds: float) -> None:
         raise RuntimeError("interrupted")
 
-    budget = Gcra(1.0, clock, interrupted)
+    budget = RateLimiter(1.0, clock, interrupted)
     await budget.take(5)
     with pytest.raises(RuntimeError):
         await budget.take(100)
@@ -44,16 +44,16 @@ async def test_a_wait_that_is_given_up_costs_nothing() -> None:
     await budget.take(1)
 
 
-async def test_another_rate_holds_from_the_next_turn_on() -> None:
-    clock, slept = Clock(), []
+async def test_a_new_rate_applies_from_the_next_token() -> None:
+    clock, slept = ManualClock(), []
 
     async def sleep(seconds: float) -> None:
         slept.append(seconds)
         clock.now += seconds
 
-    budget = Gcra(1.0, clock, sleep)
+    budget = RateLimiter(1.0, clock, sleep)
     await budget.take()
-    budget.pace(10.0)
+    budget.set_rate(10.0)
     for _ in range(3):
         await budget.take()
     assert slept == pytest.approx([1.0, 0.1, 0.1])

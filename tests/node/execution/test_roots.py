@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from collect_node.plugin import Permanent
-from node.execution.roots import MARKER, FolderRoots, fingerprint, shared_fingerprint, split
+from node.execution.roots import MARKER, FolderRoots, fingerprint_folder, fingerprint_shared_folder, split_root
 
 
 @pytest.fixture
@@ -17,12 +17,12 @@ def roots(tmp_path: Path) -> FolderRoots:
     return FolderRoots({"default": tmp_path / "data", "archive": tmp_path / "archive"})
 
 
-def test_paths_are_of_a_root(roots: FolderRoots, tmp_path: Path) -> None:
+def test_paths_resolve_below_their_root(roots: FolderRoots, tmp_path: Path) -> None:
     assert roots.resolve("a/b.csv") == tmp_path / "data/a/b.csv"
     assert roots.resolve("archive:x") == tmp_path / "archive/x"
     assert roots.resolve("a/../b") == tmp_path / "data/b"
     assert roots.resolve("") == tmp_path / "data"
-    assert split("default:2024-01-01T00:00.csv") == ("default", "2024-01-01T00:00.csv")
+    assert split_root("default:2024-01-01T00:00.csv") == ("default", "2024-01-01T00:00.csv")
 
 
 @pytest.mark.parametrize(
@@ -51,18 +51,18 @@ def test_a_root_that_is_a_link_works(tmp_path: Path) -> None:
 
 def test_fingerprints_are_equal_for_one_folder_only(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "one")
-    one = fingerprint(tmp_path / "one")
-    assert fingerprint(tmp_path / "link") == fingerprint(tmp_path / "one" / ".") == one
-    assert fingerprint(tmp_path / "two") != one
+    original = fingerprint_folder(tmp_path / "one")
+    assert fingerprint_folder(tmp_path / "link") == fingerprint_folder(tmp_path / "one" / ".") == original
+    assert fingerprint_folder(tmp_path / "two") != original
     (tmp_path / "one").rename(tmp_path / "moved")
-    assert fingerprint(tmp_path / "one") != one
+    assert fingerprint_folder(tmp_path / "one") != original
 
 
 def test_a_new_marker_is_synced_before_it_gets_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[tuple[int, bool]] = []
     marker = tmp_path / MARKER
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append((os.fstat(descriptor).st_ino, marker.exists())))
-    assert shared_fingerprint(tmp_path) == marker.read_text().strip()
+    assert fingerprint_shared_folder(tmp_path) == marker.read_text().strip()
     assert synced == [(marker.stat().st_ino, False), (tmp_path.stat().st_ino, True)]
 
 
@@ -70,12 +70,12 @@ def test_a_new_marker_is_synced_before_it_gets_its_name(tmp_path: Path, monkeypa
 def test_nodes_that_repair_a_marker_together_agree(tmp_path: Path, content: bytes) -> None:
     (tmp_path / MARKER).write_bytes(content)
     with ThreadPoolExecutor(8) as pool:
-        (root_id,) = set(pool.map(shared_fingerprint, [tmp_path] * 8))
+        (root_id,) = set(pool.map(fingerprint_shared_folder, [tmp_path] * 8))
     assert len(root_id) == 32
     assert (tmp_path / MARKER).read_text() == f"{root_id}\n"
 
 
-def test_what_belongs_to_a_node_is_closed_to_tasks(tmp_path: Path) -> None:
+def test_tasks_cannot_access_the_files_of_a_node(tmp_path: Path) -> None:
     """Also to those of other nodes that run here: with these files a task could read all, and become a member."""
     data = tmp_path / "data" / "node"
     data.mkdir(parents=True)

@@ -17,27 +17,27 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from node.core.protocol.jobs import BundleReport, Job, JobKey, Report
+from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.execution.plugins import Cadence
 from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
 from node.execution.secrets import Secrets
-from node.execution.worker_pool import IDLE, WARM
+from node.execution.worker_pool import IDLE_TIMEOUT, KEEP_WARM_SECONDS
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
-from tests.node.execution.samples import Store, registry
+from tests.node.execution.samples import MemoryStore, registry
 
-Stores = Callable[[], tuple[dict[str, Any], Store]]
+StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
 SLOW = {"plugin": "heavy", "total": 10_000, "size": 10, "pause": 0.01}
 FILE = {"plugin": "file", "path": "out.json"}
 
 
 class Desk:
-    """A runner and what it reported; `ended` waits for the last report of a job."""
+    """A runner and what it reported; `wait_for_end` waits for the last report of a job."""
 
     def __init__(self, folder: Path, workers: int = 2) -> None:
         self.folder = folder
-        self.reports: list[Report] = []
+        self.reports: list[JobReport] = []
         self.logs: list[tuple[str, dict[str, Any]]] = []
         self.news = asyncio.Event()
         self.runner = Runner(
@@ -45,61 +45,61 @@ class Desk:
             roots=FolderRoots({"default": folder}),
             secrets=Secrets(folder),
             network=NetworkRules(allow=["127.0.0.0/8"]),
-            on_report=self.hear,
+            on_report=self.on_report,
             log=lambda event, **fields: self.logs.append((event, fields)),
             workers=workers,
             worker_registry="tests.node.execution.samples:registry",
             cadence=Cadence(commit_seconds=0.1, report_seconds=0.05),
         )
 
-    def hear(self, report: Report | BundleReport) -> None:
-        assert isinstance(report, Report)
+    def on_report(self, report: JobReport | BundleReport) -> None:
+        assert isinstance(report, JobReport)
         self.reports.append(report)
         self.news.set()
 
     async def until(self, met: Callable[[], Any]) -> Any:
         async with asyncio.timeout(20):
-            while not (found := met()):
+            while not (result := met()):
                 self.news.clear()
                 await self.news.wait()
-        return found
+        return result
 
-    async def ended(self, key: JobKey) -> Report:
-        found: Report = await self.until(
+    async def wait_for_end(self, key: JobKey) -> JobReport:
+        report: JobReport = await self.until(
             lambda: next((r for r in self.reports if r.key == key and r.state != "progress"), None)
         )
-        return found
+        return report
 
-    def written(self) -> list[int]:
+    def read_written(self) -> list[int]:
         records: list[int] = json.loads((self.folder / "out.json").read_text())[1]
         return records
 
 
 @pytest.fixture
 async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
-    made = Desk(tmp_path)
-    await made.runner.start()
-    yield made
-    await made.runner.close()
-    assert made.runner.processes() == []
+    harness = Desk(tmp_path)
+    await harness.runner.start()
+    yield harness
+    await harness.runner.close()
+    assert harness.runner.list_worker_pids() == []
 
 
-def named(job_: Job, task: str, **fields: Any) -> Job:
+def rename_job(job_: Job, task: str, **fields: Any) -> Job:
     from msgspec.structs import replace
 
     return replace(job_, key=replace(job_.key, task=task), **fields)
 
 
-async def test_thousands_of_small_jobs_share_the_loop(desk: Desk, store: Stores) -> None:
-    sink, held = store()
-    jobs = [named(job({"total": 3}, sink, kind="solo"), f"task-{n}", token=(1, "n", n)) for n in range(3000)]
+async def test_thousands_of_small_jobs_share_the_loop(desk: Desk, store: StoreFactory) -> None:
+    sink, stored = store()
+    jobs = [rename_job(job({"total": 3}, sink, kind="solo"), f"task-{n}", token=(1, "n", n)) for n in range(3000)]
     for job_ in jobs:
-        held.positions.clear()
-        desk.runner.submit(job_)
+        stored.positions.clear()
+        desk.runner.submit_job(job_)
     rounds = 0
     while len(desk.runner):
         rounds += 1
-        held.positions.clear()
+        stored.positions.clear()
         await asyncio.sleep(0)
     ended = [report for report in desk.reports if report.state != "progress"]  # some are told of on a slow machine
     assert {report.state for report in ended} == {"done"}
@@ -108,67 +108,67 @@ async def test_thousands_of_small_jobs_share_the_loop(desk: Desk, store: Stores)
 
 
 @pytest.mark.parametrize("source", [{"total": 3000, "size": 10}, {**SLOW, "total": 3000, "pause": 0.0}])
-async def test_a_running_job_takes_another_rate(desk: Desk, store: Stores, source: dict[str, Any]) -> None:
+async def test_a_running_job_takes_another_rate(desk: Desk, store: StoreFactory, source: dict[str, Any]) -> None:
     """Three thousand records at twenty a second would take longer than the test waits."""
     sink = FILE if "plugin" in source else store()[0]
     job_ = job(source, sink, rate=20.0)
-    desk.runner.submit(job_)
+    desk.runner.submit_job(job_)
     await desk.until(lambda: desk.reports)
     assert desk.reports[-1].state == "progress"
-    desk.runner.pace_job(JobKey("nobody", "run", "shard", "0"), 1.0)
-    desk.runner.pace_job(job_.key, 1e6)
-    assert (await desk.ended(job_.key)).state == "done"
+    desk.runner.set_job_rate(JobKey("nobody", "run", "shard", "0"), 1.0)
+    desk.runner.set_job_rate(job_.key, 1e6)
+    assert (await desk.wait_for_end(job_.key)).state == "done"
 
 
 @pytest.mark.parametrize(("total", "state", "error"), [(2, "done", ""), (1, "failed", "cannot be reported")])
 async def test_a_shard_ends_whatever_its_reports_hold(desk: Desk, total: int, state: str, error: str) -> None:
     job_ = job({"plugin": "latin", "total": total}, FILE)
-    desk.runner.submit(job_)
-    report = await desk.ended(job_.key)
+    desk.runner.submit_job(job_)
+    report = await desk.wait_for_end(job_.key)
     assert (report.state, error in report.error, report.retryable) == (state, True, state == "done"), report.error
     if state == "done":
         assert [letter.record for letter in report.letters] == ["K?ln"]
 
 
-async def test_jobs_that_wait_do_not_hold_up_others(desk: Desk, store: Stores) -> None:
+async def test_jobs_that_wait_do_not_hold_up_others(desk: Desk, store: StoreFactory) -> None:
     sink, _ = store()
-    waiting = [named(job({"hang_at": 0}, sink), f"wait-{n}") for n in range(50)]
-    desk.runner.submit_many(waiting)
-    desk.runner.submit(named(job({"total": 5}, sink), "quick"))
-    assert (await desk.ended(JobKey("quick", "run", "shard", "part-0"))).state == "done"
-    assert len(desk.runner.running()) == 50
+    waiting = [rename_job(job({"hang_at": 0}, sink), f"wait-{n}") for n in range(50)]
+    desk.runner.submit_jobs(waiting)
+    desk.runner.submit_job(rename_job(job({"total": 5}, sink), "quick"))
+    assert (await desk.wait_for_end(JobKey("quick", "run", "shard", "part-0"))).state == "done"
+    assert len(desk.runner.list_running()) == 50
     for job_ in waiting:
         desk.runner.stop_job(job_.key, drain=False)
-    assert {(await desk.ended(job_.key)).state for job_ in waiting} == {"stopped"}
+    assert {(await desk.wait_for_end(job_.key)).state for job_ in waiting} == {"stopped"}
 
 
-async def test_a_job_is_stopped_before_it_starts(desk: Desk, store: Stores) -> None:
-    sink, held = store()
+async def test_a_job_is_stopped_before_it_starts(desk: Desk, store: StoreFactory) -> None:
+    sink, stored = store()
     job_ = job({}, sink, resume=4)
-    desk.runner.submit(job_)
+    desk.runner.submit_job(job_)
     desk.runner.stop_job(job_.key, drain=True)
-    report = await desk.ended(job_.key)
-    assert (report.state, report.position, held.all()) == ("stopped", 4, [])
+    report = await desk.wait_for_end(job_.key)
+    assert (report.state, report.position, stored.all_records()) == ("stopped", 4, [])
 
 
-async def test_the_same_lease_twice_is_one_job_a_newer_one_takes_over(desk: Desk, store: Stores) -> None:
-    sink, held = store()
+async def test_a_repeated_lease_is_ignored_and_a_newer_one_takes_over(desk: Desk, store: StoreFactory) -> None:
+    sink, stored = store()
     first = job({"total": 9, "size": 3, "hang_at": 6}, sink)
-    desk.runner.submit(first)
+    desk.runner.submit_job(first)
     await asyncio.sleep(0.01)
-    desk.runner.submit(first)
-    desk.runner.submit(job({"total": 9, "size": 3}, sink, token=(2, "other", 1)))
+    desk.runner.submit_job(first)
+    desk.runner.submit_job(job({"total": 9, "size": 3}, sink, token=(2, "other", 1)))
     await desk.until(lambda: any(report.state == "done" for report in desk.reports))
     ends = [(report.state, report.token) for report in desk.reports if report.state != "progress"]
     assert ends == [("stopped", (1, "node", 1)), ("done", (2, "other", 1))]
-    assert held.all() == list(range(1, 10))
+    assert stored.all_records() == list(range(1, 10))
 
 
-async def test_unknown_plugins_and_damaged_specs_fail_for_good(desk: Desk, store: Stores) -> None:
+async def test_unknown_plugins_and_damaged_specs_fail_for_good(desk: Desk, store: StoreFactory) -> None:
     sink, _ = store()
-    for number, job_ in enumerate([job({"plugin": "cuont"}, sink), named(job({}, sink), "x", spec=b"{}")]):
-        desk.runner.submit(named(job_, str(number)))
-        report = await desk.ended(named(job_, str(number)).key)
+    for number, job_ in enumerate([job({"plugin": "cuont"}, sink), rename_job(job({}, sink), "x", spec=b"{}")]):
+        desk.runner.submit_job(rename_job(job_, str(number)))
+        report = await desk.wait_for_end(rename_job(job_, str(number)).key)
         assert (report.state, report.retryable) == ("failed", False)
         assert report.code == ("plugin", "spec")[number]
 
@@ -179,48 +179,48 @@ async def test_a_heavy_job_runs_in_a_worker_from_plan_to_publish(desk: Desk) -> 
     (desk.folder / "PASS").chmod(0o600)
     source = {"plugin": "heavy", "total": 5000, "size": 100, "bad": [1], "password": {"secret": "PASS"}}
     for kind in ("plan", "shard", "publish"):
-        desk.runner.submit(job(source, FILE, kind=kind, records=4999))
-    planned = await desk.ended(JobKey("task", "run", "plan"))
+        desk.runner.submit_job(job(source, FILE, kind=kind, records=4999))
+    planned = await desk.wait_for_end(JobKey("task", "run", "plan"))
     assert [plan.key for plan in planned.plans] == ["part-0", "part-1"]
-    done = await desk.ended(JobKey("task", "run", "shard", "part-0"))
+    done = await desk.wait_for_end(JobKey("task", "run", "shard", "part-0"))
     assert (done.state, done.position, done.counts.written, done.counts.dead) == ("done", 5000, 4999, 1)
-    assert desk.written() == list(range(2, 5001))
-    assert (await desk.ended(JobKey("task", "run", "publish"))).state == "done"
+    assert desk.read_written() == list(range(2, 5001))
+    assert (await desk.wait_for_end(JobKey("task", "run", "publish"))).state == "done"
     assert (desk.folder / "out.published").read_text() == "4999"
     assert [letter.record for report in desk.reports for letter in report.letters] == ["bad 1 ***"]
     async with asyncio.timeout(5):
-        while desk.runner.metrics() != {"file": {"records": 4999}}:
+        while desk.runner.get_plugin_counts() != {"file": {"records": 4999}}:
             await asyncio.sleep(0.05)
-    assert os.getpid() not in desk.runner.processes()
+    assert os.getpid() not in desk.runner.list_worker_pids()
 
 
 @pytest.mark.processes
 async def test_a_killed_worker_fails_its_jobs_retryably_and_is_replaced(desk: Desk) -> None:
     job_ = job(SLOW, FILE)
-    desk.runner.submit(job_)
+    desk.runner.submit_job(job_)
     await desk.until(lambda: any(report.position for report in desk.reports))
-    (pid,) = desk.runner.processes()
+    (pid,) = desk.runner.list_worker_pids()
     os.kill(pid, signal.SIGKILL)
-    report = await desk.ended(job_.key)
+    report = await desk.wait_for_end(job_.key)
     assert (report.state, report.code, report.retryable) == ("failed", "worker-died", True)
     assert "SIGKILL" in report.error
-    assert desk.written()[-1] >= report.position > 0
+    assert desk.read_written()[-1] >= report.position > 0
     assert report.counts.read == report.counts.written == report.position
 
     desk.reports.clear()
-    desk.runner.submit(job({**SLOW, "total": 1000, "pause": 0}, FILE))
-    assert (await desk.ended(job_.key)).state == "done"
-    assert desk.written() == list(range(1, 1001))
-    assert pid not in desk.runner.processes()
+    desk.runner.submit_job(job({**SLOW, "total": 1000, "pause": 0}, FILE))
+    assert (await desk.wait_for_end(job_.key)).state == "done"
+    assert desk.read_written() == list(range(1, 1001))
+    assert pid not in desk.runner.list_worker_pids()
 
 
 @pytest.mark.processes
 async def test_a_worker_that_takes_too_much_memory_is_ended(desk: Desk) -> None:
     job_ = job(SLOW, FILE)
-    desk.runner.submit(job_)
+    desk.runner.submit_job(job_)
     await desk.until(lambda: any(report.position for report in desk.reports))
-    desk.runner.memory.of_worker = 1 << 20
-    report = await desk.ended(job_.key)
+    desk.runner.memory.worker_limit = 1 << 20
+    report = await desk.wait_for_end(job_.key)
     assert (report.state, report.code, report.retryable) == ("failed", "worker-died", True)
     assert "resources.worker_memory = 1 MiB" in report.error
 
@@ -228,19 +228,19 @@ async def test_a_worker_that_takes_too_much_memory_is_ended(desk: Desk) -> None:
 async def test_a_worker_that_cannot_start_fails_the_job_retryably(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(desk.folder / "absent"))
     job_ = job(SLOW, FILE)
-    desk.runner.submit(job_)
-    report = await desk.ended(job_.key)
+    desk.runner.submit_job(job_)
+    report = await desk.wait_for_end(job_.key)
     assert (report.state, report.code, report.retryable) == ("failed", "io", True)
-    assert desk.runner.running() == ()
+    assert desk.runner.list_running() == ()
 
 
 @pytest.mark.processes
 async def test_a_plugin_that_never_awaits_loses_its_worker(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.execution.runner.GRACE", 0.5)
+    monkeypatch.setattr("node.execution.runner.COMMIT_GRACE_SECONDS", 0.5)
     source = {"plugin": "heavy", "total": 100, "size": 10, "spin_at": 50}
     job_ = job(source, FILE, spec={"limits": {"timeout": 1}})
-    desk.runner.submit(job_)
-    report = await desk.ended(job_.key)
+    desk.runner.submit_job(job_)
+    report = await desk.wait_for_end(job_.key)
     assert (report.code, report.blamed) == ("worker-died", True)
     assert "time limit" in report.error
 
@@ -251,22 +251,22 @@ async def test_an_idle_worker_ends_and_another_is_started(desk: Desk) -> None:
     pids = []
     for _ in range(2):
         desk.reports.clear()
-        desk.runner.submit(job_)
-        assert (await desk.ended(job_.key)).state == "done"
-        pids += desk.runner.processes()
-        desk.runner._pool.tick(asyncio.get_running_loop().time() + IDLE + 1)
-        assert desk.runner.processes() == []
+        desk.runner.submit_job(job_)
+        assert (await desk.wait_for_end(job_.key)).state == "done"
+        pids += desk.runner.list_worker_pids()
+        desk.runner._pool.on_tick(asyncio.get_running_loop().time() + IDLE_TIMEOUT + 1)
+        assert desk.runner.list_worker_pids() == []
     assert len(set(pids)) == 2
 
 
 @pytest.mark.processes
 async def test_a_worker_stays_for_the_next_run_of_a_schedule(desk: Desk) -> None:
     job_ = job({"plugin": "heavy", "total": 1}, FILE, spec={"schedule": "every 1h"})
-    desk.runner.submit(job_)
-    await desk.ended(job_.key)
-    for seconds, workers in ((3600, 1), (WARM + 1, 0)):
-        desk.runner._pool.tick(asyncio.get_running_loop().time() + seconds)
-        assert len(desk.runner.processes()) == workers
+    desk.runner.submit_job(job_)
+    await desk.wait_for_end(job_.key)
+    for seconds, workers in ((3600, 1), (KEEP_WARM_SECONDS + 1, 0)):
+        desk.runner._pool.on_tick(asyncio.get_running_loop().time() + seconds)
+        assert len(desk.runner.list_worker_pids()) == workers
 
 
 @pytest.mark.processes
@@ -278,74 +278,74 @@ async def test_a_web_source_is_read_in_a_worker(desk: Desk) -> None:
     app.router.add_get("/", numbers)
     async with TestServer(app, host="127.0.0.1") as server:
         job_ = job({"plugin": "http", "url": f"http://127.0.0.1:{server.port}/"}, FILE)
-        desk.runner.submit(job_)
-        assert (await desk.ended(job_.key)).state == "done"
-    assert desk.written() == [1, 2]
+        desk.runner.submit_job(job_)
+        assert (await desk.wait_for_end(job_.key)).state == "done"
+    assert desk.read_written() == [1, 2]
 
-    refused = named(job({"plugin": "http", "url": "http://169.254.169.254/"}, {**FILE, "path": "x"}), "refused")
-    desk.runner.submit(refused)
-    report = await desk.ended(refused.key)
+    refused = rename_job(job({"plugin": "http", "url": "http://169.254.169.254/"}, {**FILE, "path": "x"}), "refused")
+    desk.runner.submit_job(refused)
+    report = await desk.wait_for_end(refused.key)
     assert (report.state, report.code, report.retryable) == ("failed", "network", False)
 
 
-async def test_a_web_request_is_interrupted_without_a_blocked_loop(desk: Desk, store: Stores) -> None:
-    asked = asyncio.Event()
+async def test_a_web_request_is_interrupted_without_a_blocked_loop(desk: Desk, store: StoreFactory) -> None:
+    requested = asyncio.Event()
 
     async def never(_request: web.Request) -> web.Response:
-        asked.set()
+        requested.set()
         await asyncio.Event().wait()
         return web.Response()
 
     app = web.Application()
     app.router.add_get("/", never)
-    sink, held = store()
+    sink, stored = store()
     async with TestServer(app, host="127.0.0.1") as server:
         for drain in (True, False):
-            asked.clear()
+            requested.clear()
             job_ = job({"plugin": "http", "url": f"http://127.0.0.1:{server.port}/"}, sink)
-            desk.runner.submit(job_)
-            await asyncio.wait_for(asked.wait(), 10)
+            desk.runner.submit_job(job_)
+            await asyncio.wait_for(requested.wait(), 10)
             desk.runner.stop_job(job_.key, drain=drain)
-            assert (await desk.ended(job_.key)).state == "stopped"
-            desk.runner.submit(named(job({"total": 3}, sink), f"after-{drain}"))
-            assert (await desk.ended(JobKey(f"after-{drain}", "run", "shard", "part-0"))).state == "done"
-            held.positions.clear()
+            assert (await desk.wait_for_end(job_.key)).state == "stopped"
+            desk.runner.submit_job(rename_job(job({"total": 3}, sink), f"after-{drain}"))
+            assert (await desk.wait_for_end(JobKey(f"after-{drain}", "run", "shard", "part-0"))).state == "done"
+            stored.positions.clear()
             desk.reports.clear()
 
 
 @pytest.mark.processes
 async def test_a_worker_job_drains_and_stops(desk: Desk) -> None:
     job_ = job(SLOW, FILE)
-    desk.runner.submit(job_)
+    desk.runner.submit_job(job_)
     await desk.until(lambda: any(report.position for report in desk.reports))
     desk.runner.stop_job(job_.key, drain=True)
-    report = await desk.ended(job_.key)
-    assert (report.state, report.position) == ("stopped", len(desk.written()))
-    assert desk.written() == list(range(1, report.position + 1))
+    report = await desk.wait_for_end(job_.key)
+    assert (report.state, report.position) == ("stopped", len(desk.read_written()))
+    assert desk.read_written() == list(range(1, report.position + 1))
 
 
 @pytest.mark.processes
 async def test_two_workers_racing_on_one_shard_write_every_record_once(desk: Desk) -> None:
     source = {"plugin": "heavy", "total": 3000, "size": 7, "pause": 0.0001}
-    jobs = [named(job(source, FILE), task) for task in ("one", "two")]
-    desk.runner.submit_many(jobs)
-    ends = [await desk.ended(job_.key) for job_ in jobs]
+    jobs = [rename_job(job(source, FILE), task) for task in ("one", "two")]
+    desk.runner.submit_jobs(jobs)
+    ends = [await desk.wait_for_end(job_.key) for job_ in jobs]
     assert [report.state for report in ends] == ["done", "done"]
-    assert Counter(desk.written()) == Counter(range(1, 3001))
+    assert Counter(desk.read_written()) == Counter(range(1, 3001))
     assert {(report.held or 0) + report.counts.written for report in ends} == {3000}
-    assert len(desk.runner.processes()) == 2
+    assert len(desk.runner.list_worker_pids()) == 2
 
 
 @pytest.mark.processes
 async def test_closing_drains_and_ends_the_workers(tmp_path: Path) -> None:
     desk = Desk(tmp_path)
     await desk.runner.start()
-    desk.runner.submit(job(SLOW, FILE))
+    desk.runner.submit_job(job(SLOW, FILE))
     await desk.until(lambda: any(report.position for report in desk.reports))
-    (pid,) = desk.runner.processes()
+    (pid,) = desk.runner.list_worker_pids()
     await desk.runner.close()
     assert desk.reports[-1].state == "stopped"
-    assert desk.reports[-1].position == len(desk.written())
+    assert desk.reports[-1].position == len(desk.read_written())
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)
 
@@ -377,12 +377,12 @@ def test_workers_die_with_their_node(tmp_path: Path) -> None:
         node.kill()
         node.wait()
     deadline = time.monotonic() + 10
-    while Path(f"/proc/{worker}").exists() and _state(worker) != "Z":
+    while Path(f"/proc/{worker}").exists() and _read_process_state(worker) != "Z":
         assert time.monotonic() < deadline, "the worker outlived its node"
         time.sleep(0.02)
 
 
-def _state(pid: int) -> str:
+def _read_process_state(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):

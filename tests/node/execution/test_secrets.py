@@ -8,8 +8,8 @@ from urllib.parse import quote, quote_plus
 import pytest
 
 from collect_node.plugin import Permanent, Retryable
-from node.execution.job import LONGEST_MESSAGE, failure
-from node.execution.secrets import Secrets, scrub, scrub_record
+from node.execution.job import MAX_MESSAGE_LENGTH, classify_error
+from node.execution.secrets import Secrets, mask_record, mask_secrets
 from plugins.option_decoding import MASK
 
 
@@ -19,8 +19,8 @@ def test_values_come_from_the_environment_first_then_from_a_private_file(tmp_pat
         (tmp_path / name).chmod(0o600)
     secrets = Secrets(tmp_path, {"COLLECT_SECRET_ONE": "env-one", "PATH": "x"})
     assert (secrets.get("ONE"), secrets.get("TWO")) == ("env-one", "file-TWO")
-    assert secrets.names() == {"ONE", "TWO"}
-    assert Secrets(tmp_path / "absent", {}).names() == frozenset()
+    assert secrets.list_names() == {"ONE", "TWO"}
+    assert Secrets(tmp_path / "absent", {}).list_names() == frozenset()
 
 
 def test_a_file_that_others_may_read_is_not_used(tmp_path: Path) -> None:
@@ -41,7 +41,7 @@ def test_names_cannot_be_paths(tmp_path: Path, name: str) -> None:
 def test_a_list_of_hosts_is_no_secret(tmp_path: Path, name: str) -> None:
     (tmp_path / "A.hosts").write_text("api.example.com\n*.example.org\n")
     secrets = Secrets(tmp_path, {"COLLECT_SECRET_A__HOSTS": "api.example.com, *.example.org"})
-    assert secrets.names() == frozenset()
+    assert secrets.list_names() == frozenset()
     with pytest.raises(Permanent, match="not a valid name"):
         secrets.get(name)
 
@@ -51,10 +51,10 @@ def test_hosts_come_from_the_environment_first_then_from_a_file(tmp_path: Path) 
         (tmp_path / f"{name}.hosts").write_text("api.example.com\n*.example.org\n")
     (tmp_path / "BAD.hosts").write_bytes(b"\xff")
     secrets = Secrets(tmp_path, {"COLLECT_SECRET_ONE__HOSTS": "a.example.com,b.example.com"})
-    assert secrets.hosts("ONE") == ("a.example.com", "b.example.com")
-    assert secrets.hosts("TWO") == ("api.example.com", "*.example.org")
-    assert secrets.hosts("THREE") is None
-    assert secrets.hosts("BAD") == (), "a list that cannot be read allows nothing"
+    assert secrets.read_hosts("ONE") == ("a.example.com", "b.example.com")
+    assert secrets.read_hosts("TWO") == ("api.example.com", "*.example.org")
+    assert secrets.read_hosts("THREE") is None
+    assert secrets.read_hosts("BAD") == (), "a list that cannot be read allows nothing"
 
 
 def test_a_missing_value_says_where_to_put_it(tmp_path: Path) -> None:
@@ -64,9 +64,9 @@ def test_a_missing_value_says_where_to_put_it(tmp_path: Path) -> None:
 
 def test_scrubbing_takes_the_longest_first_and_goes_into_records() -> None:
     secrets = {"abc", "abcdef"}
-    assert scrub("abcdef abc", secrets) == "*** ***"
+    assert mask_secrets("abcdef abc", secrets) == "*** ***"
     record = {"abc": ["x abcdef", 5, None, {"k": "abc"}]}
-    assert scrub_record(record, secrets) == {"***": ["x ***", 5, None, {"k": "***"}]}
+    assert mask_record(record, secrets) == {"***": ["x ***", 5, None, {"k": "***"}]}
 
 
 VALUE = "S3cr/et Canary+7"
@@ -88,38 +88,38 @@ VALUE = "S3cr/et Canary+7"
         urlsafe_b64encode(f"user:{VALUE}".encode()).decode(),
     ],
 )
-def test_a_secret_is_known_in_the_forms_in_which_servers_give_it_back(said: str) -> None:
+def test_a_secret_is_masked_in_every_common_encoding(said: str) -> None:
     """A server that repeats the request headers in its answer revealed the credentials in the error message."""
-    found = scrub(f"401: you sent {said}; go away", {VALUE, "other"})
-    assert MASK in found
+    scrubbed = mask_secrets(f"401: you sent {said}; go away", {VALUE, "other"})
+    assert MASK in scrubbed
     for piece in ("s3cr", "canary", "UzNjci", "M2NyL2V0", "NjcmV0", b64encode(VALUE.encode()).decode()[4:16]):
-        assert piece.lower() not in found.lower().replace(MASK, ""), found
-    assert found.startswith("401: you sent ")
-    assert found.endswith("; go away")
+        assert piece.lower() not in scrubbed.lower().replace(MASK, ""), scrubbed
+    assert scrubbed.startswith("401: you sent ")
+    assert scrubbed.endswith("; go away")
 
 
-def test_a_secret_is_known_in_json_that_escapes_only_its_quotes() -> None:
+def test_a_secret_is_masked_in_json_that_escapes_only_its_quotes() -> None:
     value = 'Größe"17'
-    assert scrub(json.dumps([value], ensure_ascii=False), {value}) == f'["{MASK}"]'
+    assert mask_secrets(json.dumps([value], ensure_ascii=False), {value}) == f'["{MASK}"]'
 
 
-def test_the_beginning_of_a_secret_that_was_cut_is_taken_out() -> None:
+def test_a_truncated_secret_is_masked() -> None:
     for length in range(4, len(VALUE)):
-        assert scrub(f"bad key {VALUE[:length]}", {VALUE}) == f"bad key {MASK}"
-    assert scrub("bad key S3", {VALUE}) == "bad key S3"
-    assert scrub("", {VALUE}) == ""
+        assert mask_secrets(f"bad key {VALUE[:length]}", {VALUE}) == f"bad key {MASK}"
+    assert mask_secrets("bad key S3", {VALUE}) == "bad key S3"
+    assert mask_secrets("", {VALUE}) == ""
 
 
-def test_short_secrets_are_taken_out_as_they_are() -> None:
-    assert scrub("a A ab", {"a"}) == "*** A ***b"
+def test_short_secrets_are_masked_only_on_an_exact_match() -> None:
+    assert mask_secrets("a A ab", {"a"}) == "*** A ***b"
 
 
 def test_a_failure_is_short_and_clean_and_names_the_step() -> None:
-    found = failure(OSError(28, "No space left on device", "/data/abc"), "sink jsonl", {"abc"})
-    assert (found.code, found.retryable) == ("disk-full", True)
-    assert found.message.startswith("sink jsonl: ")
-    assert "abc" not in found.message
-    assert len(failure(ValueError("x" * 10_000), "", ()).message) == LONGEST_MESSAGE
+    described = classify_error(OSError(28, "No space left on device", "/data/abc"), "sink jsonl", {"abc"})
+    assert (described.code, described.retryable) == ("disk-full", True)
+    assert described.message.startswith("sink jsonl: ")
+    assert "abc" not in described.message
+    assert len(classify_error(ValueError("x" * 10_000), "", ()).message) == MAX_MESSAGE_LENGTH
 
 
 def test_a_folder_that_cannot_be_read_holds_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,4 +129,4 @@ def test_a_folder_that_cannot_be_read_holds_nothing(tmp_path: Path, monkeypatch:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "iterdir", refuse)
-    assert Secrets(tmp_path, {"COLLECT_SECRET_A": "x"}).names() == {"A"}
+    assert Secrets(tmp_path, {"COLLECT_SECRET_A": "x"}).list_names() == {"A"}

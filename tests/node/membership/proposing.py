@@ -8,8 +8,8 @@ from node.membership.seeds import Discovery
 
 
 @contextlib.asynccontextmanager
-async def proposing(discovery: Discovery) -> AsyncIterator[list[tuple[str, ...]]]:
-    """What it proposes while it runs."""
+async def record_proposals(discovery: Discovery) -> AsyncIterator[list[tuple[str, ...]]]:
+    """Run the discovery, and yield the list to which its proposals are appended."""
     proposed: list[tuple[str, ...]] = []
     task = asyncio.ensure_future(discovery.run(lambda *addresses: proposed.append(addresses)))
     try:

@@ -4,20 +4,20 @@ import asyncio
 import contextlib
 import itertools
 
-from node.address import split
-from node.membership.join_client import WITHIN, introduce
-from tests.node.membership.test_join_server import Member, entry
+from node.address import split_address
+from node.membership.join_client import JOIN_TIMEOUT, join_with_key
+from tests.node.membership.test_join_server import JoinServerHarness, make_entry
 from tests.node.transport.kit import new_keys
 
-SATELLITE = 0.8
-"""seconds there and back"""
+SATELLITE_ROUND_TRIP = 0.8
+"""In seconds."""
 
 
 class Relay:
     """Passes connections on to an address; `turns` notes who of the two spoke, in order."""
 
     def __init__(self, address: str) -> None:
-        self._host, self._port = split(address)
+        self._host, self._port = split_address(address)
         self.connections = 0
         self.turns: list[str] = []
         self._writers: list[asyncio.StreamWriter] = []
@@ -28,59 +28,61 @@ class Relay:
         answers, questions = await asyncio.open_connection(self._host, self._port)
         self._writers += [writer, questions]
         for who, source, sink in (("client", reader, questions), ("server", answers, writer)):
-            self._passing.append(asyncio.create_task(self._pass(who, source, sink)))
+            self._passing.append(asyncio.create_task(self._forward(who, source, sink)))
 
     async def close(self) -> None:
         for writer in self._writers:
             writer.transport.abort()
         await asyncio.gather(*self._passing)
 
-    async def _pass(self, who: str, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _forward(self, who: str, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
             while data := await source.read(1 << 16):
                 self.turns.append(who)
                 sink.write(data)
 
-    def trips(self) -> int:
-        """There and back; each connection costs one before anything is said."""
+    def count_round_trips(self) -> int:
+        """Count the round trips, including one for each TCP handshake."""
         return self.connections + sum(who == "client" for who, _ in itertools.groupby(self.turns))
 
 
-class Breaking(Relay):
+class BreakingRelay(Relay):
     """The first connection on which the client speaks breaks right then."""
 
     broken = False
 
-    async def _pass(self, who: str, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _forward(self, who: str, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         if who == "client" and not self.broken and await source.read(1):
             self.broken = True
             for writer in self._writers:
                 writer.transport.abort()
         else:
-            await super()._pass(who, source, sink)
+            await super()._forward(who, source, sink)
 
 
-async def hello_through(kind: type[Relay]) -> Relay:
+async def join_through_relay(kind: type[Relay]) -> Relay:
     """The relay after a hello that was answered."""
     with contextlib.ExitStack() as stack:
-        member, keys = Member(stack), new_keys()
+        member, keys = JoinServerHarness(stack), new_keys()
         relay = kind(member.server.bound_address)
         server = await asyncio.start_server(relay, "127.0.0.1", 0)
         async with server:
             address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            answer = await introduce(member.context, address, cluster=member.cluster, pair=keys.pair, me=entry(keys))
+            answer = await join_with_key(
+                member.context, address, cluster=member.cluster, pair=keys.pair, me=make_entry(keys)
+            )
         await relay.close()
-    assert answer.server == entry(member.keys)
+    assert answer.server == make_entry(member.keys)
     return relay
 
 
 async def test_a_hello_over_a_satellite_link_is_answered_in_time() -> None:
-    relay = await hello_through(Relay)
-    assert relay.trips() >= 5
-    assert relay.trips() * SATELLITE < WITHIN
+    relay = await join_through_relay(Relay)
+    assert relay.count_round_trips() >= 5
+    assert relay.count_round_trips() * SATELLITE_ROUND_TRIP < JOIN_TIMEOUT
 
 
 async def test_a_connection_that_breaks_in_its_handshake_is_no_wrong_key() -> None:
-    relay = await hello_through(Breaking)
-    assert isinstance(relay, Breaking)
+    relay = await join_through_relay(BreakingRelay)
+    assert isinstance(relay, BreakingRelay)
     assert relay.broken

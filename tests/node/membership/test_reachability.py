@@ -3,106 +3,110 @@
 import pytest
 from structlog.testing import capture_logs
 
-from node.membership.reachability import ALONE_AFTER, AddressCheck, IsolationCheck
+from node.membership.reachability import ISOLATION_WARNING_DELAY, AddressCheck, IsolationCheck
 
-WHY = {"10.0.0.9:8703": "10.0.0.9:8703 does not answer"}
+JOIN_FAILURES = {"10.0.0.9:8703": "10.0.0.9:8703 does not answer"}
 
 
 def test_a_node_with_a_wrong_seed_warns_once() -> None:
-    check = IsolationCheck(100.0, names=[], asked=["10.0.0.9:8701"])
-    with capture_logs() as told:
+    check = IsolationCheck(100.0, names=[], seeds=["10.0.0.9:8701"])
+    with capture_logs() as logs:
         for second in range(30):
-            check.check(100.0 + second, others=0, why=WHY)
-            assert (check.warning is not None) == (second >= ALONE_AFTER)
-    assert len(told) == 1
+            check.update_warning(100.0 + second, others=0, failures=JOIN_FAILURES)
+            assert (check.warning is not None) == (second >= ISOLATION_WARNING_DELAY)
+    assert len(logs) == 1
     assert check.warning is not None
     assert "no other member since it started: 10.0.0.9:8703 does not answer" in check.warning
     assert "--seed HOST:PORT" in check.warning
 
 
 def test_a_member_whose_peers_have_moved_names_them() -> None:
-    check = IsolationCheck(0.0, names=["b", "c", "d", "e"], asked=[])
-    check.check(ALONE_AFTER, others=0, why={})
+    check = IsolationCheck(0.0, names=["b", "c", "d", "e"], seeds=[])
+    check.update_warning(ISOLATION_WARNING_DELAY, others=0, failures={})
     assert check.warning is not None
     assert "none of the other members (b, c, d, ...) since it started." in check.warning
 
 
 def test_a_node_is_not_isolated_when_all_members_that_it_met_die() -> None:
-    check = IsolationCheck(0.0, names=["b"], asked=[])
-    for second, others in ((ALONE_AFTER, 0), (ALONE_AFTER + 1, 1), (ALONE_AFTER + 2, 0)):
-        check.check(second, others=others, why={})
-        assert (check.warning is not None) == (second == ALONE_AFTER)
+    check = IsolationCheck(0.0, names=["b"], seeds=[])
+    for second, others in (
+        (ISOLATION_WARNING_DELAY, 0),
+        (ISOLATION_WARNING_DELAY + 1, 1),
+        (ISOLATION_WARNING_DELAY + 2, 0),
+    ):
+        check.update_warning(second, others=others, failures={})
+        assert (check.warning is not None) == (second == ISOLATION_WARNING_DELAY)
 
 
-@pytest.mark.parametrize("second", [0.0, ALONE_AFTER, 1000.0])
+@pytest.mark.parametrize("second", [0.0, ISOLATION_WARNING_DELAY, 1000.0])
 def test_the_first_node_of_a_mesh_does_not_warn(second: float) -> None:
-    check = IsolationCheck(0.0, names=[], asked=[])
-    check.check(second, others=0, why={})
+    check = IsolationCheck(0.0, names=[], seeds=[])
+    check.update_warning(second, others=0, failures={})
     assert check.warning is None
 
 
 def test_an_admitted_node_that_no_member_reaches_warns() -> None:
     """It warns ten seconds after its admission, even if it knew no other member before."""
-    check = IsolationCheck(0.0, names=[], asked=[], address="10.0.0.5:8701")
-    check.check(100.0, others=0, why={})
-    for second in (100.0, 100.0 + ALONE_AFTER - 1):
-        check.check(second, others=0, why={}, welcomed="10.0.0.1:8703")
+    check = IsolationCheck(0.0, names=[], seeds=[], address="10.0.0.5:8701")
+    check.update_warning(100.0, others=0, failures={})
+    for second in (100.0, 100.0 + ISOLATION_WARNING_DELAY - 1):
+        check.update_warning(second, others=0, failures={}, admitted_by="10.0.0.1:8703")
         assert check.warning is None
-        assert not check.met
-    check.check(100.0 + ALONE_AFTER, others=0, why=WHY, welcomed="10.0.0.1:8703")
+        assert not check.has_met_peer
+    check.update_warning(100.0 + ISOLATION_WARNING_DELAY, others=0, failures=JOIN_FAILURES, admitted_by="10.0.0.1:8703")
     assert check.warning is not None
     assert check.warning.startswith("10.0.0.1:8703 has admitted this node, but no member can reach it at 10.0.")
     assert "mesh.advertise" in check.warning
-    check.check(120.0, others=1, why={}, welcomed="10.0.0.1:8703")
+    check.update_warning(120.0, others=1, failures={}, admitted_by="10.0.0.1:8703")
     assert check.warning is None
 
 
 def test_a_revoked_node_warns_once_with_the_remedy() -> None:
     """It only saw them die, and a key that is wrong; it worked alone as if it were the whole mesh."""
-    check = IsolationCheck(0.0, names=["b", "c"], asked=[])
-    check.check(1.0, others=2, why={}, refusing=["b"])
+    check = IsolationCheck(0.0, names=["b", "c"], seeds=[])
+    check.update_warning(1.0, others=2, failures={}, refusing=["b"])
     assert check.warning is None, "its key is still on the way to b"
-    with capture_logs() as told:
+    with capture_logs() as logs:
         for second in range(30):
-            check.check(2.0 + second, others=0, why={}, refusing=["b", "c"])
+            check.update_warning(2.0 + second, others=0, failures={}, refusing=["b", "c"])
             assert check.warning is not None
             assert check.warning.startswith("the other members (b, c) refuse this node's key: it was probably revoked")
             assert "`collect token readmit-node NAME`" in check.warning
-    assert len(told) == 1
-    check.check(60.0, others=1, why={}, refusing=["c"])
+    assert len(logs) == 1
+    check.update_warning(60.0, others=1, failures={}, refusing=["c"])
     assert check.warning is None
 
 
-def looked(where: AddressCheck, *addresses: str, times: int = 2) -> str | None:
+def check_addresses(where: AddressCheck, *addresses: str, times: int = 2) -> str | None:
     for _ in range(times):
-        where.check(addresses)
+        where.update_warning(addresses)
     return where.warning
 
 
 def test_a_node_that_started_before_its_network_warns_once() -> None:
     where = AddressCheck("127.0.0.1:8701", bind="0.0.0.0", advertise=False)
-    assert looked(where, "127.0.0.1", "::1") is None
-    with capture_logs() as told:
-        assert looked(where, "127.0.0.1", "10.0.0.5", times=1) is None
-        said = looked(where, "127.0.0.1", "10.0.0.5", times=5)
-    assert said is not None
-    assert "the address 127.0.0.1, but its host now has 10.0.0.5: restart it" in said
-    assert len(told) == 1
+    assert check_addresses(where, "127.0.0.1", "::1") is None
+    with capture_logs() as logs:
+        assert check_addresses(where, "127.0.0.1", "10.0.0.5", times=1) is None
+        warning = check_addresses(where, "127.0.0.1", "10.0.0.5", times=5)
+    assert warning is not None
+    assert "the address 127.0.0.1, but its host now has 10.0.0.5: restart it" in warning
+    assert len(logs) == 1
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0", "10.0.0.5", "::"])
-def test_a_host_that_got_another_address(bind: str) -> None:
+def test_a_changed_host_address_is_a_warning(bind: str) -> None:
     where = AddressCheck("10.0.0.5:8701", bind=bind, advertise=False)
-    assert looked(where, "127.0.0.1", "10.0.0.5", "172.17.0.1") is None
-    assert "mesh.advertise" in (looked(where, "127.0.0.1", "10.0.0.6") or "")
-    assert looked(where, "127.0.0.1", "10.0.0.5") is None
+    assert check_addresses(where, "127.0.0.1", "10.0.0.5", "172.17.0.1") is None
+    assert "mesh.advertise" in (check_addresses(where, "127.0.0.1", "10.0.0.6") or "")
+    assert check_addresses(where, "127.0.0.1", "10.0.0.5") is None
 
 
 def test_a_short_change_of_the_address_is_no_warning() -> None:
     where = AddressCheck("10.0.0.5:8701", bind="0.0.0.0", advertise=False)
     for _ in range(3):
-        assert looked(where, "127.0.0.1", "10.0.0.6", times=1) is None
-        assert looked(where, "127.0.0.1", "10.0.0.5", times=1) is None
+        assert check_addresses(where, "127.0.0.1", "10.0.0.6", times=1) is None
+        assert check_addresses(where, "127.0.0.1", "10.0.0.5", times=1) is None
 
 
 @pytest.mark.parametrize(
@@ -114,4 +118,4 @@ def test_a_short_change_of_the_address_is_no_warning() -> None:
     ],
 )
 def test_an_address_that_the_operator_set_is_not_checked(told: str, bind: str, advertise: bool) -> None:
-    assert looked(AddressCheck(told, bind=bind, advertise=advertise), "127.0.0.1", "10.0.0.5") is None
+    assert check_addresses(AddressCheck(told, bind=bind, advertise=advertise), "127.0.0.1", "10.0.0.5") is None

@@ -10,58 +10,65 @@ from structlog.testing import capture_logs
 from gossip.effects import Conflict
 from gossip.identity import Boot, NodeId
 from node.problems import Refused
-from node.runtime.health import CLEAR, Cause, Fitness, Lateness, StopConditions, deaf
+from node.runtime.health import (
+    RECOVERY_DELAY,
+    FitnessTracker,
+    HealthIssue,
+    LoopLagMeter,
+    StopConditions,
+    is_work_port_silent,
+)
 from node.security.keys import BOOT_FILE
-from node.service import Host
-from tests.node.core.harness import Desk
-from tests.node.host import host_of
+from node.service import ServiceHost
+from tests.node.core.harness import CoreHarness
+from tests.node.host import open_host
 
-DISK = Cause("disk", "no disk", 0.0, fatal=True)
-LOOP = Cause("loop", "late", 5.0, fatal=False)
+DISK_FAULT = HealthIssue("disk", "no disk", 0.0, fatal=True)
+SLOW_LOOP = HealthIssue("loop", "late", 5.0, fatal=False)
 
 
-def checked(fitness: Fitness, *causes: Cause, start: float, end: float, others_fit: bool = True) -> str:
+def run_checks(fitness: FitnessTracker, *causes: HealthIssue, start: float, end: float, others_fit: bool = True) -> str:
     """The reason after a check every 0.1 s in which these causes hold."""
     at = start
     while at <= end + 1e-9:
-        fitness.check(causes, at, others_fit=others_fit)
+        fitness.evaluate_issues(causes, at, others_fit=others_fit)
         at += 0.1
     return fitness.reason
 
 
 @pytest.mark.parametrize("others_fit", [True, False])
 def test_a_node_without_a_disk_is_unfit_at_once(others_fit: bool) -> None:
-    assert checked(Fitness(), DISK, start=0.0, end=0.0, others_fit=others_fit) == "no disk"
+    assert run_checks(FitnessTracker(), DISK_FAULT, start=0.0, end=0.0, others_fit=others_fit) == "no disk"
 
 
 def test_a_slow_loop_counts_after_a_while() -> None:
-    fitness = Fitness()
-    assert checked(fitness, LOOP, start=0.0, end=4.8) == ""
-    assert checked(fitness, LOOP, start=4.9, end=5.1) == "late"
+    fitness = FitnessTracker()
+    assert run_checks(fitness, SLOW_LOOP, start=0.0, end=4.8) == ""
+    assert run_checks(fitness, SLOW_LOOP, start=4.9, end=5.1) == "late"
 
 
 def test_a_short_fault_is_forgotten() -> None:
-    fitness = Fitness()
-    checked(fitness, LOOP, start=0.0, end=4.0)
-    checked(fitness, start=4.1, end=4.2)
-    assert checked(fitness, LOOP, start=4.3, end=9.0) == ""
+    fitness = FitnessTracker()
+    run_checks(fitness, SLOW_LOOP, start=0.0, end=4.0)
+    run_checks(fitness, start=4.1, end=4.2)
+    assert run_checks(fitness, SLOW_LOOP, start=4.3, end=9.0) == ""
 
 
 def test_a_node_is_fit_again_after_a_while_without_faults() -> None:
-    fitness = Fitness()
-    checked(fitness, DISK, start=0.0, end=1.0)
-    assert checked(fitness, start=1.1, end=1.0 + CLEAR - 0.2) == "no disk"
-    checked(fitness, DISK, start=3.0, end=3.0)
-    assert checked(fitness, start=3.1, end=3.0 + CLEAR - 0.2) == "no disk"
-    assert checked(fitness, start=4.9, end=3.0 + CLEAR + 0.1) == ""
+    fitness = FitnessTracker()
+    run_checks(fitness, DISK_FAULT, start=0.0, end=1.0)
+    assert run_checks(fitness, start=1.1, end=1.0 + RECOVERY_DELAY - 0.2) == "no disk"
+    run_checks(fitness, DISK_FAULT, start=3.0, end=3.0)
+    assert run_checks(fitness, start=3.1, end=3.0 + RECOVERY_DELAY - 0.2) == "no disk"
+    assert run_checks(fitness, start=4.9, end=3.0 + RECOVERY_DELAY + 0.1) == ""
 
 
 def test_a_slow_node_keeps_its_slots_while_most_others_are_slow() -> None:
-    fitness = Fitness()
-    assert checked(fitness, LOOP, start=0.0, end=20.0, others_fit=False) == ""
-    checked(fitness, LOOP, start=20.1, end=26.0)
+    fitness = FitnessTracker()
+    assert run_checks(fitness, SLOW_LOOP, start=0.0, end=20.0, others_fit=False) == ""
+    run_checks(fitness, SLOW_LOOP, start=20.1, end=26.0)
     assert fitness.reason == "late"
-    assert checked(fitness, LOOP, start=26.1, end=26.1, others_fit=False) == "", "the others are worse off now"
+    assert run_checks(fitness, SLOW_LOOP, start=26.1, end=26.1, others_fit=False) == "", "the others are worse off now"
 
 
 @pytest.mark.parametrize(
@@ -76,26 +83,26 @@ def test_a_slow_node_keeps_its_slots_while_most_others_are_slow() -> None:
     ids=["hears", "port closed", "never open", "cut off", "alone"],
 )
 def test_a_node_that_hears_only_gossip_is_deaf(gossip: float, work: float, is_deaf: bool) -> None:
-    assert deaf(100.0, gossip=gossip, work=work) == is_deaf
+    assert is_work_port_silent(100.0, gossip=gossip, work=work) == is_deaf
 
 
 def test_the_worst_lateness_is_kept_for_a_while() -> None:
-    lateness = Lateness(0.1)
-    assert lateness.check(0.0) == 0.0
-    assert lateness.check(1.6) == pytest.approx(1.5)
-    assert lateness.check(1.7) == pytest.approx(1.5)
-    assert [round(lateness.check(at), 3) for at in (3.5, 3.6, 3.7)] == [1.7, 1.7, 1.7]
+    lateness = LoopLagMeter(0.1)
+    assert lateness.measure_lag(0.0) == 0.0
+    assert lateness.measure_lag(1.6) == pytest.approx(1.5)
+    assert lateness.measure_lag(1.7) == pytest.approx(1.5)
+    assert [round(lateness.measure_lag(at), 3) for at in (3.5, 3.6, 3.7)] == [1.7, 1.7, 1.7]
     for n in range(1, 40):
-        last = lateness.check(3.7 + n / 10)
+        last = lateness.measure_lag(3.7 + n / 10)
     assert last == pytest.approx(0.0)
 
 
 @pytest.fixture
-async def host(tmp_path: Path) -> AsyncIterator[Host]:
-    desk = Desk()
-    desk.join()
-    async with host_of(desk, tmp_path) as made:
-        yield made
+async def host(tmp_path: Path) -> AsyncIterator[ServiceHost]:
+    desk = CoreHarness()
+    desk.set_members()
+    async with open_host(desk, tmp_path) as new_host:
+        yield new_host
 
 
 @pytest.mark.parametrize(
@@ -107,20 +114,20 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
     ids=["with a number", "of SQLite"],
 )
 async def test_a_task_is_refused_with_the_reason_why_the_log_cannot_grow(
-    host: Host, error: OSError, reason: str
+    host: ServiceHost, error: OSError, reason: str
 ) -> None:
-    assert host.health.obstacle() is None
+    assert host.health.explain_disk_problem() is None
     host.driver.storage._writer.stalled = error
-    assert host.health.obstacle() == f"{reason} below {host.data}"
+    assert host.health.explain_disk_problem() == f"{reason} below {host.data}"
     with pytest.raises(Refused, match=reason) as caught:
         host.health.check_intake()
     assert caught.value.problem.status == 507
 
 
-async def test_a_missing_data_directory_is_an_obstacle(host: Host) -> None:
+async def test_a_missing_data_directory_is_an_obstacle(host: ServiceHost) -> None:
     """It ended the checks of the node, and each submit was an internal error."""
     shutil.rmtree(host.data)
-    assert host.health.obstacle() == f"No such file or directory below {host.data}"
+    assert host.health.explain_disk_problem() == f"No such file or directory below {host.data}"
 
 
 LOW, HIGH = "10.0.0.3:8701", "10.0.0.9:8701"
@@ -137,13 +144,13 @@ def stopped(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 @pytest.fixture
 def conditions(tmp_path: Path) -> StopConditions:
     """Of node a under boot 7."""
-    return StopConditions(Desk("a", boot=7).core, tmp_path)
+    return StopConditions(CoreHarness("a", boot=7).core, tmp_path)
 
 
 def test_a_node_stops_when_its_key_is_used_under_a_later_boot(
     conditions: StopConditions, tmp_path: Path, stopped: list[int]
 ) -> None:
-    conditions.conflict(Conflict(NodeId("a"), (LOW, HIGH), Boot(9)))
+    conditions.handle_conflict(Conflict(NodeId("a"), (LOW, HIGH), Boot(9)))
     assert "a later life of this node (boot 9)" in (conditions.failure or "")
     assert len(stopped) == 1
     assert int((tmp_path / BOOT_FILE).read_text()) == 10
@@ -155,9 +162,9 @@ def test_a_node_that_cannot_write_its_boot_stops_as_well(
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("node.runtime.health.raise_boot", full)
+    monkeypatch.setattr("node.runtime.health.increment_boot", full)
     conditions._core.replicator.boot_reused = True
-    assert conditions.lost(joining=False)
+    assert conditions.should_stop(joining=False)
     assert "a later life of this node" in (conditions.failure or "")
     assert len(stopped) == 1
 
@@ -165,8 +172,8 @@ def test_a_node_that_cannot_write_its_boot_stops_as_well(
 def test_other_key_conflicts_are_logged_and_no_more(conditions: StopConditions, stopped: list[int]) -> None:
     """A single member can make up the second one."""
     with capture_logs() as logged:
-        conditions.conflict(Conflict(NodeId("b"), (HIGH, LOW), Boot(7)))
-        conditions.conflict(Conflict(NodeId("a"), (HIGH, LOW), Boot(7)))
+        conditions.handle_conflict(Conflict(NodeId("b"), (HIGH, LOW), Boot(7)))
+        conditions.handle_conflict(Conflict(NodeId("a"), (HIGH, LOW), Boot(7)))
     assert [entry["log_level"] for entry in logged] == ["error", "error"]
     assert conditions.failure is None
     assert stopped == []

@@ -9,8 +9,8 @@ import pytest
 from collect_node.plugin import Retryable
 from gossip.identity import NodeId
 from node.calls import Ask, find_handlers
-from node.clock import boottime
-from node.core.protocol.jobs import Report
+from node.clock import read_boottime
+from node.core.protocol.jobs import JobReport
 from node.execution.plugin_context import TaskLocks
 from node.execution.roots import FolderRoots
 from node.execution.runner import Runner
@@ -20,25 +20,25 @@ from node.runtime.locks import Locks
 from plugins.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import registry
-from tests.node.runtime.alone import lone_locks
-from tests.node.transport.kit import until
-from tests.node.wire import Wire
+from tests.node.runtime.alone import open_lone_locks
+from tests.node.transport.kit import wait_until
+from tests.node.wire import FakeRpcNetwork
 
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """The clock of the locks stands still, so that none expires on a busy machine."""
-    made = Mock(return_value=boottime())
-    monkeypatch.setattr("time.clock_gettime", made)
-    return made
+    mock_clock = Mock(return_value=read_boottime())
+    monkeypatch.setattr("time.clock_gettime", mock_clock)
+    return mock_clock
 
 
 def ask_of(locks: Locks) -> Ask:
-    return Wire().join(NodeId("a" * 16), find_handlers(locks)).call_here
+    return FakeRpcNetwork().add_node(NodeId("a" * 16), find_handlers(locks)).call_local
 
 
-async def test_one_holder_and_tokens_that_grow(tmp_path: Path) -> None:
-    async with lone_locks(tmp_path) as locks:
+async def test_a_lock_has_one_holder_and_increasing_fencing_tokens(tmp_path: Path) -> None:
+    async with open_lone_locks(tmp_path) as locks:
         first = await locks.acquire("t", "x", holder="alice", ttl=60, key="k1")
         again = await locks.acquire("t", "x", holder="alice", ttl=60, key="k1")
         assert (again.token or 0) > (first.token or 0)
@@ -63,9 +63,9 @@ async def test_one_holder_and_tokens_that_grow(tmp_path: Path) -> None:
 
 
 async def test_a_restart_forgets_no_promise(tmp_path: Path) -> None:
-    async with lone_locks(tmp_path) as locks:
+    async with open_lone_locks(tmp_path) as locks:
         first = await locks.acquire("t", "x", holder="alice", ttl=60, key="k1")
-    async with lone_locks(tmp_path, boot=2) as locks:
+    async with open_lone_locks(tmp_path, boot=2) as locks:
         with pytest.raises(Refused) as caught:
             await locks.acquire("t", "x", holder="bob", ttl=60, key="k2")
         assert caught.value.problem.status == 409
@@ -89,10 +89,10 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(
         "node.execution.plugin_context.asyncio",
         Mock(wraps=asyncio, sleep=sleep, CancelledError=asyncio.CancelledError),
     )
-    async with lone_locks(tmp_path) as locks:
-        mine = TaskLocks(ask_of(locks), "t", lambda: "task 1")
+    async with open_lone_locks(tmp_path) as locks:
+        own_locks = TaskLocks(ask_of(locks), "t", lambda: "task 1")
         others = TaskLocks(ask_of(locks), "t", lambda: "task 2")
-        async with mine.hold("x", ttl=1) as lock:
+        async with own_locks.hold("x", ttl=1) as lock:
             await asyncio.wait_for(over.wait(), 20)  # it is renewed meanwhile
             lock.require_held()
             seen = await locks.read("t", "x")
@@ -107,34 +107,34 @@ async def test_a_plugin_holds_a_lock_while_its_block_runs(
 
 
 async def test_a_plugin_learns_that_its_lock_is_lost(tmp_path: Path) -> None:
-    async with lone_locks(tmp_path) as locks:
-        mine = TaskLocks(ask_of(locks), "t", lambda: "task 1")
+    async with open_lone_locks(tmp_path) as locks:
+        own_locks = TaskLocks(ask_of(locks), "t", lambda: "task 1")
         with pytest.raises(Retryable) as caught:  # noqa: PT012 -- the end of the block raises
-            async with mine.hold("x", ttl=1) as lock:
+            async with own_locks.hold("x", ttl=1) as lock:
                 await locks.release("t", "x", token=lock.number)
                 taken = await locks.acquire("t", "x", holder="bob", ttl=60, key="k")
-                await until(lambda: lock.lost, "the renewal is refused")
+                await wait_until(lambda: lock.lost, "the renewal is refused")
         assert caught.value.code == "lock-lost"
         assert (await locks.read("t", "x")).token == taken.token
 
 
 @pytest.mark.parametrize("source", ["locked", "locked-heavy"])
 async def test_locks_reach_plugins_on_the_loop_and_in_workers(tmp_path: Path, source: str) -> None:
-    async with lone_locks(tmp_path) as locks:
-        ended: asyncio.Future[Report] = asyncio.get_running_loop().create_future()
+    async with open_lone_locks(tmp_path) as locks:
+        ended: asyncio.Future[JobReport] = asyncio.get_running_loop().create_future()
 
-        def hear(report: object) -> None:
-            assert isinstance(report, Report)
+        def on_report(report: object) -> None:
+            assert isinstance(report, JobReport)
             if report.state != "progress":
                 ended.set_result(report)
 
         runner = Runner(
             registry=registry(), roots=FolderRoots({"default": tmp_path}), secrets=Secrets(tmp_path),
-            network=NetworkRules(), on_report=hear, log=lambda *_, **__: None, workers=1,
+            network=NetworkRules(), on_report=on_report, log=lambda *_, **__: None, workers=1,
             worker_registry="tests.node.execution.samples:registry", ask=ask_of(locks),
         )  # fmt: skip
         await runner.start()
-        runner.submit(job({"plugin": source, "total": 3}, {"plugin": "file", "path": "out.json"}))
+        runner.submit_job(job({"plugin": source, "total": 3}, {"plugin": "file", "path": "out.json"}))
         report = await asyncio.wait_for(ended, 20)
         assert (report.state, report.counts.written) == ("done", 3), report.error
         await runner.close()

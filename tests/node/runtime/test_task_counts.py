@@ -10,20 +10,20 @@ import pytest
 from node.runtime import task_counts
 from node.runtime.compaction import Compactor
 from node.runtime.task_counts import TaskCounts
-from state.storage.archive import Row, packed
-from tests.node.core.harness import Desk, spec
-from tests.node.host import host_of
-from tests.node.services.tasks.test_read import desk, ids, state_of
-from tests.node.services.turns import counted
+from state.storage.archive import ArchiveRow, compress_facts
+from tests.node.core.harness import CoreHarness, make_spec
+from tests.node.host import open_host
+from tests.node.services.tasks.test_read import desk, get_task_state, list_task_ids
+from tests.node.services.turns import count_loop_turns
 
 __all__ = ["desk"]
 
 
 @pytest.fixture
-async def compactor(desk: Desk, tmp_path: Path) -> AsyncIterator[Compactor]:
+async def compactor(desk: CoreHarness, tmp_path: Path) -> AsyncIterator[Compactor]:
     """Of a node that has seven more tasks in its archive, of another tenant."""
-    async with host_of(desk, tmp_path) as host:
-        row = Row("archived", 1, False, "sales", None, {"succeeded": 7, "failed": 0}, packed([]))
+    async with open_host(desk, tmp_path) as host:
+        row = ArchiveRow("archived", 1, False, "sales", None, {"succeeded": 7, "failed": 0}, compress_facts([]))
         host.driver.storage.batches.put(0, row)
         yield host.driver.compactor
 
@@ -33,38 +33,38 @@ def counts(compactor: Compactor) -> TaskCounts:
     return TaskCounts(compactor.core, compactor.batches.archive.counts)
 
 
-async def test_every_task_is_counted_in_its_state(desk: Desk, compactor: Compactor, counts: TaskCounts) -> None:
+async def test_every_task_is_counted_in_its_state(desk: CoreHarness, compactor: Compactor, counts: TaskCounts) -> None:
     expected = Counter({("sales", "succeeded"): 7})
-    expected.update(("t", state_of(desk, task)) for task in await ids(desk, compactor))
+    expected.update(("t", get_task_state(desk, task)) for task in await list_task_ids(desk, compactor))
     assert len(expected) > 6
     assert await counts.read() == expected
 
 
-async def test_other_work_has_turns_while_tasks_are_counted(
-    desk: Desk, counts: TaskCounts, monkeypatch: pytest.MonkeyPatch
+async def test_counting_tasks_yields_to_the_event_loop(
+    desk: CoreHarness, counts: TaskCounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_counts, "TURN", 2)
+    monkeypatch.setattr(task_counts, "ITEMS_PER_YIELD", 2)
     for _ in range(10):
-        desk.submit(spec("solo", schedule="0 0 1 1 *"))
-    desk.step()
-    _, turns = await counted(counts.read())
+        desk.submit(make_spec("solo", schedule="0 0 1 1 *"))
+    desk.advance()
+    _, turns = await count_loop_turns(counts.read())
     assert turns > 5
 
 
-async def test_two_questions_share_a_count_and_a_slow_count_is_not_waited_for(
-    desk: Desk, counts: TaskCounts, monkeypatch: pytest.MonkeyPatch
+async def test_concurrent_reads_share_a_count_and_skip_a_slow_recount(
+    desk: CoreHarness, counts: TaskCounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second = await asyncio.gather(counts.read(), counts.read())
     assert first is second
-    monkeypatch.setattr(task_counts, "COUNT_EVERY", 0.0)
-    monkeypatch.setattr(task_counts, "COUNT_WITHIN", 0.0)
-    monkeypatch.setattr(task_counts, "TURN", 1)
-    counts._due = 0.0
-    desk.submit(spec("solo"))
-    desk.step()
+    monkeypatch.setattr(task_counts, "COUNT_TTL", 0.0)
+    monkeypatch.setattr(task_counts, "COUNT_TIMEOUT", 0.0)
+    monkeypatch.setattr(task_counts, "ITEMS_PER_YIELD", 1)
+    counts._expires_at = 0.0
+    desk.submit(make_spec("solo"))
+    desk.advance()
     assert await counts.read() is first, "the last count, at once"
-    assert counts._count is not None
-    await counts._count
+    assert counts._count_task is not None
+    await counts._count_task
     assert counts._counts is not None
     assert counts._counts.total() == first.total() + 1
 
@@ -73,6 +73,6 @@ async def test_a_count_that_fails_is_an_error(counts: TaskCounts, monkeypatch: p
     def broken(*_: object) -> object:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(task_counts, "counting", broken)
+    monkeypatch.setattr(task_counts, "count_tasks", broken)
     with pytest.raises(ZeroDivisionError):
         await counts.read()

@@ -7,7 +7,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
-MODULES = {
+FORBIDDEN_MODULES = {
     "pickle",
     "marshal",
     "shelve",
@@ -18,31 +18,33 @@ MODULES = {
     "multiprocessing",
     "code",
 }
-CALLS = {
+FORBIDDEN_CALLS = {
     "eval", "exec", "compile", "__import__", "load_all", "unsafe_load", "full_load", "recv_pyobj", "send_pyobj",
     "recv_serialized",
 }  # fmt: skip
-HARMLESS = {"re.compile", "jmespath.compile"}
+ALLOWED_CALLS = {"re.compile", "jmespath.compile"}
 
 
-def reaches(source: str) -> list[str]:
+def find_unsafe_code(source: str) -> list[str]:
     """What in this module could turn bytes into code, with its line."""
-    found = []
+    hits = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import | ast.ImportFrom):
             names = [alias.name for alias in node.names] if isinstance(node, ast.Import) else [node.module or ""]
-            found += [f"line {node.lineno}: {name}" for name in names if name.split(".")[0] in MODULES]
+            hits += [f"line {node.lineno}: {name}" for name in names if name.split(".")[0] in FORBIDDEN_MODULES]
         elif isinstance(node, ast.Call):
             called = ast.unparse(node.func)
             name = called.rpartition(".")[2]
-            if (name in CALLS or called == "yaml.load") and called not in HARMLESS:
-                found.append(f"line {node.lineno}: {called}")
-    return found
+            if (name in FORBIDDEN_CALLS or called == "yaml.load") and called not in ALLOWED_CALLS:
+                hits.append(f"line {node.lineno}: {called}")
+    return hits
 
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_module_turns_bytes_into_code(package: str) -> None:
-    wrong = [f"{path.name}: {hit}" for path in (ROOT / package).rglob("*.py") for hit in reaches(path.read_text())]
+    wrong = [
+        f"{path.name}: {hit}" for path in (ROOT / package).rglob("*.py") for hit in find_unsafe_code(path.read_text())
+    ]
     assert not wrong, "\n".join(wrong)
 
 
@@ -53,9 +55,9 @@ def test_no_module_turns_bytes_into_code(package: str) -> None:
         "import yaml\nyaml.unsafe_load(x)", "builtins.exec(x)", "import multiprocessing.pool",
     ],
 )  # fmt: skip
-def test_the_gate_sees(source: str) -> None:
-    assert reaches(source)
+def test_the_check_detects_unsafe_imports_and_calls(source: str) -> None:
+    assert find_unsafe_code(source)
 
 
-def test_the_gate_lets_pass_what_is_harmless() -> None:
-    assert not reaches("import re, yaml\nre.compile('x')\nyaml.safe_load(y)\nmodel.evaluate(z)")
+def test_the_check_accepts_harmless_calls() -> None:
+    assert not find_unsafe_code("import re, yaml\nre.compile('x')\nyaml.safe_load(y)\nmodel.evaluate(z)")

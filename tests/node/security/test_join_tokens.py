@@ -3,7 +3,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from zmq.utils import z85
 
-from node.security.join_tokens import BadToken, JoinToken, OneTimeToken, _text, parse_token
+from node.security.join_tokens import BadToken, JoinToken, OneTimeToken, _encode_token, parse_token
 from node.security.keys import ClusterKey, from_base32
 
 KEY = ClusterKey(bytes(range(32)))
@@ -11,7 +11,7 @@ TOKEN = JoinToken(("192.0.2.1:8703", "[fd00::1]:8703"), KEY)
 
 
 def test_a_token_is_one_word_that_can_be_parsed_again() -> None:
-    text = TOKEN.text()
+    text = TOKEN.to_text()
     assert text.startswith("cm1-")
     assert text.isprintable()
     assert " " not in text
@@ -20,9 +20,9 @@ def test_a_token_is_one_word_that_can_be_parsed_again() -> None:
     assert repr(KEY.secret) not in repr(TOKEN)
 
 
-@given(st.integers(4, len(TOKEN.text()) - 1), st.sampled_from("abcdefghijklmnopqrstuvwxyz234567!"))
+@given(st.integers(4, len(TOKEN.to_text()) - 1), st.sampled_from("abcdefghijklmnopqrstuvwxyz234567!"))
 def test_any_changed_character_is_found(position: int, character: str) -> None:
-    text = TOKEN.text()
+    text = TOKEN.to_text()
     changed = text[:position] + character + text[position + 1 :]
     if parse_or_none(changed) is not None:
         assert parse_token(changed) == TOKEN  # the same letter, or padding bits that carry nothing
@@ -42,15 +42,15 @@ def test_nonsense_is_a_clear_error(text: str) -> None:
             parse_token(candidate)
 
 
-@pytest.mark.parametrize("cut", range(4, len(TOKEN.text()) - 1))
-def test_a_cut_token_is_found(cut: int) -> None:
+@pytest.mark.parametrize("cut", range(4, len(TOKEN.to_text()) - 1))
+def test_a_truncated_token_is_refused(cut: int) -> None:
     with pytest.raises(BadToken):
-        parse_token(TOKEN.text()[:cut])
+        parse_token(TOKEN.to_text()[:cut])
 
 
 def test_a_one_time_token_can_be_parsed_again_and_holds_no_cluster_key() -> None:
     once = OneTimeToken(("192.0.2.1:8703",), b"s" * 16, KEY.join_server.public, KEY.mesh_id)
-    text = once.text()
+    text = once.to_text()
     assert parse_token(text) == once
     body = from_base32(text.removeprefix("cm1-"))
     assert KEY.secret not in body
@@ -59,8 +59,8 @@ def test_a_one_time_token_can_be_parsed_again_and_holds_no_cluster_key() -> None
 
 
 def test_a_rotated_key_travels_in_a_token_too() -> None:
-    token = JoinToken(("192.0.2.1:8703",), KEY.rotated())
-    assert parse_token(token.text()) == token
+    token = JoinToken(("192.0.2.1:8703",), KEY.generate_next())
+    assert parse_token(token.to_text()) == token
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_a_rotated_key_travels_in_a_token_too() -> None:
 )
 def test_bodies_of_another_form_are_refused(body: tuple[object, ...]) -> None:
     with pytest.raises(BadToken, match="join token"):
-        parse_token(_text(body))
+        parse_token(_encode_token(body))

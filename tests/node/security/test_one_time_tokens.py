@@ -9,24 +9,24 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.identity import NodeId
-from node.membership.roster_sync import Exchange, record_news
+from node.membership.roster_sync import RosterExchange, encode_records
 from node.security.join_tokens import (
-    KEPT,
+    EXPIRED_RETENTION,
     MAX_CLAIMS,
     MAX_JOIN_TOKENS,
     JoinTokenRecord,
     JoinTokenRefused,
     JoinTokens,
-    verifier_of,
+    hash_join_secret,
 )
-from node.security.keyring import MAX_AHEAD, KeyRing
-from node.security.keys import ClusterKey, new_cluster_key
-from node.security.roster import BadRoster, Entry, Roster
+from node.security.keyring import MAX_GENERATION_JUMP, KeyRing
+from node.security.keys import ClusterKey, generate_cluster_key
+from node.security.roster import BadRoster, Roster, RosterEntry
 
 NOW = 1_000_000.0
 A, B, ISSUER = NodeId("a" * 16), NodeId("b" * 16), NodeId("i" * 16)
 NODES = [NodeId(name * 16) for name in "abcd"]
-TICKETS = st.builds(
+TOKEN_RECORDS = st.builds(
     JoinTokenRecord,
     verifier=st.sampled_from([b"1" * 32, b"2" * 32]),
     expires=st.sampled_from([int(NOW) + 10, int(NOW) + 20]),
@@ -37,31 +37,34 @@ TICKETS = st.builds(
     ),
     withdrawn=st.booleans(),
 )
-LISTS = st.lists(TICKETS, max_size=6)
+RECORD_LISTS = st.lists(TOKEN_RECORDS, max_size=6)
 
 
-def issued(uses: int = 1) -> tuple[JoinTokens, bytes]:
+def issue_token(uses: int = 1) -> tuple[JoinTokens, bytes]:
     join_tokens = JoinTokens()
-    _, secret = join_tokens.issue(uses=uses, life=60, issuer=ISSUER, now=NOW)
+    _, secret = join_tokens.issue_token(uses=uses, ttl=60, issuer=ISSUER, now=NOW)
     return join_tokens, secret
 
 
-def merged(*parts: list[JoinTokenRecord]) -> JoinTokens:
+def merge_tokens(*parts: list[JoinTokenRecord]) -> JoinTokens:
     join_tokens = JoinTokens()
     for part in parts:
-        join_tokens.join(part, NOW)
+        join_tokens.merge_records(part, NOW)
     return join_tokens
 
 
-@given(LISTS, LISTS)
+@given(RECORD_LISTS, RECORD_LISTS)
 def test_merging_does_not_depend_on_order_or_repetition(a: list[JoinTokenRecord], b: list[JoinTokenRecord]) -> None:
-    assert merged(a, b).encode() == merged(b, a).encode() == merged(a, b, a).encode()
-    assert merged(merged(a).all(NOW), b).encode() == merged(a, merged(b).all(NOW)).encode()
+    assert merge_tokens(a, b).encode() == merge_tokens(b, a).encode() == merge_tokens(a, b, a).encode()
+    assert (
+        merge_tokens(merge_tokens(a).list_records(NOW), b).encode()
+        == merge_tokens(a, merge_tokens(b).list_records(NOW)).encode()
+    )
 
 
-@given(LISTS, LISTS)
+@given(RECORD_LISTS, RECORD_LISTS)
 def test_no_merge_gives_a_use_back(a: list[JoinTokenRecord], b: list[JoinTokenRecord]) -> None:
-    both = {join_token.verifier: join_token for join_token in merged(a, b).all(NOW)}
+    both = {join_token.verifier: join_token for join_token in merge_tokens(a, b).list_records(NOW)}
     for join_token in a + b:
         joined = both[join_token.verifier]
         assert set(dict(join_token.used)) <= set(dict(joined.used))
@@ -71,226 +74,233 @@ def test_no_merge_gives_a_use_back(a: list[JoinTokenRecord], b: list[JoinTokenRe
 
 
 def test_one_use_admits_one_node_and_that_one_again() -> None:
-    join_tokens, secret = issued()
-    assert join_tokens.redeem(secret, A, NOW).order == [A]
-    assert join_tokens.redeem(secret, A, NOW + 1).order == [A]
+    join_tokens, secret = issue_token()
+    assert join_tokens.redeem_token(secret, A, NOW).users_in_order == [A]
+    assert join_tokens.redeem_token(secret, A, NOW + 1).users_in_order == [A]
     with pytest.raises(JoinTokenRefused, match="has been used"):
-        join_tokens.redeem(secret, B, NOW + 1)
+        join_tokens.redeem_token(secret, B, NOW + 1)
 
 
-def test_more_uses_admit_as_many() -> None:
-    join_tokens, secret = issued(uses=2)
-    join_tokens.redeem(secret, B, NOW)
-    assert join_tokens.redeem(secret, A, NOW + 1).order == [B, A]
+def test_a_token_admits_as_many_nodes_as_it_has_uses() -> None:
+    join_tokens, secret = issue_token(uses=2)
+    join_tokens.redeem_token(secret, B, NOW)
+    assert join_tokens.redeem_token(secret, A, NOW + 1).users_in_order == [B, A]
     with pytest.raises(JoinTokenRefused, match="has been used"):
-        join_tokens.redeem(secret, NODES[2], NOW + 1)
+        join_tokens.redeem_token(secret, NODES[2], NOW + 1)
 
 
 def test_an_expired_token_admits_no_node_and_is_forgotten_later() -> None:
-    join_tokens, secret = issued()
+    join_tokens, secret = issue_token()
     with pytest.raises(JoinTokenRefused, match=r"has expired; make another with `collect token join`"):
-        join_tokens.redeem(secret, A, NOW + 60)
-    assert join_tokens.all(NOW + KEPT)
-    assert join_tokens.all(NOW + 61 + KEPT) == []
-    assert join_tokens.join(merged(join_tokens.all(NOW)).all(NOW), NOW + 61 + KEPT) == []
+        join_tokens.redeem_token(secret, A, NOW + 60)
+    assert join_tokens.list_records(NOW + EXPIRED_RETENTION)
+    assert join_tokens.list_records(NOW + 61 + EXPIRED_RETENTION) == []
+    assert (
+        join_tokens.merge_records(
+            merge_tokens(join_tokens.list_records(NOW)).list_records(NOW), NOW + 61 + EXPIRED_RETENTION
+        )
+        == []
+    )
 
 
 def test_a_withdrawn_or_unknown_token_admits_no_node() -> None:
-    join_tokens, secret = issued()
+    join_tokens, secret = issue_token()
     with pytest.raises(JoinTokenRefused, match="not known here"):
-        join_tokens.redeem(b"another", A, NOW)
-    (join_token,) = join_tokens.all(NOW)
-    assert join_tokens.withdraw("none", NOW) is None
-    assert join_tokens.withdraw(join_token.id, NOW) is not None
+        join_tokens.redeem_token(b"another", A, NOW)
+    (join_token,) = join_tokens.list_records(NOW)
+    assert join_tokens.withdraw_token("none", NOW) is None
+    assert join_tokens.withdraw_token(join_token.id, NOW) is not None
     with pytest.raises(JoinTokenRefused, match="was withdrawn"):
-        join_tokens.redeem(secret, A, NOW)
+        join_tokens.redeem_token(secret, A, NOW)
 
 
 def test_neither_state_nor_file_holds_the_secret(tmp_path: Path) -> None:
     path = tmp_path / "join_tokens"
     join_tokens = JoinTokens.load(path, NOW)
-    _, secret = join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
+    _, secret = join_tokens.issue_token(uses=1, ttl=60, issuer=ISSUER, now=NOW)
     join_tokens.save()
     assert secret not in path.read_bytes()
-    assert verifier_of(secret) in path.read_bytes()
+    assert hash_join_secret(secret) in path.read_bytes()
     assert path.stat().st_mode & 0o777 == 0o600
     again = JoinTokens.load(path, NOW)
-    assert again.redeem(secret, A, NOW).order == [A]
+    assert again.redeem_token(secret, A, NOW).users_in_order == [A]
     path.write_bytes(path.read_bytes()[:-2])
     with pytest.raises(BadRoster, match=f"{path} is damaged"):
         JoinTokens.load(path, NOW)
 
 
-def test_they_are_bounded() -> None:
+def test_the_number_and_size_of_join_tokens_are_limited() -> None:
     join_tokens = JoinTokens()
     for _ in range(MAX_JOIN_TOKENS):
-        join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
+        join_tokens.issue_token(uses=1, ttl=60, issuer=ISSUER, now=NOW)
     with pytest.raises(BadRoster, match="256 join tokens already"):
-        join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
-    assert max(map(len, record_news(join_tokens, join_tokens.all(NOW)))) < 64_000
+        join_tokens.issue_token(uses=1, ttl=60, issuer=ISSUER, now=NOW)
+    assert max(map(len, encode_records(join_tokens, join_tokens.list_records(NOW)))) < 64_000
     crowd = tuple((NodeId(f"{number:016x}"), 1 << 52) for number in range(200))
     full = JoinTokenRecord(verifier=b"v" * 32, expires=int(NOW), uses=100, issuer=ISSUER, used=crowd)
-    assert max(map(len, record_news(join_tokens, [full] * 20))) < 64_000
+    assert max(map(len, encode_records(join_tokens, [full] * 20))) < 64_000
     with pytest.raises(BadRoster, match="out of bounds"):
-        join_tokens.join([JoinTokenRecord(verifier=b"v", expires=1, uses=1, issuer=ISSUER)], NOW)
+        join_tokens.merge_records([JoinTokenRecord(verifier=b"v", expires=1, uses=1, issuer=ISSUER)], NOW)
 
 
-class Side:
+class ExchangePeer:
     def __init__(self, keys: list[bytes]) -> None:
-        self.roster = Roster(Entry(public_key=key) for key in keys)
+        self.roster = Roster(RosterEntry(public_key=key) for key in keys)
         self.join_tokens = JoinTokens()
         self.ring = KeyRing(KEY)
-        self.exchange = Exchange(self.roster, self.join_tokens, self.ring)
+        self.exchange = RosterExchange(self.roster, self.join_tokens, self.ring)
 
 
-KEY = new_cluster_key()
+KEY = generate_cluster_key()
 NEWCOMERS = [b"A" * 40, b"B" * 40, b"C" * 40]
 
 
-def compare(one: Side, other: Side, sender: NodeId | None = None) -> int:
+def sync_peers(local: ExchangePeer, other: ExchangePeer, sender: NodeId | None = None) -> int:
     """Let both exchange offers until neither has more. Returns the number of messages."""
-    queue = [(other, one.exchange.offer(NOW)), (one, other.exchange.offer(NOW))]
+    queue = [(other, local.exchange.encode_digest(NOW)), (local, other.exchange.encode_digest(NOW))]
     steps = 0
     while queue:
         to, message = queue.pop(0)
-        back = one if to is other else other
-        queue += [(back, answer) for answer in to.exchange.receive(message, sender, NOW)[0]]
+        back = local if to is other else other
+        queue += [(back, answer) for answer in to.exchange.handle_message(message, sender, NOW)[0]]
         steps += 1
         assert steps < 100, "the exchange must end"
     return steps
 
 
-def test_a_last_use_spent_on_both_sides_of_a_cut_stands_once() -> None:
+def test_a_token_used_on_both_sides_of_a_partition_admits_one_node() -> None:
     """The node that came first stays. The other is revoked on both sides, once."""
-    one, other = Side(NEWCOMERS), Side(NEWCOMERS)
-    _, secret = one.join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
-    compare(one, other)
-    first, late = (Entry(public_key=key).id for key in NEWCOMERS[:2])
-    other.join_tokens.redeem(secret, late, NOW + 2)
-    one.join_tokens.redeem(secret, first, NOW + 1)
-    compare(one, other)
-    for side in (one, other):
-        assert [entry.id for entry in side.roster.revoked()] == [late]
-    one.roster.readmit(late)
-    one.join_tokens.withdraw(one.join_tokens.all(NOW)[0].id, NOW)
-    compare(one, other)
-    for side in (one, other):
-        assert side.roster.revoked() == []
-        assert side.roster.admitted(NEWCOMERS[0]) == first
+    local, other = ExchangePeer(NEWCOMERS), ExchangePeer(NEWCOMERS)
+    _, secret = local.join_tokens.issue_token(uses=1, ttl=60, issuer=ISSUER, now=NOW)
+    sync_peers(local, other)
+    first, late = (RosterEntry(public_key=key).id for key in NEWCOMERS[:2])
+    other.join_tokens.redeem_token(secret, late, NOW + 2)
+    local.join_tokens.redeem_token(secret, first, NOW + 1)
+    sync_peers(local, other)
+    for side in (local, other):
+        assert [entry.id for entry in side.roster.list_revoked()] == [late]
+    local.roster.readmit_node(late)
+    local.join_tokens.withdraw_token(local.join_tokens.list_records(NOW)[0].id, NOW)
+    sync_peers(local, other)
+    for side in (local, other):
+        assert side.roster.list_revoked() == []
+        assert side.roster.find_admitted(NEWCOMERS[0]) == first
 
 
 def test_a_later_key_reaches_the_other_with_the_revocation_list_and_never_before_it() -> None:
-    one, other = Side(NEWCOMERS), Side(NEWCOMERS)
-    thief = Entry(public_key=NEWCOMERS[0]).id
-    one.roster.revoke(thief)
-    one.ring.rotate()
-    (news,) = one.exchange.key_news()
-    changed = other.exchange.receive(news, None, NOW)[1]
+    local, other = ExchangePeer(NEWCOMERS), ExchangePeer(NEWCOMERS)
+    thief = RosterEntry(public_key=NEWCOMERS[0]).id
+    local.roster.revoke_node(thief)
+    local.ring.rotate_key()
+    (news,) = local.exchange.encode_key_update()
+    changed = other.exchange.handle_message(news, None, NOW)[1]
     assert changed == {thief}
-    assert other.ring.current == one.ring.current
-    assert compare(one, other) == 2
+    assert other.ring.current == local.ring.current
+    assert sync_peers(local, other) == 2
 
 
 def test_two_rotations_at_once_become_one() -> None:
-    one, other = Side(NEWCOMERS), Side(NEWCOMERS)
-    first, second = one.ring.rotate(), other.ring.rotate()
-    compare(one, other)
-    assert one.ring.current == other.ring.current == max(first, second, key=lambda key: key.secret)
+    local, other = ExchangePeer(NEWCOMERS), ExchangePeer(NEWCOMERS)
+    first, second = local.ring.rotate_key(), other.ring.rotate_key()
+    sync_peers(local, other)
+    assert local.ring.current == other.ring.current == max(first, second, key=lambda key: key.secret)
 
 
 def test_an_older_or_foreign_key_is_not_taken() -> None:
-    one, other = Side(NEWCOMERS), Side(NEWCOMERS)
-    (old,) = one.exchange.key_news()
-    key = other.ring.rotate()
-    other.exchange.receive(old, None, NOW)
+    local, other = ExchangePeer(NEWCOMERS), ExchangePeer(NEWCOMERS)
+    (old,) = local.exchange.encode_key_update()
+    key = other.ring.rotate_key()
+    other.exchange.handle_message(old, None, NOW)
     assert other.ring.current == key
-    one.ring = KeyRing(new_cluster_key().rotated())
-    (foreign,) = Exchange(one.roster, one.join_tokens, one.ring).key_news()
+    local.ring = KeyRing(generate_cluster_key().generate_next())
+    (foreign,) = RosterExchange(local.roster, local.join_tokens, local.ring).encode_key_update()
     with pytest.raises(BadRoster, match="of another mesh"):
-        other.exchange.receive(foreign, None, NOW)
+        other.exchange.handle_message(foreign, None, NOW)
     assert other.ring.current == key
 
 
 def test_a_forger_cannot_use_up_the_generations_of_keys() -> None:
     """After the last one no key could be made any more that the forger does not know."""
-    ring = Side(NEWCOMERS).ring
+    ring = ExchangePeer(NEWCOMERS).ring
     mesh = bytes.fromhex(ring.current.mesh_id)
 
-    def told(generation: int, now: float) -> bool:
+    def offer_key(generation: int, now: float) -> bool:
         try:
-            return ring.join(ClusterKey(b"\xff" * 32, generation, mesh).packed(), now)
+            return ring.merge_key(ClusterKey(b"\xff" * 32, generation, mesh).to_bytes(), now)
         except BadRoster:
             return False
 
-    assert not told(2**32 - 1, NOW)
+    assert not offer_key(2**32 - 1, NOW)
     now = NOW
     for _ in range(1000):
         now += 0.01
-        for ahead in (MAX_AHEAD, MAX_AHEAD + 1):
-            told(ring.current.generation + ahead, now)
-    assert MAX_AHEAD < ring.current.generation <= 11 * MAX_AHEAD
-    key = ring.rotate()
-    assert ring.join(ClusterKey(b"\xff" * 32, key.generation + 1, mesh).packed(), now), "the next one comes at once"
+        for ahead in (MAX_GENERATION_JUMP, MAX_GENERATION_JUMP + 1):
+            offer_key(ring.current.generation + ahead, now)
+    assert MAX_GENERATION_JUMP < ring.current.generation <= 11 * MAX_GENERATION_JUMP
+    key = ring.rotate_key()
+    assert ring.merge_key(ClusterKey(b"\xff" * 32, key.generation + 1, mesh).to_bytes(), now), (
+        "the next one comes at once"
+    )
 
 
 def test_a_long_revocation_list_is_sent_before_the_key() -> None:
-    one, other = Side(NEWCOMERS), Side(NEWCOMERS)
-    out = [Entry(public_key=b"%040d" % number, name="n" * 63, verdicts=1) for number in range(1500)]
-    one.roster.join(entry.judged(1) for entry in out)
-    one.ring.rotate()
-    messages = one.exchange.key_news()
+    local, other = ExchangePeer(NEWCOMERS), ExchangePeer(NEWCOMERS)
+    out = [RosterEntry(public_key=b"%040d" % number, name="n" * 63, verdicts=1) for number in range(1500)]
+    local.roster.merge_entries(entry.with_verdicts(1) for entry in out)
+    local.ring.rotate_key()
+    messages = local.exchange.encode_key_update()
     assert max(map(len, messages)) < 60_000
     for message in messages:
         assert other.ring.current.generation == 0
-        other.exchange.receive(message, None, NOW)
-    assert other.ring.current == one.ring.current
-    assert other.roster.revoked() == one.roster.revoked()
+        other.exchange.handle_message(message, None, NOW)
+    assert other.ring.current == local.ring.current
+    assert other.roster.list_revoked() == local.roster.list_revoked()
 
 
 def test_a_token_record_that_would_outgrow_its_bounds_is_refused() -> None:
     """It was kept, and could not be read again: the node did not start any more."""
-    side = Side(NEWCOMERS)
-    join_token, _ = side.join_tokens.issue(uses=1, life=60, issuer=NodeId("i"), now=NOW)
+    side = ExchangePeer(NEWCOMERS)
+    join_token, _ = side.join_tokens.issue_token(uses=1, ttl=60, issuer=NodeId("i"), now=NOW)
     for first in (0, MAX_CLAIMS):
         used = tuple((NodeId(f"n{number}"), 1) for number in range(first, first + MAX_CLAIMS))
         forged = msgspec.structs.replace(join_token, used=used)
         if first:
             with pytest.raises(BadRoster):
-                side.join_tokens.join([forged], NOW)
+                side.join_tokens.merge_records([forged], NOW)
         else:
-            side.join_tokens.join([forged], NOW)
-    (held,) = side.join_tokens.all(NOW)
-    held.check(NOW)
+            side.join_tokens.merge_records([forged], NOW)
+    (stored,) = side.join_tokens.list_records(NOW)
+    stored.validate(NOW)
 
 
 @pytest.mark.parametrize("facts", [{"issuer": "i" * 65}, {"issuer": "\N{SNOWMAN}"}, {"used": (("n" * 65, 1),)}])
 def test_the_ids_in_a_token_record_are_bounded(facts: dict[str, Any]) -> None:
-    side = Side(NEWCOMERS)
-    join_token, _ = side.join_tokens.issue(uses=1, life=60, issuer=NodeId("i"), now=NOW)
+    side = ExchangePeer(NEWCOMERS)
+    join_token, _ = side.join_tokens.issue_token(uses=1, ttl=60, issuer=NodeId("i"), now=NOW)
     with pytest.raises(BadRoster):
-        side.join_tokens.join([msgspec.structs.replace(join_token, **facts)], NOW)
+        side.join_tokens.merge_records([msgspec.structs.replace(join_token, **facts)], NOW)
 
 
 def test_a_revoked_node_cannot_undo_its_revocation() -> None:
     """Where the revocation is unknown because of a partition, the node is still a member and can send anything."""
-    cut, thief = Side(NEWCOMERS), Entry(public_key=NEWCOMERS[0])
-    forged = Roster([thief.judged(2)])
-    for message in Exchange(forged).news([thief.id]):
-        cut.exchange.receive(message, thief.id, NOW)
-    held = cut.roster.entry(thief.id)
-    assert held is not None
-    assert held.judgement == 0
-    told = Side(NEWCOMERS)
-    told.roster.revoke(thief.id)
-    compare(told, cut)
-    assert [entry.id for entry in cut.roster.revoked()] == [thief.id]
-    for message in Exchange(forged).news([thief.id]):
-        told.exchange.receive(message, NodeId("another"), NOW)  # a member may
-    assert told.roster.revoked() == []
+    cut, thief = ExchangePeer(NEWCOMERS), RosterEntry(public_key=NEWCOMERS[0])
+    forged = Roster([thief.with_verdicts(2)])
+    for message in RosterExchange(forged).encode_entries([thief.id]):
+        cut.exchange.handle_message(message, thief.id, NOW)
+    stored = cut.roster.get_entry(thief.id)
+    assert stored is not None
+    assert stored.verdict_count == 0
+    informed = ExchangePeer(NEWCOMERS)
+    informed.roster.revoke_node(thief.id)
+    sync_peers(informed, cut)
+    assert [entry.id for entry in cut.roster.list_revoked()] == [thief.id]
+    for message in RosterExchange(forged).encode_entries([thief.id]):
+        informed.exchange.handle_message(message, NodeId("another"), NOW)  # a member may
+    assert informed.roster.list_revoked() == []
 
 
 def test_an_offer_of_the_roster_alone_gets_no_tokens() -> None:
-    old, new = Exchange(Roster()), Side([])
-    new.join_tokens.issue(uses=1, life=60, issuer=ISSUER, now=NOW)
-    new.ring.rotate()
-    assert new.exchange.receive(old.offer(), None, NOW) == ([], frozenset())
+    old, new = RosterExchange(Roster()), ExchangePeer([])
+    new.join_tokens.issue_token(uses=1, ttl=60, issuer=ISSUER, now=NOW)
+    new.ring.rotate_key()
+    assert new.exchange.handle_message(old.encode_digest(), None, NOW) == ([], frozenset())

@@ -7,19 +7,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.membership.roster_sync import Exchange, Offer, record_news
+from node.membership.roster_sync import RosterDigest, RosterExchange, encode_records
 from node.security.access_tokens import (
-    KEPT,
+    EXPIRED_RETENTION,
     MAX_TOKENS,
     AccessTokenRecord,
     AccessTokens,
+    generate_token,
+    hash_access_token,
     is_damaged,
-    new_token,
-    verifier_of,
 )
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
-from node.security.keys import new_cluster_key
+from node.security.keys import generate_cluster_key
 from node.security.roster import BadRoster, Roster
 
 NOW = 1_000_000.0
@@ -33,56 +33,60 @@ RECORDS = st.builds(
     used=st.integers(0, 3),
     withdrawn=st.booleans(),
 )
-LISTS = st.lists(RECORDS, max_size=6)
+RECORD_LISTS = st.lists(RECORDS, max_size=6)
 
 
-def record(text: str, *, expires: int = 0, withdrawn: bool = False) -> AccessTokenRecord:
+def make_record(text: str, *, expires: int = 0, withdrawn: bool = False) -> AccessTokenRecord:
     return AccessTokenRecord(
-        verifier=verifier_of(text), name="ci", role="viewer", created=1, expires=expires, withdrawn=withdrawn
+        verifier=hash_access_token(text), name="ci", role="viewer", created=1, expires=expires, withdrawn=withdrawn
     )
 
 
-def merged(*parts: list[AccessTokenRecord]) -> AccessTokens:
-    held = AccessTokens()
+def merge_tokens(*parts: list[AccessTokenRecord]) -> AccessTokens:
+    tokens = AccessTokens()
     for part in parts:
-        held.join(part, NOW)
-    return held
+        tokens.merge_records(part, NOW)
+    return tokens
 
 
-@given(LISTS, LISTS, LISTS)
+@given(RECORD_LISTS, RECORD_LISTS, RECORD_LISTS)
 def test_merging_does_not_depend_on_order_or_repetition(
     a: list[AccessTokenRecord], b: list[AccessTokenRecord], c: list[AccessTokenRecord]
 ) -> None:
-    assert merged(a, b, c).encode() == merged(c, a, b, a).encode() == merged(a, merged(b, c).all(NOW)).encode()
+    assert (
+        merge_tokens(a, b, c).encode()
+        == merge_tokens(c, a, b, a).encode()
+        == merge_tokens(a, merge_tokens(b, c).list_records(NOW)).encode()
+    )
 
 
-@given(LISTS, LISTS)
+@given(RECORD_LISTS, RECORD_LISTS)
 def test_no_merge_undoes_a_withdrawal(a: list[AccessTokenRecord], b: list[AccessTokenRecord]) -> None:
-    gone = {each.key for each in (*a, *b) if each.withdrawn}
-    assert {each.key for each in merged(a, b).all(NOW) if each.withdrawn} == gone
+    withdrawn = {each.key for each in (*a, *b) if each.withdrawn}
+    assert {each.key for each in merge_tokens(a, b).list_records(NOW) if each.withdrawn} == withdrawn
 
 
 def test_a_withdrawal_is_remembered_for_as_long_as_the_token_could_be_used() -> None:
-    held = merged([record("a", withdrawn=True), record("b", expires=int(NOW) + 10)])
-    assert len(held.all(NOW + KEPT)) == 2
-    assert [each.withdrawn for each in held.all(NOW * 1000)] == [True]
+    tokens = merge_tokens([make_record("a", withdrawn=True), make_record("b", expires=int(NOW) + 10)])
+    assert len(tokens.list_records(NOW + EXPIRED_RETENTION)) == 2
+    assert [each.withdrawn for each in tokens.list_records(NOW * 1000)] == [True]
 
 
-def test_they_are_bounded_but_two_halves_of_a_mesh_always_merge() -> None:
-    one, other = (merged([record(f"{side}{n}") for n in range(MAX_TOKENS)]) for side in "ab")
+def test_the_token_limit_does_not_prevent_a_merge_after_a_partition() -> None:
+    local, other = (merge_tokens([make_record(f"{side}{n}") for n in range(MAX_TOKENS)]) for side in "ab")
     with pytest.raises(BadRoster, match=f"there are {MAX_TOKENS} access tokens already"):
-        one.add(record("c"), NOW)
-    one.join(other.all(NOW), NOW)
-    assert len(one.all(NOW)) == 2 * MAX_TOKENS
-    assert max(map(len, record_news(one, one.all(NOW)))) < 64_000
+        local.add(make_record("c"), NOW)
+    local.merge_records(other.list_records(NOW), NOW)
+    assert len(local.list_records(NOW)) == 2 * MAX_TOKENS
+    assert max(map(len, encode_records(local, local.list_records(NOW)))) < 64_000
 
 
 def test_the_file_survives_a_restart_and_has_no_token(tmp_path: Path) -> None:
-    text, path = new_token(), tmp_path / "access"
-    held = AccessTokens.load(path, NOW)
-    held.add(record(text), NOW)
-    held.save()
-    assert AccessTokens.load(path, NOW).get(verifier_of(text)) == record(text)
+    text, path = generate_token(), tmp_path / "access"
+    tokens = AccessTokens.load(path, NOW)
+    tokens.add(make_record(text), NOW)
+    tokens.save()
+    assert AccessTokens.load(path, NOW).get(hash_access_token(text)) == make_record(text)
     assert text.encode() not in path.read_bytes()
     assert path.stat().st_mode & 0o777 == 0o600
     path.write_bytes(path.read_bytes()[:-2])
@@ -91,47 +95,52 @@ def test_the_file_survives_a_restart_and_has_no_token(tmp_path: Path) -> None:
 
 
 def test_a_typing_error_is_recognised() -> None:
-    text = new_token()
+    text = generate_token()
     assert len(text) == 48
     assert not is_damaged(text)
     wrong = [text[:at] + ("a" if text[at] != "a" else "b") + text[at + 1 :] for at in range(8, len(text))]
     assert all(map(is_damaged, [*wrong, text[:-1], text + "a", "collect_", "collect_\udcff"]))
 
 
-class Side:
+class ExchangePeer:
     def __init__(self) -> None:
-        self.held = AccessTokens()
-        self.exchange = Exchange(Roster(), JoinTokens(), KeyRing(KEY), commons=[self.held])
+        self.tokens = AccessTokens()
+        self.exchange = RosterExchange(Roster(), JoinTokens(), KeyRing(KEY), shared_records=[self.tokens])
 
 
-KEY = new_cluster_key()
+KEY = generate_cluster_key()
 
 
 def test_two_halves_of_a_mesh_agree_after_the_cut() -> None:
     """One token is withdrawn on each side while the other side uses it."""
-    one, other = Side(), Side()
-    for side in (one, other):
-        side.held.join([record("a"), record("b")], NOW)
-    one.held.join([record("a", withdrawn=True), record("new here")], NOW)
-    other.held.join([record("b", withdrawn=True), msgspec.structs.replace(record("a"), used=7)], NOW)
-    for to, sender in ((one, other), (other, one)):
-        for answer in to.exchange.receive(sender.exchange.offer(NOW), None, NOW)[0]:
-            sender.exchange.receive(answer, None, NOW)
-    assert one.held.encode() == other.held.encode()
-    assert {each.key for each in one.held.all(NOW) if each.withdrawn} == {verifier_of("a"), verifier_of("b")}
-    assert len(one.held.all(NOW)) == 3
-    assert one.exchange.receive(other.exchange.offer(NOW), None, NOW)[0] == []
+    local, other = ExchangePeer(), ExchangePeer()
+    for side in (local, other):
+        side.tokens.merge_records([make_record("a"), make_record("b")], NOW)
+    local.tokens.merge_records([make_record("a", withdrawn=True), make_record("new here")], NOW)
+    other.tokens.merge_records(
+        [make_record("b", withdrawn=True), msgspec.structs.replace(make_record("a"), used=7)], NOW
+    )
+    for to, sender in ((local, other), (other, local)):
+        for answer in to.exchange.handle_message(sender.exchange.encode_digest(NOW), None, NOW)[0]:
+            sender.exchange.handle_message(answer, None, NOW)
+    assert local.tokens.encode() == other.tokens.encode()
+    assert {each.key for each in local.tokens.list_records(NOW) if each.withdrawn} == {
+        hash_access_token("a"),
+        hash_access_token("b"),
+    }
+    assert len(local.tokens.list_records(NOW)) == 3
+    assert local.exchange.handle_message(other.exchange.encode_digest(NOW), None, NOW)[0] == []
 
 
-def test_older_and_newer_versions_are_left_in_peace() -> None:
+def test_exchanges_with_older_and_newer_versions_are_compatible() -> None:
     """An older one offers no commons and gets none. Of a newer one, unknown commons are ignored."""
-    one = Side()
-    one.held.join([record("a")], NOW)
-    *known, _ = msgspec.msgpack.decode(one.exchange.offer(NOW))
-    assert one.exchange.receive(msgspec.msgpack.encode(known), None, NOW)[0] == []
-    offer = Offer(Roster().view.digests, 0, KeyRing(KEY).digest(), {"later": b"1"})
-    assert one.exchange.receive(msgspec.msgpack.encode(offer), None, NOW)[0] == []
+    local = ExchangePeer()
+    local.tokens.merge_records([make_record("a")], NOW)
+    *known, _ = msgspec.msgpack.decode(local.exchange.encode_digest(NOW))
+    assert local.exchange.handle_message(msgspec.msgpack.encode(known), None, NOW)[0] == []
+    offer = RosterDigest(Roster().view.digests, 0, KeyRing(KEY).compute_digest(), {"later": b"1"})
+    assert local.exchange.handle_message(msgspec.msgpack.encode(offer), None, NOW)[0] == []
     news = msgspec.msgpack.encode([5, "later", [[1, 2]]])
-    assert one.exchange.receive(news, None, NOW) == ([], frozenset())
+    assert local.exchange.handle_message(news, None, NOW) == ([], frozenset())
     with pytest.raises(BadRoster, match="not access tokens"):
-        one.exchange.receive(msgspec.msgpack.encode([5, "access", [[1, 2]]]), None, NOW)
+        local.exchange.handle_message(msgspec.msgpack.encode([5, "access", [[1, 2]]]), None, NOW)

@@ -1,4 +1,4 @@
-"""Counts the turns of other work while something runs."""
+"""Measures how often a coroutine yields to the event loop."""
 
 import asyncio
 from collections.abc import Awaitable
@@ -7,7 +7,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-async def counted(work: Awaitable[T]) -> tuple[T, int]:
+async def count_loop_turns(awaitable: Awaitable[T]) -> tuple[T, int]:
     """The result, and how many turns another task had until then."""
     turns = 0
 
@@ -18,6 +18,6 @@ async def counted(work: Awaitable[T]) -> tuple[T, int]:
             await asyncio.sleep(0)
 
     counting = asyncio.create_task(count())
-    result = await work
+    result = await awaitable
     counting.cancel()
     return result, turns

@@ -12,23 +12,23 @@ from hypothesis import strategies as st
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.spec.check import SpecChecker
-from node.spec.fields import check_fields, step
+from node.spec.fields import build_step, check_fields
 from node.spec.model import SpecContext
-from node.spec.problems import InvalidSpec, Problems
+from node.spec.problems import InvalidSpec, SpecProblems
 from plugins.transforms.fields import FieldsTransform
-from tests.node.fake_plugins import facts, registry
+from tests.node.fake_plugins import make_spec_context, registry
 
-GOOD: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
+VALID_TASK: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "sink": {"plugin": "log"}}
 
 
-def check(changes: dict[str, Any] | None = None, known: SpecContext | None = None) -> TaskSpec:
-    data = SpecChecker(registry(), known or facts()).check_object({**GOOD, **(changes or {})}).data
+def check_task(changes: dict[str, Any] | None = None, known: SpecContext | None = None) -> TaskSpec:
+    data = SpecChecker(registry(), known or make_spec_context()).check_object({**VALID_TASK, **(changes or {})}).data
     return msgspec.json.decode(data, type=TaskSpec)
 
 
-def errors(changes: Any, known: SpecContext | None = None) -> dict[str, ProblemItem]:
-    value = {**GOOD, **changes} if isinstance(changes, dict) else changes
-    checker = SpecChecker(registry(), known or facts())
+def collect_errors(changes: Any, known: SpecContext | None = None) -> dict[str, ProblemItem]:
+    value = {**VALID_TASK, **changes} if isinstance(changes, dict) else changes
+    checker = SpecChecker(registry(), known or make_spec_context())
     with pytest.raises(InvalidSpec) as caught:
         checker.check_object(value)
     with pytest.raises(InvalidSpec) as again:
@@ -38,12 +38,12 @@ def errors(changes: Any, known: SpecContext | None = None) -> dict[str, ProblemI
 
 
 def test_a_small_task_is_stored_small() -> None:
-    data = SpecChecker(registry(), facts()).check_line(msgspec.json.encode(GOOD)).data
+    data = SpecChecker(registry(), make_spec_context()).check_line(msgspec.json.encode(VALID_TASK)).data
     assert data == b'{"source":{"path":"in.csv","plugin":"files"},"sink":[{"plugin":"log"}]}'
 
 
-def test_amounts_become_numbers() -> None:
-    spec = check(
+def test_rates_durations_and_sizes_become_numbers() -> None:
+    spec = check_task(
         {
             "limits": {"rate": "600/m", "timeout": "1h30m", "batch_bytes": "64KiB"},
             "retry": {"strategy": "fixed", "delay": "250ms"},
@@ -53,9 +53,9 @@ def test_amounts_become_numbers() -> None:
     assert (spec.retry.strategy, spec.retry.delay, spec.retry.attempts) == ("fixed", 0.25, 9)
 
 
-def test_two_ways_to_write_one_task_are_one() -> None:
-    checker = SpecChecker(registry(), facts())
-    short = checker.check_object(GOOD)
+def test_equivalent_tasks_have_the_same_canonical_form() -> None:
+    checker = SpecChecker(registry(), make_spec_context())
+    short = checker.check_object(VALID_TASK)
     long = checker.check_object(
         {
             "sink": [{"plugin": "log"}],
@@ -71,7 +71,7 @@ def test_two_ways_to_write_one_task_are_one() -> None:
 
 
 def test_range_bounds_become_instants_in_utc() -> None:
-    spec = check(
+    spec = check_task(
         {
             "mode": "range",
             "range": {"field": "t", "from": "2013-01-01", "to": "2013-02-01T01:00:00+01:00", "step": "month"},
@@ -82,21 +82,21 @@ def test_range_bounds_become_instants_in_utc() -> None:
 
 
 def test_a_sink_with_a_key_upserts_if_it_can() -> None:
-    spec = check({"sink": {"plugin": "store", "path": "a", "key": ["id"]}})
+    spec = check_task({"sink": {"plugin": "store", "path": "a", "key": ["id"]}})
     assert [sink["mode"] for sink in spec.sink] == ["upsert"]
-    assert "cannot recognise records" in errors({"sink": {"plugin": "log", "key": ["id"]}})["/sink/key"].message
+    assert "cannot recognise records" in collect_errors({"sink": {"plugin": "log", "key": ["id"]}})["/sink/key"].message
 
 
 @pytest.mark.parametrize(("mode", "stored"), [("full", "append"), ("range", None)])
-def test_append_is_more_than_the_default_in_a_full_run_only(mode: str, stored: str | None) -> None:
+def test_append_mode_is_stored_only_for_full_runs(mode: str, stored: str | None) -> None:
     """Without it a full run replaces the run before."""
     section = {"range": {"field": "t", "from": 1, "to": 2}} if mode == "range" else {}
-    spec = check({"mode": mode, **section, "sink": {"plugin": "log", "mode": "append"}})
+    spec = check_task({"mode": mode, **section, "sink": {"plugin": "log", "mode": "append"}})
     assert spec.sink[0].get("mode") == stored
 
 
 def test_every_error_is_found_at_once() -> None:
-    found = errors(
+    problems = collect_errors(
         {
             "nmae": "x",
             "name": "No Name",
@@ -111,7 +111,7 @@ def test_every_error_is_found_at_once() -> None:
             "retry": {"strategy": "cubic"},
         }
     )
-    assert set(found) == {
+    assert set(problems) == {
         "/nmae",
         "/name",
         "/mode",
@@ -127,12 +127,12 @@ def test_every_error_is_found_at_once() -> None:
         "/placement/nodes/0",
         "/retry/strategy",
     }
-    assert found["/nmae"].remedy == "did you mean 'name'?"
-    assert found["/mode"].remedy == "did you mean 'incremental'?"
-    assert found["/mode"].allowed == ["full", "incremental", "range"]
-    assert found["/sink/plugin"].remedy == "did you mean 'store'?"
-    assert found["/placement/nodes/0"].remedy == "did you mean 'berlin'?"
-    assert found["/priority"].value == 11
+    assert problems["/nmae"].remedy == "did you mean 'name'?"
+    assert problems["/mode"].remedy == "did you mean 'incremental'?"
+    assert problems["/mode"].allowed == ["full", "incremental", "range"]
+    assert problems["/sink/plugin"].remedy == "did you mean 'store'?"
+    assert problems["/placement/nodes/0"].remedy == "did you mean 'berlin'?"
+    assert problems["/priority"].value == 11
 
 
 @pytest.mark.parametrize(
@@ -178,7 +178,7 @@ def test_every_error_is_found_at_once() -> None:
         ({"sink": {"plugin": "store", "path": "a", "mode": "upsert"}}, "/sink/key", "needs a key"),
         ({"sink": {"plugin": "store", "path": "a", "mode": "replace"}}, "/sink/mode", "cannot"),
         ({"sink": {"plugin": "log", "mode": "upset"}}, "/sink/mode", "unknown mode"),
-        ({"sink": [GOOD["sink"], {"plugin": "log", "key": "id"}]}, "/sink/1/key", "list of field names"),
+        ({"sink": [VALID_TASK["sink"], {"plugin": "log", "key": "id"}]}, "/sink/1/key", "list of field names"),
         (
             {
                 "mode": "incremental",
@@ -209,13 +209,13 @@ def test_every_error_is_found_at_once() -> None:
         ({"name": "a\n"}, "/name", "not a valid name"),
         ({"name": "x" * 64}, "/name", "not a valid name"),
         (None, "", "expected a table, got null"),
-        ([GOOD], "", "expected a table, got a list"),
+        ([VALID_TASK], "", "expected a table, got a list"),
     ],
 )
-def test_one_error(changes: Any, pointer: str, words: str) -> None:
-    found = errors(changes)
-    assert list(found) == [pointer]
-    assert re.search(words, found[pointer].message), found[pointer].message
+def test_an_invalid_value_is_one_error_with_its_pointer(changes: Any, pointer: str, words: str) -> None:
+    problems = collect_errors(changes)
+    assert list(problems) == [pointer]
+    assert re.search(words, problems[pointer].message), problems[pointer].message
 
 
 RENAMED = {"plugin": "fields", "rename": {"id": "order_id", "old": "town"}, "drop": ["town"]}
@@ -237,14 +237,14 @@ def test_transforms_leave_the_fields_that_a_sink_needs(
 ) -> None:
     task = {"transform": transforms, "sink": {"plugin": "store", "path": "x", **needed}}
     if reason:
-        assert reason in errors(task)["/sink/key"].message
+        assert reason in collect_errors(task)["/sink/key"].message
     else:
-        check(task)
+        check_task(task)
 
 
 def test_other_options_of_sinks_name_fields_too() -> None:
-    problems = Problems()
-    steps = [step(FieldsTransform, {"plugin": "fields", "drop": ["sold", "id"]})]
+    problems = SpecProblems()
+    steps = [build_step(FieldsTransform, {"plugin": "fields", "drop": ["sold", "id"]})]
     sink = {"partition": ["land", "sold:month"], "columns": ["id", "land"], "key": ["land"]}
     check_fields(steps, sink, "/sink", problems)
     assert [(item.pointer, item.value) for item in problems.items] == [
@@ -255,32 +255,33 @@ def test_other_options_of_sinks_name_fields_too() -> None:
 
 def test_a_source_that_continues_needs_no_field() -> None:
     queue = {"source": {"plugin": "queue"}, "mode": "incremental"}
-    assert check(queue).incremental is None
-    found = errors({**queue, "incremental": {"field": "id"}})
+    assert check_task(queue).incremental is None
+    problems = collect_errors({**queue, "incremental": {"field": "id"}})
     assert (
-        found["/incremental"].message == "has no meaning for this source: each run continues where the last one ended"
+        problems["/incremental"].message
+        == "has no meaning for this source: each run continues where the last one ended"
     )
 
 
-def test_to_pause_in_a_cut_needs_three_replicas() -> None:
-    alone = errors({"on_partition": "pause"}, facts(voters=2))["/on_partition"]
+def test_on_partition_pause_needs_three_replicas() -> None:
+    alone = collect_errors({"on_partition": "pause"}, make_spec_context(voters=2))["/on_partition"]
     assert alone.allowed == ["continue"]
     assert "this mesh has 2" in alone.message
     assert "3" in (alone.remedy or "")
-    assert check({"on_partition": "pause"}, facts(voters=3)).on_partition == "pause"
-    assert check({"on_partition": "continue"}).on_partition == "continue"
+    assert check_task({"on_partition": "pause"}, make_spec_context(voters=3)).on_partition == "pause"
+    assert check_task({"on_partition": "continue"}).on_partition == "continue"
 
 
 def test_the_replicas_of_the_home_region_vote() -> None:
     pinned = {"on_partition": "pause", "placement": {"region": "eu"}}
-    known = facts(voters=3, voters_in={"us": 3, "eu": 2}, regions=frozenset({"us", "eu"}))
-    found = errors(pinned, known)["/on_partition"]
-    assert "region eu has 2" in found.message
-    assert "pin it to a region that has 3" in (found.remedy or "")
-    assert check({"on_partition": "pause"}, known).on_partition == "pause"
-    known = facts(voters=2, voters_in={"us": 2, "eu": 3}, regions=frozenset({"us", "eu"}))
-    assert check(pinned, known).on_partition == "pause"
-    assert "this region has 2" in errors({"on_partition": "pause"}, known)["/on_partition"].message
+    known = make_spec_context(voters=3, voters_in={"us": 3, "eu": 2}, regions=frozenset({"us", "eu"}))
+    problem = collect_errors(pinned, known)["/on_partition"]
+    assert "region eu has 2" in problem.message
+    assert "pin it to a region that has 3" in (problem.remedy or "")
+    assert check_task({"on_partition": "pause"}, known).on_partition == "pause"
+    known = make_spec_context(voters=2, voters_in={"us": 2, "eu": 3}, regions=frozenset({"us", "eu"}))
+    assert check_task(pinned, known).on_partition == "pause"
+    assert "this region has 2" in collect_errors({"on_partition": "pause"}, known)["/on_partition"].message
 
 
 @pytest.mark.parametrize(
@@ -294,42 +295,42 @@ def test_the_replicas_of_the_home_region_vote() -> None:
 )
 def test_a_possible_secret_is_never_repeated(options: dict[str, Any]) -> None:
     for place in ("source", "unknown"):
-        found = errors({place: {"plugin": "api", **options}, "source": {"plugin": "api", **options}})
-        assert b"hunter2" not in msgspec.json.encode(list(found.values()))
+        problems = collect_errors({place: {"plugin": "api", **options}, "source": {"plugin": "api", **options}})
+        assert b"hunter2" not in msgspec.json.encode(list(problems.values()))
 
 
 def test_credentials_in_an_address_are_masked() -> None:
-    found = errors({"source": {"plugin": "files", "path": "lak:ftp://me:hunter2@host/x"}})
-    assert b"hunter2" not in msgspec.json.encode(list(found.values()))
+    problems = collect_errors({"source": {"plugin": "files", "path": "lak:ftp://me:hunter2@host/x"}})
+    assert b"hunter2" not in msgspec.json.encode(list(problems.values()))
 
 
-def test_a_secret_is_named() -> None:
-    spec = check({"source": {"plugin": "api", "url": "u", "password": {"secret": "API_PASSWORD"}}})
+def test_a_secret_reference_is_stored_by_name() -> None:
+    spec = check_task({"source": {"plugin": "api", "url": "u", "password": {"secret": "API_PASSWORD"}}})
     assert spec.source["password"] == {"secret": "API_PASSWORD"}
 
 
 def test_a_source_file_must_be_there(tmp_path: Path) -> None:
-    known = facts(folders={"default": str(tmp_path)})
-    assert "no such file" in errors({}, known)["/source/path"].message
+    known = make_spec_context(folders={"default": str(tmp_path)})
+    assert "no such file" in collect_errors({}, known)["/source/path"].message
     (tmp_path / "in.csv").touch()
-    assert check({}, known).source["path"] == "in.csv"
-    assert check({"source": {"plugin": "files", "path": "*.csv"}}, known).source["path"] == "*.csv"
-    assert errors({"source": {"plugin": "files", "path": "*.tsv"}}, known)
+    assert check_task({}, known).source["path"] == "in.csv"
+    assert check_task({"source": {"plugin": "files", "path": "*.csv"}}, known).source["path"] == "*.csv"
+    assert collect_errors({"source": {"plugin": "files", "path": "*.tsv"}}, known)
 
 
-def test_a_placed_task_may_name_roots_of_elsewhere() -> None:
+def test_a_placed_task_may_name_roots_of_other_nodes() -> None:
     placed = {"placement": {"nodes": ["berlin"]}, "source": {"plugin": "files", "path": "there:a"}}
-    assert check(placed).placement.nodes == ["berlin"]
+    assert check_task(placed).placement.nodes == ["berlin"]
 
 
-def test_a_task_has_a_size() -> None:
-    assert "bytes" in errors({"source": {"plugin": "files", "path": "a", "delimiter": "x" * 70000}})[""].message
+def test_an_oversized_task_is_refused() -> None:
+    assert "bytes" in collect_errors({"source": {"plugin": "files", "path": "a", "delimiter": "x" * 70000}})[""].message
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b"[" * 100_000, b'"\xff"', b"{}{}", b"nul"])
 def test_invalid_json_is_one_error(line: bytes) -> None:
     with pytest.raises(InvalidSpec):
-        SpecChecker(registry(), facts()).check_line(line)
+        SpecChecker(registry(), make_spec_context()).check_line(line)
 
 
 JSON = st.recursive(
@@ -338,7 +339,7 @@ JSON = st.recursive(
     max_leaves=12,
 )
 KEYS = st.sampled_from([field.encode_name for field in msgspec.structs.fields(TaskSpec)])
-PLUGGED = st.fixed_dictionaries(
+PLUGIN_TABLES = st.fixed_dictionaries(
     {"plugin": st.sampled_from(["files", "api", "store", "log", "rename"]) | JSON},
     optional=dict.fromkeys(("path", "key", "mode", "url", "password", "headers", "batch", "fields"), JSON),
 )
@@ -362,35 +363,35 @@ SECTIONS = st.fixed_dictionaries(
     },
 )
 WORDS = st.sampled_from(["range", "incremental", "pause", "every 5m", "0 0 * * *", "UTC", "../etc"])
-TASKS = st.dictionaries(KEYS, JSON | PLUGGED | SECTIONS | WORDS | st.lists(PLUGGED, max_size=3), max_size=8)
+TASKS = st.dictionaries(KEYS, JSON | PLUGIN_TABLES | SECTIONS | WORDS | st.lists(PLUGIN_TABLES, max_size=3), max_size=8)
 
 
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(JSON | TASKS)
 @example(
     {
-        **GOOD,
+        **VALID_TASK,
         "mode": "range",
         "range": {"field": "a", "from": "0001-01-01", "to": "9999-12-31", "step": "year"},
     }
 )
-@example({**GOOD, "source": {"plugin": "files", "path": "\0"}})
-@example({**GOOD, "incremental": {"field": "a", "start": "9999-12-31T23:59:59-23:00"}})
-@example({**GOOD, "timezone": "America"})
-@example({**GOOD, "timezone": "../x"})
+@example({**VALID_TASK, "source": {"plugin": "files", "path": "\0"}})
+@example({**VALID_TASK, "incremental": {"field": "a", "start": "9999-12-31T23:59:59-23:00"}})
+@example({**VALID_TASK, "timezone": "America"})
+@example({**VALID_TASK, "timezone": "../x"})
 def test_any_json_is_a_task_or_has_errors(value: Any) -> None:
-    checker = SpecChecker(registry(), facts(folders={"default": "/nowhere"}))
+    checker = SpecChecker(registry(), make_spec_context(folders={"default": "/nowhere"}))
     try:
         line = msgspec.json.encode(value)
     except UnicodeEncodeError:
         return  # lone surrogates are no JSON text
-    found: list[ProblemItem] = []
+    problems: list[ProblemItem] = []
     try:
         data = checker.check_line(line).data
     except InvalidSpec as error:
-        found = error.items
-    if found:
-        assert msgspec.json.encode(found)
+        problems = error.items
+    if problems:
+        assert msgspec.json.encode(problems)
     else:
         spec = msgspec.json.decode(data, type=TaskSpec)
         assert spec.sink
@@ -401,7 +402,7 @@ def test_any_json_is_a_task_or_has_errors(value: Any) -> None:
 @given(st.sampled_from(["full", "range", "incremental"]), st.integers(0, 9), st.booleans(), st.text(max_size=5))
 def test_the_canonical_form_is_a_fixed_point(mode: str, priority: int, keyed: bool, delimiter: str) -> None:
     value = {
-        **GOOD,
+        **VALID_TASK,
         "source": {"plugin": "files", "path": "in.csv", "delimiter": delimiter},
         "sink": {"plugin": "store", "path": "out", **({"key": ["id"]} if keyed else {})},
         "mode": mode,
@@ -410,7 +411,7 @@ def test_the_canonical_form_is_a_fixed_point(mode: str, priority: int, keyed: bo
         **({mode: {"field": "t", "from": 1, "to": 9, "step": 2}} if mode == "range" else {}),
         **({mode: {"field": "t", "start": "2013-01-01"}} if mode == "incremental" else {}),
     }
-    checker = SpecChecker(registry(), facts())
+    checker = SpecChecker(registry(), make_spec_context())
     once = checker.check_object(value).data
     assert checker.check_line(once).data == once
 
@@ -420,22 +421,22 @@ def test_only_the_first_hundred_errors_are_listed() -> None:
     many = {f"k{number}": 1 for number in range(20_000)}
     looked: list[str] = []
     with pytest.MonkeyPatch.context() as patch:
-        for function in ("node.spec.problems.nearest", "plugins.option_decoding.find_nearest_name"):
+        for function in ("node.spec.problems.find_closest_word", "plugins.option_decoding.find_nearest_name"):
             patch.setattr(function, lambda word, _words: looked.append(word))
-        assert len(errors(many)) == 100
+        assert len(collect_errors(many)) == 100
         many = {f"k{number}": 1 for number in range(2000)}  # the options of a larger task are not checked at all
-        assert len(errors({"source": {"plugin": "api", **many}})) == 100
-        assert len(errors({"sink": [{"plugin": "log", **many}] * 3})) == 100
+        assert len(collect_errors({"source": {"plugin": "api", **many}})) == 100
+        assert len(collect_errors({"sink": [{"plugin": "log", **many}] * 3})) == 100
     assert len(looked) <= 600, "three specs, each checked twice"
 
 
 def test_a_value_that_cannot_be_stored_is_an_error() -> None:
     for value in (16**5000, "\udc80"):
-        task = {**GOOD, "source": {"plugin": "api", "url": value}}
+        task = {**VALID_TASK, "source": {"plugin": "api", "url": value}}
         with pytest.raises(InvalidSpec, match="not Unicode"):
-            SpecChecker(registry(), facts()).check_object(task)
+            SpecChecker(registry(), make_spec_context()).check_object(task)
 
 
 def test_a_list_of_sinks_is_bounded() -> None:
-    assert "64" in errors({"sink": [GOOD["sink"]] * 65})["/sink"].message
-    assert len(check({"sink": [GOOD["sink"]] * 64}).sink) == 64
+    assert "64" in collect_errors({"sink": [VALID_TASK["sink"]] * 65})["/sink"].message
+    assert len(check_task({"sink": [VALID_TASK["sink"]] * 64}).sink) == 64

@@ -3,7 +3,7 @@ from typing import Any
 import pytest
 
 from collect_node.schema.spec import TaskSpec
-from node.spec.credentials import warnings
+from node.spec.credentials import list_credential_warnings
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_a_plain_credential_is_warned_of_and_not_repeated(options: dict[str, Any
         TaskSpec(source={"plugin": "p", **options}, sink=[]),
         TaskSpec(source={"plugin": "p"}, sink=[{"plugin": "q", **options}]),
     ):
-        (warning,) = warnings(spec)
+        (warning,) = list_credential_warnings(spec)
         assert warning.startswith(f"{place.replace('source', 'sink') if spec.sink else place} holds")
         assert remedy in warning
         assert "collect secrets set" in warning
@@ -46,5 +46,5 @@ def test_a_plain_credential_is_warned_of_and_not_repeated(options: dict[str, Any
         {"url": "mongodb://a,b:27017/shop", "key": ["id"], "query": "SELECT '://[', token FROM t"},
     ],
 )
-def test_what_is_no_credential_is_not(options: dict[str, Any]) -> None:
-    assert warnings(TaskSpec(source={"plugin": "p", **options}, sink=[])) == []
+def test_harmless_options_get_no_credential_warning(options: dict[str, Any]) -> None:
+    assert list_credential_warnings(TaskSpec(source={"plugin": "p", **options}, sink=[])) == []

@@ -7,7 +7,7 @@ import pytest
 
 from collect_node.schema.spec import TaskSpec
 from node.spec.check import SpecChecker
-from node.spec.effective import REMEMBERED, decode_brief, decode_spec, remember
+from node.spec.effective import MAX_CACHED_SPECS, cache_checked_spec, decode_brief, decode_spec
 from plugins.registry import Registry
 from tests.node.spec.test_shape import CONTEXT
 
@@ -41,13 +41,13 @@ def test_a_remembered_spec_is_what_other_nodes_decode(more: dict[str, Any]) -> N
         "sink": {"plugin": "discard"},
         **more,
     }
-    checked = SpecChecker(Registry.installed(), CONTEXT).check_object(task)
-    remember(checked.data, checked.spec)
+    checked = SpecChecker(Registry.from_entry_points(), CONTEXT).check_object(task)
+    cache_checked_spec(checked.data, checked.spec)
     assert repr(decode_spec(checked.data)) == repr(msgspec.json.decode(checked.data, type=TaskSpec))
 
 
 def test_only_recent_specs_stay_decoded() -> None:
-    oldest, *later = (b'{"source":{"n":%d},"sink":[]}' % number for number in range(REMEMBERED + 1))
+    oldest, *later = (b'{"source":{"n":%d},"sink":[]}' % number for number in range(MAX_CACHED_SPECS + 1))
     first = decode_spec(oldest)
     assert decode_spec(oldest) is first
     for raw in later:

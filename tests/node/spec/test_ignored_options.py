@@ -11,7 +11,7 @@ from node.spec.problems import InvalidSpec
 from plugins.option_decoding import decode_options
 from plugins.registry import Registry
 
-REGISTRY = Registry.installed()
+REGISTRY = Registry.from_entry_points()
 SECRET = {"secret": "KEY"}
 CSV = {"plugin": "csv", "path": "x.csv"}
 HTTP = {"plugin": "http", "url": "https://example.org/"}
@@ -29,11 +29,11 @@ def make_task(changes: dict[str, Any]) -> dict[str, Any]:
     return {"source": CSV, "sink": {"plugin": "discard"}, **changes}
 
 
-def source(table: dict[str, Any], /, **options: Any) -> dict[str, Any]:
+def with_source(table: dict[str, Any], /, **options: Any) -> dict[str, Any]:
     return {"source": table | options}
 
 
-def sink(table: dict[str, Any], /, **options: Any) -> dict[str, Any]:
+def with_sink(table: dict[str, Any], /, **options: Any) -> dict[str, Any]:
     return {"sink": table | options}
 
 
@@ -47,81 +47,81 @@ CASES: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
     ("/retry/max_delay", {"retry": {"strategy": "fixed", "max_delay": 9}}, {"retry": {"max_delay": 9}}),
     (
         "/source/headers",
-        source(CSV, headers={"A": "b"}),
-        source(CSV, headers={"A": "b"}, path="https://example.org/x"),
+        with_source(CSV, headers={"A": "b"}),
+        with_source(CSV, headers={"A": "b"}, path="https://example.org/x"),
     ),
-    ("/source/s3", source(CSV, s3={}), source(CSV, s3={}, path="s3://b/x.csv")),
-    ("/source/member", source(CSV, member="*"), source(CSV, member="*", path="x.ZIP")),
-    ("/source/formats", source(CSV, formats={"day": "epoch"}), DAILY),
+    ("/source/s3", with_source(CSV, s3={}), with_source(CSV, s3={}, path="s3://b/x.csv")),
+    ("/source/member", with_source(CSV, member="*"), with_source(CSV, member="*", path="x.ZIP")),
+    ("/source/formats", with_source(CSV, formats={"day": "epoch"}), DAILY),
     (
         "/source/formats",
-        source(CSV, formats={"a": "epoch"}),
-        source(CSV, formats={"a": "epoch"}, types={"a": "date"}),
+        with_source(CSV, formats={"a": "epoch"}),
+        with_source(CSV, formats={"a": "epoch"}, types={"a": "date"}),
     ),
-    ("/source/quoted_null", source(CSV, quoted_null=False), source(CSV, quoted_null=False, null=[""])),
+    ("/source/quoted_null", with_source(CSV, quoted_null=False), with_source(CSV, quoted_null=False, null=[""])),
     (
         "/source/field",
-        source(CSV, plugin="lines", field="a", pattern="(?P<b>.)"),
-        source(CSV, plugin="lines", field="a"),
+        with_source(CSV, plugin="lines", field="a", pattern="(?P<b>.)"),
+        with_source(CSV, plugin="lines", field="a"),
     ),
-    ("/source/delimiter", source(CSV, plugin="parquet", delimiter=";"), source(CSV, delimiter=";")),
-    ("/source/params", source(HTTP | SINCE), DAILY),
-    ("/source/window", source(HTTP, window="1d") | DAILY, source(HTTP | SINCE, window="1d")),
-    ("/source/formats", source(HTTP, formats={"day": "epoch"}), DAILY),
-    ("/source/params", source(HTTP, params={"a": "{now:iso}"}), source(HTTP, params={"a": "{now:%Y}"})),
+    ("/source/delimiter", with_source(CSV, plugin="parquet", delimiter=";"), with_source(CSV, delimiter=";")),
+    ("/source/params", with_source(HTTP | SINCE), DAILY),
+    ("/source/window", with_source(HTTP, window="1d") | DAILY, with_source(HTTP | SINCE, window="1d")),
+    ("/source/formats", with_source(HTTP, formats={"day": "epoch"}), DAILY),
+    ("/source/params", with_source(HTTP, params={"a": "{now:iso}"}), with_source(HTTP, params={"a": "{now:%Y}"})),
     (
         "/source/params",
-        source(HTTP, params={"a": "{page}", "b": "{offset}"}),
-        source(HTTP, params={"b": "{offset}"}),
+        with_source(HTTP, params={"a": "{page}", "b": "{offset}"}),
+        with_source(HTTP, params={"b": "{offset}"}),
     ),
-    ("/source/params", source(HTTP, params={"a": "{page}"}, next=""), source(HTTP, params={"a": "{page}"})),
+    ("/source/params", with_source(HTTP, params={"a": "{page}"}, next=""), with_source(HTTP, params={"a": "{page}"})),
     (
         "/source/next",
-        source(HTTP, params={"a": "{cursor:*}"}),
-        source(HTTP, params={"a": "{cursor:*}"}, next="a"),
+        with_source(HTTP, params={"a": "{cursor:*}"}),
+        with_source(HTTP, params={"a": "{cursor:*}"}, next="a"),
     ),
-    ("/source/has_more", source(HTTP, has_more="a", next=""), source(HTTP, has_more="a")),
-    ("/source/add_fields", source(HTTP, add_fields={"a": "{page}"}), source(HTTP, add_fields={"a": "{now}"})),
+    ("/source/has_more", with_source(HTTP, has_more="a", next=""), with_source(HTTP, has_more="a")),
+    ("/source/add_fields", with_source(HTTP, add_fields={"a": "{page}"}), with_source(HTTP, add_fields={"a": "{now}"})),
     (
         "/source/add_fields",
-        source(HTTP, add_fields={"a": "{parent.id}"}),
-        source(HTTP, add_fields={"a": "{parent.id}"}, parent={"url": HTTP["url"]}),
+        with_source(HTTP, add_fields={"a": "{parent.id}"}),
+        with_source(HTTP, add_fields={"a": "{parent.id}"}, parent={"url": HTTP["url"]}),
     ),
     (
         "/source/body",
-        source(HTTP, body="{token}"),
-        source(HTTP, body="{token}", auth={"type": "bearer", "token": SECRET}),
+        with_source(HTTP, body="{token}"),
+        with_source(HTTP, body="{token}", auth={"type": "bearer", "token": SECRET}),
     ),
-    ("/source/parent/params", source(HTTP, parent={"url": HTTP["url"], **SINCE}), DAILY),
-    ("/source/parent/0/url", source(HTTP, parent=[{"url": "https://example.org/{parent.id}"}]), source(HTTP)),
+    ("/source/parent/params", with_source(HTTP, parent={"url": HTTP["url"], **SINCE}), DAILY),
+    ("/source/parent/0/url", with_source(HTTP, parent=[{"url": "https://example.org/{parent.id}"}]), with_source(HTTP)),
     (
         "/source/auth/user",
-        source(HTTP, auth={"type": "login", "url": HTTP["url"], "user": "a"}),
-        source(HTTP, auth={"type": "basic", "user": "a"}),
+        with_source(HTTP, auth={"type": "login", "url": HTTP["url"], "user": "a"}),
+        with_source(HTTP, auth={"type": "basic", "user": "a"}),
     ),
     (
         "/source/response_actions/0/retry_after",
-        source(HTTP, response_actions=[{"status": 404, "action": "ignore", "retry_after": 1}]),
-        source(HTTP, response_actions=[{"status": 404, "action": "wait", "retry_after": 1}]),
+        with_source(HTTP, response_actions=[{"status": 404, "action": "ignore", "retry_after": 1}]),
+        with_source(HTTP, response_actions=[{"status": 404, "action": "wait", "retry_after": 1}]),
     ),
     (
         "/source/exclude",
-        source(SQLITE, exclude=["a"]),
-        source(SQLITE, exclude=["a"], table=None, schema="main"),
+        with_source(SQLITE, exclude=["a"]),
+        with_source(SQLITE, exclude=["a"], table=None, schema="main"),
     ),
     (
         "/source/tls",
-        source(SQLITE, tls="on"),
-        source(SQLITE, tls="on", path="", url="postgresql://u@example.org/d"),
+        with_source(SQLITE, tls="on"),
+        with_source(SQLITE, tls="on", path="", url="postgresql://u@example.org/d"),
     ),
-    ("/sink/on_delete", sink(SQLITE, on_delete="delete"), sink(SQLITE, on_delete="delete", key=["id"])),
-    ("/sink/partition", sink(CSV, path="o.csv", partition=["a"]), sink(CSV, path="o", partition=["a"])),
-    ("/sink/s3", sink(CSV, path="o", s3={}), sink(CSV, path="s3://b/o", s3={})),
-    ("/sink/max_length", sink(REDIS, list="a", max_length=1), sink(REDIS, stream="a", max_length=1)),
+    ("/sink/on_delete", with_sink(SQLITE, on_delete="delete"), with_sink(SQLITE, on_delete="delete", key=["id"])),
+    ("/sink/partition", with_sink(CSV, path="o.csv", partition=["a"]), with_sink(CSV, path="o", partition=["a"])),
+    ("/sink/s3", with_sink(CSV, path="o", s3={}), with_sink(CSV, path="s3://b/o", s3={})),
+    ("/sink/max_length", with_sink(REDIS, list="a", max_length=1), with_sink(REDIS, stream="a", max_length=1)),
     (
         "/sink/url",
-        sink(HTTP, url="https://example.org/{record.id}", batch_size=1),
-        sink(HTTP, body="{record.id}", batch_size=1),
+        with_sink(HTTP, url="https://example.org/{record.id}", batch_size=1),
+        with_sink(HTTP, body="{record.id}", batch_size=1),
     ),
     (
         "/transform/0/null",
@@ -143,10 +143,10 @@ def test_an_option_without_effect_is_refused(pointer: str, ignored: dict[str, An
 
 def test_a_bulk_submit_checks_each_line() -> None:
     checker = make_checker()
-    checker.check_line(msgspec.json.encode(make_task(source(HTTP))))
+    checker.check_line(msgspec.json.encode(make_task(with_source(HTTP))))
     with pytest.raises(InvalidSpec):
-        checker.check_line(msgspec.json.encode(make_task(source(HTTP | SINCE))))
+        checker.check_line(msgspec.json.encode(make_task(with_source(HTTP | SINCE))))
 
 
 def test_a_stored_task_with_such_an_option_still_runs() -> None:
-    assert decode_options(REGISTRY.collector("csv").Options, {"path": "x.csv", "member": "*"}).member == "*"
+    assert decode_options(REGISTRY.get_source("csv").Options, {"path": "x.csv", "member": "*"}).member == "*"

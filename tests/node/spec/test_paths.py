@@ -7,20 +7,20 @@ import msgspec
 import pytest
 
 from node.spec.check import SpecChecker
-from node.spec.plugins import files
+from node.spec.plugins import list_first_files
 from node.spec.problems import InvalidSpec
 from plugins.files.formats.jsonl import JsonlSink
-from tests.node.fake_plugins import facts, registry
-from tests.node.spec.test_check import check, errors
+from tests.node.fake_plugins import make_spec_context, registry
+from tests.node.spec.test_check import check_task, collect_errors
 
 
 def test_a_recursive_pattern_is_left_to_the_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    known = msgspec.structs.replace(facts(), folders={"default": str(tmp_path)})
+    known = msgspec.structs.replace(make_spec_context(), folders={"default": str(tmp_path)})
     for pattern in ("**/x", "a/**/**/x.csv", "*/*/x"):
         with monkeypatch.context() as patch:
             patch.setattr(Path, "glob", lambda *_: pytest.fail("the loop walks a tree"))
-            check({"source": {"plugin": "files", "path": pattern}}, known)
-    assert "/source/path" in errors({"source": {"plugin": "files", "path": "in*.csv"}}, known)
+            check_task({"source": {"plugin": "files", "path": pattern}}, known)
+    assert "/source/path" in collect_errors({"source": {"plugin": "files", "path": "in*.csv"}}, known)
 
 
 @pytest.mark.parametrize(
@@ -38,21 +38,22 @@ def test_a_path_longer_than_file_systems_allow_is_refused_unread(
     tmp_path: Path, path: str, told: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pattern of 60,000 brackets took the loop of a node a minute; long paths were answered 500."""
-    known = msgspec.structs.replace(facts(), folders={"default": str(tmp_path)})
+    known = msgspec.structs.replace(make_spec_context(), folders={"default": str(tmp_path)})
     monkeypatch.setattr(Path, "glob", lambda *_: pytest.fail("it was looked for"))
     for table in ({"source": {"plugin": "files", "path": path}}, {"sink": {"plugin": "store", "path": path}}):
         (place,) = table
-        assert told in errors(table, known)[f"/{place}/path"].message
+        assert told in collect_errors(table, known)[f"/{place}/path"].message
         pinned = {**table, "placement": {"nodes": ["berlin"]}}
-        assert told in errors(pinned, known)[f"/{place}/path"].message
+        assert told in collect_errors(pinned, known)[f"/{place}/path"].message
 
 
 def test_a_sink_path_at_the_length_limit_is_refused(tmp_path: Path) -> None:
     (tmp_path / "in.csv").touch()
-    known = msgspec.structs.replace(facts(), folders={"default": str(tmp_path)})
+    known = msgspec.structs.replace(make_spec_context(), folders={"default": str(tmp_path)})
     path = "/".join(["p" * 254] * 16)
     assert (
-        "this node cannot write to" in errors({"sink": {"plugin": "store", "path": path}}, known)["/sink/path"].message
+        "this node cannot write to"
+        in collect_errors({"sink": {"plugin": "store", "path": path}}, known)["/sink/path"].message
     )
 
 
@@ -73,11 +74,11 @@ def test_a_task_does_not_read_its_own_result(source: str, sink: str, *, wrong: b
     known.add("sink", "jsonl", JsonlSink)
     spec = {"source": {"plugin": "files", "path": source}, "sink": {"plugin": "jsonl", "path": sink}}
     with pytest.raises(InvalidSpec, match=r"^/sink/path: lies where the source reads") if wrong else nullcontext():
-        SpecChecker(known, facts()).check_object(spec)
+        SpecChecker(known, make_spec_context()).check_object(spec)
 
 
 def test_the_matches_of_a_recursive_pattern_are_not_checked(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "x").touch()
-    assert list(files(str(tmp_path), "**/x")) == list(files(str(tmp_path), "*/*")) == []
-    assert list(files(str(tmp_path), "a/*")) == [tmp_path / "a" / "x"]
+    assert list(list_first_files(str(tmp_path), "**/x")) == list(list_first_files(str(tmp_path), "*/*")) == []
+    assert list(list_first_files(str(tmp_path), "a/*")) == [tmp_path / "a" / "x"]

@@ -6,8 +6,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.services.tasks.control import identity
-from node.spec.check import Checked
+from node.services.tasks.control import extract_identity
+from node.spec.check import CheckedSpec
 from node.spec.problems import InvalidSpec
 from plugins.http.options import HttpOptions
 from plugins.option_decoding import decode_options
@@ -68,7 +68,7 @@ def build_task(section: str, table: dict[str, Any]) -> dict[str, Any]:
     return make_task({**changes, "mode": "incremental" if is_stream else "full"})
 
 
-def check_task(section: str, table: dict[str, Any]) -> Checked:
+def check_task(section: str, table: dict[str, Any]) -> CheckedSpec:
     return make_checker().check_object(build_task(section, table))
 
 
@@ -111,7 +111,7 @@ def test_the_shortcut_for_similar_tasks_gives_the_same_result() -> None:
 
 def test_changing_a_renamed_operational_option_starts_no_new_generation() -> None:
     first, second, other = (
-        identity(check_task("source", MYSQL | options).spec, REGISTRY)
+        extract_identity(check_task("source", MYSQL | options).spec, REGISTRY)
         for options in ({"idle": 1}, {"idle_timeout": 2}, {"initial_snapshot": False})
     )
     assert first == second != other

@@ -5,35 +5,35 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from node.spec import schedule as schedules
-from node.spec.schedule import check_schedule, next_instant
+from node.spec.schedule import check_schedule, find_next_instant
 
 BERLIN = "Europe/Berlin"
 
 
-def series(schedule: str, timezone: str, start: str, count: int) -> list[str]:
-    at, found = datetime.fromisoformat(start), []
+def list_next_times(schedule: str, timezone: str, start: str, count: int) -> list[str]:
+    at, instants = datetime.fromisoformat(start), []
     for _ in range(count):
-        at = next_instant(schedule, timezone, at)
-        found.append(at.isoformat())
-    return found
+        at = find_next_instant(schedule, timezone, at)
+        instants.append(at.isoformat())
+    return instants
 
 
 def test_cron_follows_the_wall_clock_of_its_zone() -> None:
-    assert series("0 9 * * 1-5", "America/New_York", "2026-01-02T20:00:00+00:00", 2) == [
+    assert list_next_times("0 9 * * 1-5", "America/New_York", "2026-01-02T20:00:00+00:00", 2) == [
         "2026-01-05T14:00:00+00:00",
         "2026-01-06T14:00:00+00:00",
     ]
 
 
 def test_an_instant_that_summer_time_skips_runs_after_the_gap() -> None:
-    assert series("30 2 * * *", BERLIN, "2026-03-28T12:00:00+00:00", 2) == [
+    assert list_next_times("30 2 * * *", BERLIN, "2026-03-28T12:00:00+00:00", 2) == [
         "2026-03-29T01:00:00+00:00",
         "2026-03-30T00:30:00+00:00",
     ]
 
 
 def test_a_repeated_instant_runs_once() -> None:
-    assert series("30 2 * * *", BERLIN, "2026-10-24T12:00:00+00:00", 2) == [
+    assert list_next_times("30 2 * * *", BERLIN, "2026-10-24T12:00:00+00:00", 2) == [
         "2026-10-25T00:30:00+00:00",
         "2026-10-26T01:30:00+00:00",
     ]
@@ -41,7 +41,7 @@ def test_a_repeated_instant_runs_once() -> None:
 
 def test_in_the_repeated_hour_time_never_goes_back() -> None:
     second_half_past = datetime(2026, 10, 25, 1, 30, tzinfo=UTC)
-    assert next_instant("40 2 * * *", BERLIN, second_half_past) > second_half_past
+    assert find_next_instant("40 2 * * *", BERLIN, second_half_past) > second_half_past
 
 
 @settings(deadline=None)
@@ -50,13 +50,13 @@ def test_in_the_repeated_hour_time_never_goes_back() -> None:
     st.sampled_from(["UTC", BERLIN, "America/Sao_Paulo", "Australia/Lord_Howe", "Asia/Kathmandu"]),
     st.datetimes(min_value=datetime(2010, 1, 1), max_value=datetime(2035, 1, 1)),  # noqa: DTZ001
 )
-def test_next_is_after_and_nothing_lies_between(schedule: str, timezone: str, naive: datetime) -> None:
+def test_the_next_time_is_the_earliest_one_in_the_future(schedule: str, timezone: str, naive: datetime) -> None:
     after = naive.replace(tzinfo=UTC)
-    following = next_instant(schedule, timezone, after)
+    following = find_next_instant(schedule, timezone, after)
     assert following > after
     middle = after + (following - after) / 2
-    schedules._found.clear()
-    assert next_instant(schedule, timezone, middle) == following
+    schedules._next_instants.clear()
+    assert find_next_instant(schedule, timezone, middle) == following
 
 
 @settings(deadline=None, max_examples=300)
@@ -70,25 +70,25 @@ def test_next_is_after_and_nothing_lies_between(schedule: str, timezone: str, na
 )
 def test_a_cached_instant_equals_a_computed_one(schedule: str, timezone: str, near: str, minutes: list[int]) -> None:
     """In any order, around changes to and from summer time."""
-    schedules._found.clear()
+    schedules._next_instants.clear()
     for offset in minutes:
         after = datetime.fromisoformat(near).replace(tzinfo=UTC) + timedelta(minutes=offset, seconds=offset % 7)
-        assert next_instant(schedule, timezone, after) == schedules._next_in_cron(schedule, timezone, after)
+        assert find_next_instant(schedule, timezone, after) == schedules._find_next_in_cron(schedule, timezone, after)
 
 
-def test_not_more_is_remembered_than_fits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "REMEMBERED", 5)
-    schedules._found.clear()
+def test_the_cache_of_run_times_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "MAX_CACHED_SCHEDULES", 5)
+    schedules._next_instants.clear()
     for minute in range(20):
-        next_instant(f"{minute} * * * *", "UTC", datetime(2026, 1, 1, tzinfo=UTC))
-        assert len(schedules._found) <= 5
+        find_next_instant(f"{minute} * * * *", "UTC", datetime(2026, 1, 1, tzinfo=UTC))
+        assert len(schedules._next_instants) <= 5
 
 
 def test_intervals_are_anchored_to_the_epoch() -> None:
-    here = next_instant("every 5m", "UTC", datetime(2026, 1, 1, 0, 1, tzinfo=UTC))
-    there = next_instant("every 5m", BERLIN, datetime(2026, 1, 1, 0, 4, 59, tzinfo=UTC))
+    here = find_next_instant("every 5m", "UTC", datetime(2026, 1, 1, 0, 1, tzinfo=UTC))
+    there = find_next_instant("every 5m", BERLIN, datetime(2026, 1, 1, 0, 4, 59, tzinfo=UTC))
     assert here == there == datetime(2026, 1, 1, 0, 5, tzinfo=UTC)
-    assert next_instant("every 5m", "UTC", here) == here + timedelta(minutes=5)
+    assert find_next_instant("every 5m", "UTC", here) == here + timedelta(minutes=5)
 
 
 @pytest.mark.parametrize(

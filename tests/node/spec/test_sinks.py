@@ -6,12 +6,12 @@ from typing import Any
 import pytest
 
 from collect_node.schema.tasks import ProblemItem
-from node.spec.check import Checked, SpecChecker
+from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.problems import InvalidSpec
 from plugins.registry import Registry
-from tests.node.fake_plugins import facts, registry
+from tests.node.fake_plugins import make_spec_context, registry
 
-GOOD: dict[str, Any] = {
+VALID_TASK: dict[str, Any] = {
     "name": "sales",
     "priority": 7,
     "source": {"plugin": "files", "path": "in.csv"},
@@ -19,30 +19,31 @@ GOOD: dict[str, Any] = {
 }
 
 
-def check(**changes: Any) -> list[Checked]:
-    return SpecChecker(registry(), facts()).check_file({**GOOD, **changes})
+def check_task(**changes: Any) -> list[CheckedSpec]:
+    return SpecChecker(registry(), make_spec_context()).check_file({**VALID_TASK, **changes})
 
 
-def errors(**changes: Any) -> dict[str, ProblemItem]:
+def collect_errors(**changes: Any) -> dict[str, ProblemItem]:
     with pytest.raises(InvalidSpec) as caught:
-        check(**changes)
-    found = {item.pointer: item for item in caught.value.items}
-    assert len(found) == len(caught.value.items), "no mistake is told twice"
-    return found
+        check_task(**changes)
+    problems = {item.pointer: item for item in caught.value.items}
+    assert len(problems) == len(caught.value.items), "no mistake is told twice"
+    return problems
 
 
 def test_each_sink_becomes_a_task_that_could_have_been_written_by_itself() -> None:
-    alone = {key: value for key, value in GOOD.items() if key != "sinks"}
-    checker = SpecChecker(registry(), facts())
-    assert check() == [
-        checker.check_object({**alone, "name": f"sales.{name}", "sink": sink}) for name, sink in GOOD["sinks"].items()
+    alone = {key: value for key, value in VALID_TASK.items() if key != "sinks"}
+    checker = SpecChecker(registry(), make_spec_context())
+    assert check_task() == [
+        checker.check_object({**alone, "name": f"sales.{name}", "sink": sink})
+        for name, sink in VALID_TASK["sinks"].items()
     ]
-    assert [task.spec.priority for task in check()] == [7, 7]
+    assert [task.spec.priority for task in check_task()] == [7, 7]
 
 
 def test_a_task_with_one_sink_stays_as_it_is() -> None:
-    spec = {"source": GOOD["source"], "sink": {"plugin": "log"}}
-    checker = SpecChecker(registry(), facts())
+    spec = {"source": VALID_TASK["source"], "sink": {"plugin": "log"}}
+    checker = SpecChecker(registry(), make_spec_context())
     assert checker.check_file(spec) == [checker.check_object(spec)]
 
 
@@ -52,9 +53,9 @@ def test_mistakes_are_shown_where_the_user_wrote_them() -> None:
         "shop": {"plugin": "store", "key": ["id"]},
         "My Lake": {"plugin": "log"},
     }
-    found = errors(sinks=sinks, priority=12, source={"plugin": "files"})
-    assert set(found) == {"/priority", "/source/path", "/sinks/lake/plugin", "/sinks/shop/path", "/name"}
-    assert "'sales.My Lake' is not a valid name" in found["/name"].message
+    problems = collect_errors(sinks=sinks, priority=12, source={"plugin": "files"})
+    assert set(problems) == {"/priority", "/source/path", "/sinks/lake/plugin", "/sinks/shop/path", "/name"}
+    assert "'sales.My Lake' is not a valid name" in problems["/name"].message
 
 
 @pytest.mark.parametrize(
@@ -67,14 +68,14 @@ def test_mistakes_are_shown_where_the_user_wrote_them() -> None:
         ({"sink": {"plugin": "log"}}, "/sink", "either"),
     ],
 )
-def test_what_is_refused(changes: dict[str, Any], pointer: str, words: str) -> None:
-    assert words in errors(**changes)[pointer].message
+def test_an_invalid_sinks_table_is_refused(changes: dict[str, Any], pointer: str, words: str) -> None:
+    assert words in collect_errors(**changes)[pointer].message
 
 
 def test_a_source_that_gives_each_record_once_cannot_feed_several_tasks() -> None:
     """Otherwise each sink would get a part of the messages."""
     queue = {"source": {"plugin": "queue"}, "mode": "incremental", "sinks": {"lake": {"plugin": "log"}}}
-    refused = errors(**queue)["/source/plugin"]
+    refused = collect_errors(**queue)["/source/plugin"]
     assert "only once" in refused.message
     assert "[[sink]]" in str(refused.remedy)
     changed = {
@@ -84,7 +85,7 @@ def test_a_source_that_gives_each_record_once_cannot_feed_several_tasks() -> Non
         "sink": {"plugin": "log"},
     }
     with pytest.raises(InvalidSpec, match="only once"):
-        SpecChecker(registry(), facts()).check_object(changed)
+        SpecChecker(registry(), make_spec_context()).check_object(changed)
 
 
 async def test_other_work_runs_between_the_checks_of_two_sinks() -> None:
@@ -93,8 +94,8 @@ async def test_other_work_runs_between_the_checks_of_two_sinks() -> None:
         "source": {"plugin": "bench"},
         "sinks": {name: {"plugin": "discard"} for name in "xyz"},
     }
-    checker = SpecChecker(Registry.installed(), facts())
-    checking = asyncio.create_task(checker.check_file_in_turns(task))
+    checker = SpecChecker(Registry.from_entry_points(), make_spec_context())
+    checking = asyncio.create_task(checker.check_file_async(task))
     await asyncio.sleep(0)
     assert not checking.done()
     assert await checking == checker.check_file(task)

@@ -7,16 +7,16 @@ from contextlib import contextmanager
 
 import zmq
 
-from gossip.identity import node_id
-from node.security.keys import NodeKeys, Pair
-from node.security.roster import Entry, Roster
+from gossip.identity import derive_node_id
+from node.security.keys import KeyPair, NodeKeys
+from node.security.roster import Roster, RosterEntry
 from node.transport.base import SyncContext
 from node.transport.gate import ZapHandler
 
-PATIENCE = 20.0
+TIMEOUT = 20.0
 
 
-async def until(condition: Callable[[], object], what: str = "", within: float = PATIENCE) -> None:
+async def wait_until(condition: Callable[[], object], what: str = "", within: float = TIMEOUT) -> None:
     deadline = time.monotonic() + within
     while not condition():
         assert time.monotonic() < deadline, f"not within {within} s: {what or condition}"
@@ -25,15 +25,15 @@ async def until(condition: Callable[[], object], what: str = "", within: float =
 
 def new_keys() -> NodeKeys:
     public, secret = zmq.curve_keypair()
-    return NodeKeys(Pair(public, secret), node_id(public))
+    return NodeKeys(KeyPair(public, secret), derive_node_id(public))
 
 
-def listing(*everybody: NodeKeys) -> Roster:
-    return Roster(Entry(public_key=keys.pair.public) for keys in everybody)
+def make_roster(*members: NodeKeys) -> Roster:
+    return Roster(RosterEntry(public_key=keys.pair.public) for keys in members)
 
 
 @contextmanager
-def gated(roster: Roster) -> Iterator[SyncContext]:
+def open_gated_context(roster: Roster) -> Iterator[SyncContext]:
     """A context whose gate admits this roster."""
     context: SyncContext = zmq.Context()
     gate = ZapHandler(context, roster)

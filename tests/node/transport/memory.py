@@ -8,9 +8,9 @@ import asyncio
 from collections import deque
 
 from gossip.identity import NodeId
-from node.address import split
+from node.address import split_address
 from node.security.roster import Roster
-from node.transport.base import CONTROL_HWM, CONTROL_MESSAGE, OnMessage, TooLarge
+from node.transport.base import CONTROL_HWM, MAX_CONTROL_BYTES, MessageTooLarge, OnMessage
 
 
 class Network:
@@ -32,7 +32,7 @@ class Network:
         return None if frozenset((source, target)) in self._cuts else self.planes.get(target)
 
     def bind(self, address: str, plane: "MemoryPlane") -> str:
-        host, port = split(address)
+        host, port = split_address(address)
         if not port:
             address, self._next_port = f"{host}:{self._next_port}", self._next_port + 1
         self.planes[address] = plane
@@ -49,7 +49,7 @@ class MemoryPlane:
         bind: str,
         me: NodeId,
         roster: Roster,
-        max_message: int = CONTROL_MESSAGE,
+        max_message: int = MAX_CONTROL_BYTES,
         hwm: int = CONTROL_HWM,
     ) -> None:
         self._network = network
@@ -73,7 +73,7 @@ class MemoryPlane:
 
     def send(self, to: NodeId, address: str, payload: bytes) -> bool:
         if len(payload) > self._max_message:
-            raise TooLarge(f"a message of {len(payload)} bytes; this plane carries up to {self._max_message}")
+            raise MessageTooLarge(f"a message of {len(payload)} bytes; this plane carries up to {self._max_message}")
         if to not in self._roster.keys:
             return False
         target = self._network.reach(self._bound, address)

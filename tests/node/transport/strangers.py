@@ -6,12 +6,12 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from node.membership.join_client import HANDSHAKE_FAILURES
-from node.security.keys import Pair
+from node.security.keys import KeyPair
 from node.transport.base import SyncContext
-from tests.node.transport.kit import PATIENCE
+from tests.node.transport.kit import TIMEOUT
 
 
-def admitted(address: str, server_key: bytes, pair: Pair | None) -> bool:
+def is_admitted(address: str, server_key: bytes, pair: KeyPair | None) -> bool:
     """Whether the handshake succeeds. `pair`: the key of the client, None for a client without encryption."""
     context: SyncContext = zmq.Context()
     with context, context.socket(zmq.DEALER, socket_class=zmq.Socket) as client:
@@ -21,10 +21,10 @@ def admitted(address: str, server_key: bytes, pair: Pair | None) -> bool:
             client.curve_serverkey = server_key
         with client.get_monitor_socket() as monitor:
             client.connect(f"tcp://{address}")
-            deadline = time.monotonic() + PATIENCE
+            deadline = time.monotonic() + TIMEOUT
             while monitor.poll(max(0, int((deadline - time.monotonic()) * 1000))):
                 event = parse_monitor_message(monitor.recv_multipart())["event"]
                 if event in (zmq.EVENT_HANDSHAKE_SUCCEEDED, *HANDSHAKE_FAILURES):
                     client.disable_monitor()
                     return event == zmq.EVENT_HANDSHAKE_SUCCEEDED
-    raise AssertionError(f"no handshake with {address} within {PATIENCE} s")
+    raise AssertionError(f"no handshake with {address} within {TIMEOUT} s")

@@ -6,16 +6,16 @@ from pathlib import Path
 from node.security.keys import load_keys
 from tests.node.running import RunningNode
 from tests.node.transport.kit import new_keys
-from tests.node.transport.strangers import admitted
+from tests.node.transport.strangers import is_admitted
 
 
 def test_all_ports_of_a_node_refuse_strangers(tmp_path: Path) -> None:
     """The stranger knows the public key of the node. The join port has another, which only tokens tell."""
     with closing(RunningNode(tmp_path)) as node:
-        me = node.app.roster.entry(node.app.me)
+        me = node.app.roster.get_entry(node.app.me)
         assert me is not None
         for address in (me.gossip, me.bulk, me.join):
-            assert not admitted(address, me.public_key, new_keys().pair), address
-            assert not admitted(address, me.public_key, None), address
+            assert not is_admitted(address, me.public_key, new_keys().pair), address
+            assert not is_admitted(address, me.public_key, None), address
         member = load_keys(Path(node.app.config.node.data_dir)).pair
-        assert admitted(me.gossip, me.public_key, member), "the same attempt with a key that is listed"
+        assert is_admitted(me.gossip, me.public_key, member), "the same attempt with a key that is listed"

@@ -13,20 +13,22 @@ import uvloop
 
 from gossip.identity import NodeId
 from node.security.keys import NodeKeys
-from node.transport.base import BULK_HWM, BULK_MESSAGE
-from node.transport.plane import Plane
-from tests.node.transport.kit import gated, listing, new_keys, until
+from node.transport.base import BULK_HWM, MAX_BULK_BYTES
+from node.transport.plane import ZmqPlane
+from tests.node.transport.kit import make_roster, new_keys, open_gated_context, wait_until
 
 
-def receive(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
+def run_receiver(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_receive(keys, peer, pipe))
+        runner.run(_count_messages(keys, peer, pipe))
 
 
-async def _receive(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
-    roster = listing(keys, peer)
-    with gated(roster) as context:
-        plane = Plane(context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=BULK_MESSAGE, hwm=BULK_HWM)
+async def _count_messages(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
+    roster = make_roster(keys, peer)
+    with open_gated_context(roster) as context:
+        plane = ZmqPlane(
+            context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=MAX_BULK_BYTES, hwm=BULK_HWM
+        )
         count, began = 0, 0.0
         ended = asyncio.Event()
 
@@ -44,15 +46,17 @@ async def _receive(keys: NodeKeys, peer: NodeKeys, pipe: Connection) -> None:
         plane.close()
 
 
-async def _send(keys: NodeKeys, peer: NodeKeys, address: str, size: int, seconds: float) -> None:
-    roster = listing(keys, peer)
-    with gated(roster) as context:
-        plane = Plane(context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=BULK_MESSAGE, hwm=BULK_HWM)
+async def _send_messages(keys: NodeKeys, peer: NodeKeys, address: str, size: int, seconds: float) -> None:
+    roster = make_roster(keys, peer)
+    with open_gated_context(roster) as context:
+        plane = ZmqPlane(
+            context, bind="127.0.0.1:0", keys=keys, roster=roster, max_message=MAX_BULK_BYTES, hwm=BULK_HWM
+        )
         payload, ends = b"x" * size, time.perf_counter() + seconds
         while time.perf_counter() < ends:
             if not plane.send(peer.id, address, payload):
                 await asyncio.sleep(0)
-        await until(lambda: plane.send(peer.id, address, b"end"))
+        await wait_until(lambda: plane.send(peer.id, address, b"end"))
         await asyncio.sleep(0.5)  # closing drops what is still queued
         plane.close()
 
@@ -60,11 +64,11 @@ async def _send(keys: NodeKeys, peer: NodeKeys, address: str, size: int, seconds
 def main(size: int = 1000, seconds: float = 3.0) -> None:
     keys, peer = new_keys(), new_keys()
     here, there = multiprocessing.Pipe()
-    process = multiprocessing.get_context("spawn").Process(target=receive, args=(peer, keys, there))
+    process = multiprocessing.get_context("spawn").Process(target=run_receiver, args=(peer, keys, there))
     process.start()
     address = here.recv()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_send(keys, peer, address, size, seconds))
+        runner.run(_send_messages(keys, peer, address, size, seconds))
     count, took = here.recv()
     process.join()
     print(f"{count / took:,.0f} messages/s of {size} bytes, {count * size / took / 1e6:,.0f} MB/s")

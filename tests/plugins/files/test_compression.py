@@ -1,4 +1,4 @@
-"""How packed files are told from text, and what is said of those that nobody reads."""
+"""How compressed files are recognised, and the errors for unsupported compression formats."""
 
 import bz2
 import gzip
@@ -18,8 +18,8 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.registry import Registry
-from tests.node.fake_plugins import facts, registry
-from tests.plugins.sample_data import collected
+from tests.node.fake_plugins import make_spec_context, registry
+from tests.plugins.sample_data import collect_run
 
 TEXT = b"a,b\n1,x\n2,y\n"
 ROWS = [{"a": "1", "b": "x"}, {"a": "2", "b": "y"}]
@@ -28,7 +28,7 @@ LZ4 = b"\x04\x22\x4d\x18" + TEXT
 ZIP = b"PK\x03\x04" + TEXT
 
 
-def alone(data: bytes) -> bytes:
+def compress_lzma_alone(data: bytes) -> bytes:
     return lzma.compress(data, format=lzma.FORMAT_ALONE)
 
 
@@ -40,21 +40,21 @@ def alone(data: bytes) -> bytes:
         ("x.csv", bz2.compress),
         ("x.data", lzma.compress),
         ("x.csv.XZ", lzma.compress),
-        ("x.csv.lzma", alone),
+        ("x.csv.lzma", compress_lzma_alone),
     ],
 )
 async def test_what_the_standard_library_unpacks_is_read(
     tmp_path: Path, name: str, pack: Callable[[bytes], bytes]
 ) -> None:
     (tmp_path / name).write_bytes(pack(TEXT))
-    _, records, rejected = await collected(CsvSource, CsvOptions(path=name), tmp_path)
+    _, records, rejected = await collect_run(CsvSource, CsvOptions(path=name), tmp_path)
     assert (records, rejected) == (ROWS, [])
 
 
 @pytest.mark.parametrize("text", [b"BZh9,b\n1,x\n", b"P,b\n1,x\n", b"", b"B"])
-async def test_text_that_begins_like_a_packed_file_is_text(tmp_path: Path, text: bytes) -> None:
+async def test_text_that_begins_like_a_compressed_file_is_text(tmp_path: Path, text: bytes) -> None:
     (tmp_path / "x.csv").write_bytes(text)
-    _, records, _ = await collected(CsvSource, CsvOptions(path="x.csv"), tmp_path)
+    _, records, _ = await collect_run(CsvSource, CsvOptions(path="x.csv"), tmp_path)
     assert len(records) == max(0, text.count(b"\n") - 1)
 
 
@@ -67,30 +67,30 @@ async def test_text_that_begins_like_a_packed_file_is_text(tmp_path: Path, text:
         ("x.xlsx", "x.xlsx", ZIP, 'set compression = "zip"'),
     ],
 )
-async def test_a_run_fails_on_what_nobody_reads(
+async def test_a_run_fails_on_unsupported_compression(
     tmp_path: Path, path: str, name: str, content: bytes, told: str
 ) -> None:
     (tmp_path / name).write_bytes(content)
     with pytest.raises(Permanent, match=told) as caught:
-        await collected(CsvSource, CsvOptions(path=path), tmp_path)
+        await collect_run(CsvSource, CsvOptions(path=path), tmp_path)
     assert caught.value.code == "compression"
 
 
-async def test_a_file_that_is_called_packed_is_read_when_told_so(tmp_path: Path) -> None:
+async def test_compression_none_overrides_the_file_extension(tmp_path: Path) -> None:
     (tmp_path / "x.zst").write_bytes(TEXT)
-    _, records, _ = await collected(CsvSource, CsvOptions(path="x.zst", compression="none"), tmp_path)
+    _, records, _ = await collect_run(CsvSource, CsvOptions(path="x.zst", compression="none"), tmp_path)
     assert records == ROWS
 
 
-def kinds() -> Registry:
-    made = registry()
-    made.add("collector", "csv", CsvSource)
-    made.add("collector", "jsonl", JsonlSource)
-    return made
+def make_registry() -> Registry:
+    plugins = registry()
+    plugins.add("collector", "csv", CsvSource)
+    plugins.add("collector", "jsonl", JsonlSource)
+    return plugins
 
 
-def submitted(folder: Path, source: dict[str, Any]) -> list[ProblemItem]:
-    checker = SpecChecker(kinds(), facts(folders={"default": str(folder)}))
+def list_submit_problems(folder: Path, source: dict[str, Any]) -> list[ProblemItem]:
+    checker = SpecChecker(make_registry(), make_spec_context(folders={"default": str(folder)}))
     try:
         checker.check_line(msgspec.json.encode({"source": source, "sink": {"plugin": "log"}}))
     except InvalidSpec as error:
@@ -110,17 +110,17 @@ def submitted(folder: Path, source: dict[str, Any]) -> list[ProblemItem]:
         ("hid*", "hidden is packed with Zstandard, which is not supported"),
     ],
 )
-def test_a_submit_says_that_nobody_reads_it(tmp_path: Path, plugin: str, path: str, message: str) -> None:
+def test_a_submit_reports_unsupported_compression(tmp_path: Path, plugin: str, path: str, message: str) -> None:
     for name in ("x.csv.zst", "x.tar.gz", "hidden"):
         (tmp_path / name).write_bytes(ZSTANDARD)
-    (problem,) = submitted(tmp_path, {"plugin": plugin, "path": path})
+    (problem,) = list_submit_problems(tmp_path, {"plugin": plugin, "path": path})
     assert (problem.pointer, problem.value, problem.message) == ("/source/path", path, message)
     assert problem.allowed == "plain text, .gz, .bz2, .xz, .lzma, .zip"
     assert problem.remedy is not None
     assert "gzip" in problem.remedy
 
 
-def test_a_submit_takes_what_is_read_or_said_to_be_text(tmp_path: Path) -> None:
+def test_a_submit_accepts_supported_or_disabled_compression(tmp_path: Path) -> None:
     (tmp_path / "x.gz").write_bytes(gzip.compress(TEXT))
     (tmp_path / "x.zst").write_bytes(TEXT)
     outside = tmp_path / "outside"
@@ -128,6 +128,6 @@ def test_a_submit_takes_what_is_read_or_said_to_be_text(tmp_path: Path) -> None:
     inner = tmp_path / "inner"
     inner.mkdir()
     (inner / "link").symlink_to(outside)
-    assert submitted(tmp_path, {"plugin": "csv", "path": "x.gz"}) == []
-    assert submitted(tmp_path, {"plugin": "csv", "path": "x.zst", "compression": "none"}) == []
-    assert submitted(inner, {"plugin": "csv", "path": "link"}) == []  # nothing is told of files elsewhere
+    assert list_submit_problems(tmp_path, {"plugin": "csv", "path": "x.gz"}) == []
+    assert list_submit_problems(tmp_path, {"plugin": "csv", "path": "x.zst", "compression": "none"}) == []
+    assert list_submit_problems(inner, {"plugin": "csv", "path": "link"}) == []  # nothing is told of files elsewhere

@@ -11,18 +11,18 @@ import pytest
 from collect_node.plugin import Dropped, Permanent, Range, Since
 from plugins.files.formats.csv import CsvSource
 from plugins.option_decoding import decode_options
-from tests.plugins.sample_data import collected, drops, full
+from tests.plugins.sample_data import collect_drops, collect_run, make_request
 
 ROWS = [{"id": "1", "town": "Ulm"}, {"id": "2", "town": "Bern"}]
 TABLE = b"id,town\n1,Ulm\n2,Bern\n"
 
 
-async def gather(folder: Path, data: bytes, shards: int = 1, **options: Any) -> tuple[list[Any], list[Any]]:
+async def read_csv(folder: Path, data: bytes, shards: int = 1, **options: Any) -> tuple[list[Any], list[Any]]:
     name = options.setdefault("path", "x.csv")
     (folder / name).write_bytes(data)
     chosen = decode_options(CsvSource.Options, options)
-    _, records, rejected = await collected(CsvSource, chosen, folder, full(hints={"shards": shards}))
-    return records, [one.raw for one in rejected]
+    _, records, rejected = await collect_run(CsvSource, chosen, folder, make_request(hints={"shards": shards}))
+    return records, [letter.raw for letter in rejected]
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress], ids=["plain", "packed"])
@@ -48,20 +48,20 @@ async def gather(folder: Path, data: bytes, shards: int = 1, **options: Any) -> 
     ids=["semicolon", "tab", "sep", "sep-said", "two", "cr", "utf-16", "utf-16-le", "title", "units", "comment", "trim",
          "comma-at-end", "header-again"],
 )  # fmt: skip
-async def test_one_table_in_many_spellings(
+async def test_each_dialect_gives_the_same_rows(
     tmp_path: Path, data: bytes, options: dict[str, Any], shards: int, pack: Any
 ) -> None:
-    assert await gather(tmp_path, pack(data), shards, path="x", **options) == (ROWS, [])
+    assert await read_csv(tmp_path, pack(data), shards, path="x", **options) == (ROWS, [])
 
 
 async def test_a_delimiter_of_two_characters_may_stand_within_quotes(tmp_path: Path) -> None:
     data = 'a||b\n"x||y"||ü|z\n'.encode()
-    assert await gather(tmp_path, data, delimiter="||") == ([{"a": "x||y", "b": "ü|z"}], [])
+    assert await read_csv(tmp_path, data, delimiter="||") == ([{"a": "x||y", "b": "ü|z"}], [])
 
 
 async def test_backslashes_escape(tmp_path: Path) -> None:
     data = b'a,b\n"say \\"hi\\", go",\\N\n"ends with \\\\","\\N"\n'
-    records, rejected = await gather(tmp_path, data, escape="\\", null=["\\N"])
+    records, rejected = await read_csv(tmp_path, data, escape="\\", null=["\\N"])
     assert records == [{"a": 'say "hi", go', "b": None}, {"a": "ends with \\", "b": "N"}]
     assert not rejected
 
@@ -71,15 +71,15 @@ async def test_backslashes_escape(tmp_path: Path) -> None:
 )
 async def test_null_may_depend_on_quotes(tmp_path: Path, quoted: bool, expected: list[Any]) -> None:
     data = b'id,a,b,c\n1,"",,"NA"\n2,x,"\n\n","a,,b"\n'
-    records, _ = await gather(tmp_path, data, null=["", "NA"], quoted_null=quoted)
+    records, _ = await read_csv(tmp_path, data, null=["", "NA"], quoted_null=quoted)
     assert [records[0][name] for name in "abc"] == expected
     assert records[1] == {"id": "2", "a": "x", "b": "\n\n", "c": "a,,b"}
 
 
 async def test_short_rows_are_filled_if_the_task_says_so(tmp_path: Path) -> None:
     data = b"id,town,note\n1,Ulm\n2\n"
-    assert await gather(tmp_path, data) == ([], [{"id": "1", "town": "Ulm"}, {"id": "2"}])
-    records, _ = await gather(tmp_path, data, null_padding=True)
+    assert await read_csv(tmp_path, data) == ([], [{"id": "1", "town": "Ulm"}, {"id": "2"}])
+    records, _ = await read_csv(tmp_path, data, null_padding=True)
     assert records == [{"id": "1", "town": "Ulm", "note": None}, {"id": "2", "town": None, "note": None}]
 
 
@@ -89,7 +89,7 @@ async def test_stray_quotes_cost_one_line_each(tmp_path: Path, shards: int, pack
     lines = [f"{number},plain,text" for number in range(3000)]
     lines[10], lines[500], lines[2999] = '10,"5 inch,text', '500,"5"x,text', '2999,"open,text'
     lines[20] = '20,"two\nlines",text'
-    records, rejected = await gather(tmp_path, pack("\n".join(["a,b,c", *lines]).encode()), shards, path="x")
+    records, rejected = await read_csv(tmp_path, pack("\n".join(["a,b,c", *lines]).encode()), shards, path="x")
     assert [record["a"] for record in records] == [str(n) for n in range(3000) if n not in (10, 500, 2999)]
     assert rejected == [lines[10], lines[500], lines[2999]]
 
@@ -98,7 +98,7 @@ async def test_types_make_numbers_and_dates(tmp_path: Path) -> None:
     lines = ("id;price;sold;ok;more;zip", "1;1.234,5;31.01.2024;yes;[1];01067", "2;10;;no;null;80331")
     data = "\n".join([*lines, "x;1,5;1.2.2024;maybe;1;1"]).encode()
     types = {"id": "integer", "price": "number", "sold": "date", "ok": "boolean", "more": "json"}
-    records, rejected = await gather(tmp_path, data, types=types)
+    records, rejected = await read_csv(tmp_path, data, types=types)
     assert records == [
         {"id": 1, "price": 1234.5, "sold": "2024-01-31", "ok": True, "more": [1], "zip": "01067"},
         {"id": 2, "price": 10, "sold": None, "ok": False, "more": None, "zip": "80331"},
@@ -121,9 +121,9 @@ async def test_types_make_numbers_and_dates(tmp_path: Path) -> None:
         ),
     ],
 )
-async def test_no_table_is_published_as_one(tmp_path: Path, data: bytes, told: str) -> None:
+async def test_a_file_that_is_not_a_table_is_refused(tmp_path: Path, data: bytes, told: str) -> None:
     with pytest.raises(Permanent, match=told):
-        await gather(tmp_path, data)
+        await read_csv(tmp_path, data)
 
 
 DAYS = b"id,day\n1,31.12.2023\n2,01.01.2024\n3,31.01.2024\n4,01.02.2024\n5,\n"
@@ -131,41 +131,41 @@ JANUARY = Range(field="day", from_="2024-01-01", to="2024-02-01")
 
 
 @pytest.mark.parametrize("step", [None, "week"])
-async def test_a_range_over_local_dates(tmp_path: Path, step: str | None) -> None:
+async def test_a_range_filters_dates_in_a_local_format(tmp_path: Path, step: str | None) -> None:
     (tmp_path / "x.csv").write_bytes(DAYS)
-    request = full(mode="range", range=Range(field="day", from_="2024-01-01", to="2024-02-01", step=step))
+    request = make_request(mode="range", range=Range(field="day", from_="2024-01-01", to="2024-02-01", step=step))
     options = CsvSource.Options(path="x.csv")
-    _, records, _ = await collected(CsvSource, options, tmp_path, request)
+    _, records, _ = await collect_run(CsvSource, options, tmp_path, request)
     assert [record["day"] for record in records] == ["01.01.2024", "31.01.2024"]
-    found = await drops(CsvSource, options, tmp_path, request)
+    dropped = await collect_drops(CsvSource, options, tmp_path, request)
     outside = [] if step else [Dropped("outside of the range", 2, "31.12.2023", expected=True)]
-    assert found == [*outside, Dropped("no value in 'day'", 1)]
+    assert dropped == [*outside, Dropped("no value in 'day'", 1)]
 
 
-async def test_a_range_over_prices_with_a_comma(tmp_path: Path) -> None:
+async def test_a_range_filters_numbers_with_a_decimal_comma(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_bytes(b"id;price\n1;0,5\n2;1,5\n3;9\n4;9,99\n5;12,00\n")
-    request = full(mode="range", range=Range(field="price", from_=1, to=10))
-    _, records, _ = await collected(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
+    request = make_request(mode="range", range=Range(field="price", from_=1, to=10))
+    _, records, _ = await collect_run(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
     assert [record["price"] for record in records] == ["1,5", "9", "9,99"]
 
 
 @pytest.mark.parametrize("step", [None, "day"])
 async def test_values_that_cannot_be_compared_are_counted(tmp_path: Path, step: str | None) -> None:
     (tmp_path / "x.csv").write_bytes(b"id,day\n1,first\n2,second\n")
-    request = full(mode="range", range=Range(field="day", from_="2024-01-01", to="2024-02-01", step=step))
-    found = await drops(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
-    assert found == [Dropped("no value in 'day' that can be compared with the range", 2, "first")]
+    request = make_request(mode="range", range=Range(field="day", from_="2024-01-01", to="2024-02-01", step=step))
+    dropped = await collect_drops(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
+    assert dropped == [Dropped("no value in 'day' that can be compared with the range", 2, "first")]
 
 
-async def test_a_day_that_may_be_a_month_is_asked_for(tmp_path: Path) -> None:
+async def test_an_ambiguous_date_format_must_be_given(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_bytes(b"id,day\n1,01/02/2024\n2,03/01/2024\n")
-    request = full(mode="range", range=JANUARY)
+    request = make_request(mode="range", range=JANUARY)
     with pytest.raises(
         Permanent, match=r'%d/%m/%Y or as %m/%d/%Y; say which, for example formats = {day = "%d/%m/%Y"}'
     ):
-        await collected(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
+        await collect_run(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
     options = CsvSource.Options(path="x.csv", formats={"day": "%m/%d/%Y"})
-    _, records, _ = await collected(CsvSource, options, tmp_path, request)
+    _, records, _ = await collect_run(CsvSource, options, tmp_path, request)
     assert [record["id"] for record in records] == ["1"]
 
 
@@ -173,25 +173,25 @@ async def test_a_cursor_is_compared_with_times_of_a_log(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_bytes(
         b"id,at\n1,31/Jan/2024:10:00:00 +0000\n2,31/Jan/2024:11:00:00 +0000\n3,01/Feb/2024:00:10:00 +0000\n"
     )
-    request = full(mode="incremental", since=Since("at", "2024-01-31T10:00:00Z"))
-    _, records, _ = await collected(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
+    request = make_request(mode="incremental", since=Since("at", "2024-01-31T10:00:00Z"))
+    _, records, _ = await collect_run(CsvSource, CsvSource.Options(path="x.csv"), tmp_path, request)
     assert [record["id"] for record in records] == ["2", "3"]
 
 
-async def test_of_an_archive_the_tables_are_read(tmp_path: Path) -> None:
+async def test_only_the_tables_in_an_archive_are_read(tmp_path: Path) -> None:
     def archive(**members: str) -> bytes:
         data = io.BytesIO()
-        with zipfile.ZipFile(data, "w") as made:
+        with zipfile.ZipFile(data, "w") as zip_file:
             for name, text in members.items():
-                made.writestr(name.replace("_", "."), text)
+                zip_file.writestr(name.replace("_", "."), text)
         return data.getvalue()
 
     packed = archive(README_txt="read me\n", x_csv=TABLE.decode())
-    assert await gather(tmp_path, packed, path="x.zip") == (ROWS, [])
+    assert await read_csv(tmp_path, packed, path="x.zip") == (ROWS, [])
     packed = archive(README_txt="read me\n", x_dat=TABLE.decode())
     with pytest.raises(Permanent, match=r"it has README.txt, x.dat; name them in the option member"):
-        await gather(tmp_path, packed, path="x.zip")
-    assert await gather(tmp_path, packed, path="x.zip", member="*.dat") == (ROWS, [])
+        await read_csv(tmp_path, packed, path="x.zip")
+    assert await read_csv(tmp_path, packed, path="x.zip", member="*.dat") == (ROWS, [])
 
 
 async def test_the_name_of_the_file_may_be_a_field(tmp_path: Path) -> None:
@@ -199,12 +199,12 @@ async def test_the_name_of_the_file_may_be_a_field(tmp_path: Path) -> None:
         (tmp_path / shop).mkdir()
         (tmp_path / shop / "x.csv").write_bytes(b"sold\n5\n")
     options = CsvSource.Options(path="*/x.csv", file_field="shop")
-    _, records, _ = await collected(CsvSource, options, tmp_path)
+    _, records, _ = await collect_run(CsvSource, options, tmp_path)
     assert [record["shop"] for record in records] == ["north/x.csv", "south/x.csv"]
 
 
 async def test_a_header_of_very_many_columns_is_read_at_once(tmp_path: Path) -> None:
     """Each comparison with all other names took hours."""
     names = ",".join(f"c{number}" for number in range(300_000))
-    records, _ = await gather(tmp_path, f"{names}\n{names}x\n".encode())
+    records, _ = await read_csv(tmp_path, f"{names}\n{names}x\n".encode())
     assert len(records[0]) == 300_000

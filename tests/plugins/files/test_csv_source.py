@@ -13,21 +13,23 @@ from collect_node.plugin import CollectContext, CollectError, Permanent, Range, 
 from collect_node.plugin.testing import FolderRoots, count_records, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
-from plugins.files.reading.shards import parts_of
+from plugins.files.reading.shards import parse_segments
 from plugins.option_decoding import OptionErrors, decode_options
-from tests.plugins.sample_data import DATA, collected, full, needs_data, shared
+from tests.plugins.sample_data import DATA, collect_run, make_request, needs_data, shared
 
 CELLS = st.text(alphabet='ab,;"\n\r é\u2028\x0b\x1c\x85', max_size=6)
 
 
-def options(**changes: Any) -> CsvOptions:
+def make_options(**changes: Any) -> CsvOptions:
     return CsvOptions(**{"path": "x.csv", **changes})
 
 
-async def gather(folder: Path, data: bytes, **changes: Any) -> tuple[list[Any], list[Any]]:
+async def read_csv(folder: Path, data: bytes, **changes: Any) -> tuple[list[Any], list[Any]]:
     (folder / "x.csv").write_bytes(data)
     shards = changes.pop("shards", 3)
-    _, records, rejected = await collected(CsvSource, options(**changes), folder, full(hints={"shards": shards}))
+    _, records, rejected = await collect_run(
+        CsvSource, make_options(**changes), folder, make_request(hints={"shards": shards})
+    )
     return records, rejected
 
 
@@ -46,7 +48,7 @@ async def test_shards_never_tear_a_record(
     writer = csv.writer(text, lineterminator=end, quoting=csv.QUOTE_ALL)
     writer.writerows([["p", "q"], *rows])
     data = text.getvalue().removesuffix("" if trailing else end).encode()
-    records, rejected = await gather(tmp_path, (b"\xef\xbb\xbf" if bom else b"") + data, shards=shards)
+    records, rejected = await read_csv(tmp_path, (b"\xef\xbb\xbf" if bom else b"") + data, shards=shards)
     assert [[record["p"], record["q"]] for record in records] == rows
     assert not rejected
 
@@ -65,13 +67,13 @@ async def test_shards_never_tear_a_record(
         (b"\r\n\na,b\n1,2\n", [{"a": "1", "b": "2"}]),
     ],
 )
-async def test_edges(tmp_path: Path, data: bytes, expected: list[Any]) -> None:
-    assert await gather(tmp_path, data) == (expected, [])
+async def test_edge_cases_are_parsed(tmp_path: Path, data: bytes, expected: list[Any]) -> None:
+    assert await read_csv(tmp_path, data) == (expected, [])
 
 
 async def test_options_change_the_reading(tmp_path: Path) -> None:
     data = "1;'a;b';NA\n2;'it''s';\n".encode("cp1252")
-    records, _ = await gather(
+    records, _ = await read_csv(
         tmp_path,
         data,
         header=False,
@@ -84,34 +86,36 @@ async def test_options_change_the_reading(tmp_path: Path) -> None:
     assert records == [{"n": "1", "t": "a;b", "v": None}, {"n": "2", "t": "it's", "v": None}]
 
 
-async def test_a_file_with_fewer_bytes_than_shards(tmp_path: Path) -> None:
-    records, _ = await gather(tmp_path, b"1,x\n2,y\n", header=False, columns=["n", "t"], shards=12)
+async def test_a_file_with_fewer_bytes_than_shards_is_read(tmp_path: Path) -> None:
+    records, _ = await read_csv(tmp_path, b"1,x\n2,y\n", header=False, columns=["n", "t"], shards=12)
     assert records == [{"n": "1", "t": "x"}, {"n": "2", "t": "y"}]
 
 
-async def test_blank_lines_before_the_header_of_a_compressed_file(tmp_path: Path) -> None:
+async def test_blank_lines_before_a_compressed_header_are_skipped(tmp_path: Path) -> None:
     (tmp_path / "x.csv.gz").write_bytes(gzip.compress(b"\n\na\n" + b"".join(b"%d\n" % n for n in range(9))))
-    _, records, _ = await collected(CsvSource, options(path="x.csv.gz"), tmp_path, full(hints={"shards": 4}))
+    _, records, _ = await collect_run(
+        CsvSource, make_options(path="x.csv.gz"), tmp_path, make_request(hints={"shards": 4})
+    )
     assert [record["a"] for record in records] == [str(n) for n in range(9)]
 
 
 async def test_a_header_in_another_encoding_is_refused(tmp_path: Path) -> None:
     with pytest.raises(Permanent, match="header is not utf-8 text; set the option encoding"):
-        await gather(tmp_path, "a,gr\u00f6\u00dfe\n1,2\n".encode("cp1252"))
+        await read_csv(tmp_path, "a,gr\u00f6\u00dfe\n1,2\n".encode("cp1252"))
 
 
 @pytest.mark.parametrize("shards", [1, 3])
 async def test_a_quote_that_is_never_closed_costs_one_line(tmp_path: Path, shards: int) -> None:
-    records, rejected = await gather(tmp_path, b'a,b\n1,x\n2,"y\n3,z\n4,w\n', shards=shards)
+    records, rejected = await read_csv(tmp_path, b'a,b\n1,x\n2,"y\n3,z\n4,w\n', shards=shards)
     assert records == [{"a": "1", "b": "x"}, {"a": "3", "b": "z"}, {"a": "4", "b": "w"}]
-    assert [(one.raw, "never closed" in one.reason) for one in rejected] == [('2,"y', True)]
+    assert [(letter.raw, "never closed" in letter.reason) for letter in rejected] == [('2,"y', True)]
 
 
 async def test_what_cannot_be_read_is_set_aside_with_its_place(tmp_path: Path) -> None:
     data = b"a,b\n1,2\n3\n4,5,6\n\xff,7\n8,9\n"
-    records, rejected = await gather(tmp_path, data, shards=1)
+    records, rejected = await read_csv(tmp_path, data, shards=1)
     assert records == [{"a": "1", "b": "2"}, {"a": "8", "b": "9"}]
-    assert [(one.code, one.raw) for one in rejected] == [
+    assert [(letter.code, letter.raw) for letter in rejected] == [
         ("encoding", {"a": "\ufffd", "b": "7"}),
         ("ragged", {"a": "3"}),
         ("ragged", {"a": "4", "b": "5", "_extra": ["6"]}),
@@ -121,40 +125,40 @@ async def test_what_cannot_be_read_is_set_aside_with_its_place(tmp_path: Path) -
 
 
 async def test_a_field_without_end_is_one_dead_letter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("plugins.files.formats.csv_reader.WIDEST", 1000)
+    monkeypatch.setattr("plugins.files.formats.csv_reader.MAX_FIELD_CHARS", 1000)
     data = b"a,b\n1,2\n" + b"3," + b"x" * 2000 + b"\n4,5\n"
-    records, rejected = await gather(tmp_path, data, shards=1)
+    records, rejected = await read_csv(tmp_path, data, shards=1)
     assert records == [{"a": "1", "b": "2"}, {"a": "4", "b": "5"}]
-    assert ["a field has more than" in one.reason for one in rejected] == [True]
+    assert ["a field has more than" in letter.reason for letter in rejected] == [True]
 
 
-async def test_huge_fields(tmp_path: Path) -> None:
+async def test_huge_fields_are_read_whole(tmp_path: Path) -> None:
     big = "é\n" * 1_500_000
-    records, rejected = await gather(tmp_path, f'a,b\n1,"{big}"\n2,x\n'.encode(), shards=2)
+    records, rejected = await read_csv(tmp_path, f'a,b\n1,"{big}"\n2,x\n'.encode(), shards=2)
     assert [record["a"] for record in records] == ["1", "2"]
     assert records[0]["b"] == big
     assert not rejected
 
 
-async def started(folder: Path, **changes: Any) -> tuple[CsvSource, list[Any]]:
-    collector = CsvSource()
-    await collector.initialize(make_context(options(**changes), roots=FolderRoots(folder)))
-    return collector, list(await collector.plan(full(hints={"shards": 2})))
+async def plan_source(folder: Path, **changes: Any) -> tuple[CsvSource, list[Any]]:
+    source = CsvSource()
+    await source.initialize(make_context(make_options(**changes), roots=FolderRoots(folder)))
+    return source, list(await source.plan(make_request(hints={"shards": 2})))
 
 
-async def drained(collector: CsvSource, plan: Any) -> list[Any]:
-    context = CollectContext(request=full(), shard=plan)
-    return [record async for batch in collector.collect(context) for record in batch.records]
+async def read_shard(source: CsvSource, plan: Any) -> list[Any]:
+    context = CollectContext(request=make_request(), shard=plan)
+    return [record async for batch in source.collect(context) for record in batch.records]
 
 
-async def test_a_growing_file_is_what_it_was_when_planned(tmp_path: Path) -> None:
+async def test_a_growing_file_is_read_up_to_its_planned_size(tmp_path: Path) -> None:
     path = tmp_path / "x.csv"
     path.write_bytes(b"a\n" + b"1\n" * 50)
-    collector, plans = await started(tmp_path)
+    source, plans = await plan_source(tmp_path)
     with path.open("ab") as file:
         file.write(b"2\n" * 50)
-    found = [record for plan in plans for record in await drained(collector, plan)]
-    assert found == [{"a": "1"}] * 50
+    collected_records = [record for plan in plans for record in await read_shard(source, plan)]
+    assert collected_records == [{"a": "1"}] * 50
 
 
 @pytest.mark.parametrize(
@@ -166,25 +170,25 @@ async def test_a_growing_file_is_what_it_was_when_planned(tmp_path: Path) -> Non
     ],
     ids=["gone", "shrunk", "rewritten"],
 )
-async def test_a_file_that_changes_under_the_run(
+async def test_a_file_that_changes_during_the_run_is_an_error(
     tmp_path: Path, change: Any, error: type[CollectError], code: str
 ) -> None:
     path = tmp_path / "x.csv"
     path.write_bytes(b"a\n" + b"1\n" * 50)
-    collector, plans = await started(tmp_path)
+    source, plans = await plan_source(tmp_path)
     change(path)
     with pytest.raises(error) as caught:
-        await drained(collector, plans[1])
+        await read_shard(source, plans[1])
     assert caught.value.code == code
 
 
-async def test_a_compressed_file_that_changes_under_the_run(tmp_path: Path) -> None:
+async def test_a_compressed_file_that_changes_during_the_run_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "x.csv.gz"
     path.write_bytes(gzip.compress(b"a\n1\n2\n"))
-    collector, plans = await started(tmp_path, path="x.csv.gz")
+    source, plans = await plan_source(tmp_path, path="x.csv.gz")
     path.write_bytes(gzip.compress(b"a\n1\n2\n3\n"))
     with pytest.raises(Permanent, match="may have changed"):
-        await drained(collector, plans[0])
+        await read_shard(source, plans[0])
 
 
 @pytest.mark.parametrize("cut", [10, 60])
@@ -192,10 +196,10 @@ async def test_damaged_compression_is_a_clear_error(tmp_path: Path, cut: int) ->
     data = gzip.compress(b"a\n" + bytes(str(list(range(100))), "ascii").replace(b",", b"\n"))
     (tmp_path / "x.csv.gz").write_bytes(data[:-cut])
     with pytest.raises(Permanent, match="damaged"):
-        await collected(CsvSource, options(path="x.csv.gz"), tmp_path)
+        await collect_run(CsvSource, make_options(path="x.csv.gz"), tmp_path)
     (tmp_path / "x.zip").write_bytes(b"PK not a zip")
     with pytest.raises(Permanent, match="damaged"):
-        await collected(CsvSource, options(path="x.zip"), tmp_path)
+        await collect_run(CsvSource, make_options(path="x.zip"), tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -209,16 +213,16 @@ async def test_damaged_compression_is_a_clear_error(tmp_path: Path, cut: int) ->
         ({}, {"mode": "range", "range": Range(field="time", from_="a", to="b", step=1)}, "leave step out"),
     ],
 )
-async def test_what_is_wrong_is_said(tmp_path: Path, changes: Any, mode: Any, part: str) -> None:
+async def test_errors_name_the_problem(tmp_path: Path, changes: Any, mode: Any, part: str) -> None:
     (tmp_path / "x.csv").write_bytes(b"time,b\n1,2\n")
     with pytest.raises(Permanent, match=part):
-        await collected(CsvSource, options(**changes), tmp_path, full(**mode))
+        await collect_run(CsvSource, make_options(**changes), tmp_path, make_request(**mode))
 
 
 async def test_a_header_with_a_name_twice_is_read_with_other_names(tmp_path: Path) -> None:
     with pytest.raises(Permanent, match='names a twice; set header = "skip"'):
-        await gather(tmp_path, b"a,b,a\n1,2,3\n")
-    records, rejected = await gather(tmp_path, b"a,b,a\n1,2,3\n4,5,6\n", header="skip", columns=["a", "b", "c"])
+        await read_csv(tmp_path, b"a,b,a\n1,2,3\n")
+    records, rejected = await read_csv(tmp_path, b"a,b,a\n1,2,3\n4,5,6\n", header="skip", columns=["a", "b", "c"])
     assert records == [{"a": "1", "b": "2", "c": "3"}, {"a": "4", "b": "5", "c": "6"}]
     assert not rejected
 
@@ -226,15 +230,15 @@ async def test_a_header_with_a_name_twice_is_read_with_other_names(tmp_path: Pat
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 async def test_a_header_that_is_skipped_is_in_no_shard(tmp_path: Path, pack: Any) -> None:
     (tmp_path / "x").write_bytes(pack(b"\na,a\n" + b"".join(b"%d,x\n" % n for n in range(9))))
-    renamed = options(path="x", header="skip", columns=["n", "t"])
-    _, records, rejected = await collected(CsvSource, renamed, tmp_path, full(hints={"shards": 4}))
+    renamed = make_options(path="x", header="skip", columns=["n", "t"])
+    _, records, rejected = await collect_run(CsvSource, renamed, tmp_path, make_request(hints={"shards": 4}))
     assert ([record["n"] for record in records], rejected) == ([str(n) for n in range(9)], [])
 
 
 async def test_columns_for_a_header_are_as_many_as_it_has(tmp_path: Path) -> None:
     with pytest.raises(Permanent, match="has 3 columns but the option columns names 2"):
-        await gather(tmp_path, b"a,b,a\n1,2,3\n", header="skip", columns=["a", "b"])
-    assert await gather(tmp_path, b"", header="skip", columns=["a", "b"]) == ([], [])
+        await read_csv(tmp_path, b"a,b,a\n1,2,3\n", header="skip", columns=["a", "b"])
+    assert await read_csv(tmp_path, b"", header="skip", columns=["a", "b"]) == ([], [])
 
 
 @pytest.mark.parametrize(
@@ -256,7 +260,7 @@ async def test_columns_for_a_header_are_as_many_as_it_has(tmp_path: Path) -> Non
         {"compression": "rar"},
     ],
 )
-def test_options_that_cannot_be(wrong: dict[str, Any]) -> None:
+def test_invalid_options_are_refused(wrong: dict[str, Any]) -> None:
     with pytest.raises(OptionErrors) as caught:
         decode_options(CsvOptions, {"path": "x", **wrong})
     assert len(caught.value.problems) == 1
@@ -265,12 +269,12 @@ def test_options_that_cannot_be(wrong: dict[str, Any]) -> None:
 
 async def test_limits_of_a_batch_are_kept(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_bytes(b"a\n" + b"".join(b"%d\n" % n for n in range(20_000)))
-    collector, plans = await started(tmp_path)
-    context = CollectContext(request=full(), shard=plans[0], batch_records=100)
-    sizes = [len(batch.records) async for batch in collector.collect(context)]
+    source, plans = await plan_source(tmp_path)
+    context = CollectContext(request=make_request(), shard=plans[0], batch_records=100)
+    sizes = [len(batch.records) async for batch in source.collect(context)]
     assert max(sizes) == 100
-    context = CollectContext(request=full(), shard=plans[0], batch_bytes=500)
-    sizes = [batch.bytes async for batch in collector.collect(context)]
+    context = CollectContext(request=make_request(), shard=plans[0], batch_bytes=500)
+    sizes = [batch.bytes async for batch in source.collect(context)]
     assert max(sizes) < 2000
 
 
@@ -278,8 +282,10 @@ async def test_limits_of_a_batch_are_kept(tmp_path: Path) -> None:
 @needs_data
 @pytest.mark.slow
 async def test_flights_by_month_are_all_flights() -> None:
-    request = full(mode="range", range=Range(field="time_hour", from_="2013-01-01", to="2014-02-01", step="month"))
-    plans, records, rejected = await collected(CsvSource, options(path="flights.csv.zip"), DATA, request)
+    request = make_request(
+        mode="range", range=Range(field="time_hour", from_="2013-01-01", to="2014-02-01", step="month")
+    )
+    plans, records, rejected = await collect_run(CsvSource, make_options(path="flights.csv.zip"), DATA, request)
     with zipfile.ZipFile(DATA / "flights.csv.zip") as archive:
         source = list(csv.DictReader(io.TextIOWrapper(archive.open("flights.csv"), "utf-8", newline="")))
     assert len(plans) == 13
@@ -291,8 +297,10 @@ async def test_flights_by_month_are_all_flights() -> None:
 @shared
 @needs_data
 @pytest.mark.parametrize("name", ["airlines", "airports", "planes", "weather"])
-async def test_real_files_in_shards(name: str) -> None:
-    plans, records, rejected = await collected(CsvSource, options(path=f"{name}.csv"), DATA, full(hints={"shards": 5}))
+async def test_real_files_are_read_exactly_in_shards(name: str) -> None:
+    plans, records, rejected = await collect_run(
+        CsvSource, make_options(path=f"{name}.csv"), DATA, make_request(hints={"shards": 5})
+    )
     with (DATA / f"{name}.csv").open(newline="") as file:
         source = list(csv.DictReader(file))
     assert len(plans) > 1
@@ -302,13 +310,15 @@ async def test_real_files_in_shards(name: str) -> None:
 async def test_a_slice_reads_where_its_rows_are(tmp_path: Path) -> None:
     rows = [f"{place * 50},{number}" for place in "abcd" for number in range(1000)]
     (tmp_path / "series.csv").write_text("\n".join(["place,n", *rows]) + "\n")
-    collector = CsvSource()
-    await collector.initialize(make_context(options(path="series.csv"), roots=FolderRoots(tmp_path)))
-    request = full(mode="range", range=Range(field="n", from_=0, to=1000, step=2))
-    plans = await collector.plan(request)
+    source = CsvSource()
+    await source.initialize(make_context(make_options(path="series.csv"), roots=FolderRoots(tmp_path)))
+    request = make_request(mode="range", range=Range(field="n", from_=0, to=1000, step=2))
+    plans = await source.plan(request)
     assert len(plans) == 500
-    read = sum(end - start for plan in plans for _, start, end in parts_of(plan) if start is not None and end)
+    read = sum(end - start for plan in plans for _, start, end in parse_segments(plan) if start is not None and end)
     assert read < 100 * (tmp_path / "series.csv").stat().st_size  # of 500 times, if each read all
     context = CollectContext(request=request, shard=plans[250])
-    found = [(row["place"][0], row["n"]) async for batch in collector.collect(context) for row in batch.records]
-    assert found == [(place, number) for place in "abcd" for number in ("500", "501")]
+    collected_records = [
+        (row["place"][0], row["n"]) async for batch in source.collect(context) for row in batch.records
+    ]
+    assert collected_records == [(place, number) for place in "abcd" for number in ("500", "501")]

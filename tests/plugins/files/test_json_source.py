@@ -11,16 +11,16 @@ from collect_node.plugin import Permanent, Since
 from plugins.files.formats import json as json_source
 from plugins.files.formats.json import JsonSource
 from plugins.files.formats.jsonl import JsonlSource
-from tests.plugins.sample_data import collected, full
+from tests.plugins.sample_data import collect_run, make_request
 
 ROWS = [{"id": 1, "more": {"a": [1, None]}}, {"id": 2, "more": "ü]}"}]
 
 
-async def gather(folder: Path, data: bytes, name: str = "x.json", **options: Any) -> tuple[list[Any], list[Any]]:
+async def read_json(folder: Path, data: bytes, name: str = "x.json", **options: Any) -> tuple[list[Any], list[Any]]:
     (folder / name).write_bytes(data)
     chosen = JsonSource.Options(path=name, **options)
-    _, records, rejected = await collected(JsonSource, chosen, folder, full(hints={"shards": 4}))
-    return records, [one.raw for one in rejected]
+    _, records, rejected = await collect_run(JsonSource, chosen, folder, make_request(hints={"shards": 4}))
+    return records, [letter.raw for letter in rejected]
 
 
 @pytest.mark.parametrize("block", [7, 1 << 20])
@@ -39,22 +39,22 @@ async def gather(folder: Path, data: bytes, name: str = "x.json", **options: Any
 async def test_records_are_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, path: str, block: int
 ) -> None:
-    monkeypatch.setattr(json_source, "BLOCK", block)
-    assert await gather(tmp_path, text.encode(), records=path) == (ROWS, [])
-    assert await gather(tmp_path, gzip.compress(text.encode()), "x.json.gz", records=path) == (ROWS, [])
-    assert await gather(tmp_path, text.encode("utf-16"), records=path) == (ROWS, [])
+    monkeypatch.setattr(json_source, "MIN_READ_BYTES", block)
+    assert await read_json(tmp_path, text.encode(), records=path) == (ROWS, [])
+    assert await read_json(tmp_path, gzip.compress(text.encode()), "x.json.gz", records=path) == (ROWS, [])
+    assert await read_json(tmp_path, text.encode("utf-16"), records=path) == (ROWS, [])
 
 
-async def test_objects_within_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nested_objects_are_read_at_any_block_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where a block ends says nothing about where a record ends."""
     rows = [{"id": number, "more": [{"a": 1}, {"b": "}, {"}]} for number in range(50)]
     for block in range(20, 90):
-        monkeypatch.setattr(json_source, "BLOCK", block)
-        assert await gather(tmp_path, json.dumps(rows, separators=(",", ":")).encode()) == (rows, [])
+        monkeypatch.setattr(json_source, "MIN_READ_BYTES", block)
+        assert await read_json(tmp_path, json.dumps(rows, separators=(",", ":")).encode()) == (rows, [])
 
 
 async def test_numbers_stay_exact(tmp_path: Path) -> None:
-    records, _ = await gather(tmp_path, b'[{"a": 18446744073709551617, "b": 0.1234567890123456789, "c": 0.5}]')
+    records, _ = await read_json(tmp_path, b'[{"a": 18446744073709551617, "b": 0.1234567890123456789, "c": 0.5}]')
     assert [str(value) for value in records[0].values()] == [
         "18446744073709551617",
         "0.1234567890123456789",
@@ -63,7 +63,7 @@ async def test_numbers_stay_exact(tmp_path: Path) -> None:
 
 
 async def test_an_element_that_is_no_object_is_set_aside(tmp_path: Path) -> None:
-    assert await gather(tmp_path, b'[{"id": 1}, null, [2], {"id": 3}]') == (
+    assert await read_json(tmp_path, b'[{"id": 1}, null, [2], {"id": 3}]') == (
         [{"id": 1}, {"id": 3}],
         [None, [2]],
     )
@@ -80,23 +80,23 @@ async def test_an_element_that_is_no_object_is_set_aside(tmp_path: Path) -> None
         (b'[{"id": "\xff"}]', "set the option encoding"),
     ],
 )
-async def test_what_is_wrong_is_said(tmp_path: Path, text: bytes, told: str) -> None:
+async def test_errors_name_the_problem(tmp_path: Path, text: bytes, told: str) -> None:
     with pytest.raises(Permanent, match=told):
-        await gather(tmp_path, text, records="data" if b"rows" in text else "")
+        await read_json(tmp_path, text, records="data" if b"rows" in text else "")
 
 
-async def test_rows_above_a_cursor(tmp_path: Path) -> None:
+async def test_only_rows_above_the_cursor_are_read(tmp_path: Path) -> None:
     (tmp_path / "x.json").write_bytes(json.dumps([{"at": f"{day}.01.2024"} for day in range(1, 31)]).encode())
-    request = full(mode="incremental", since=Since("at", "2024-01-28"))
-    _, records, _ = await collected(JsonSource, JsonSource.Options(path="x.json"), tmp_path, request)
+    request = make_request(mode="incremental", since=Since("at", "2024-01-28"))
+    _, records, _ = await collect_run(JsonSource, JsonSource.Options(path="x.json"), tmp_path, request)
     assert [record["at"] for record in records] == ["29.01.2024", "30.01.2024"]
 
 
-async def test_a_cursor_within_an_object(tmp_path: Path) -> None:
+async def test_the_cursor_may_be_a_nested_field(tmp_path: Path) -> None:
     rows = [{"meta": {"at": f"2024-01-{day}"}} for day in range(10, 31)]
-    request = full(mode="incremental", since=Since("meta.at", "2024-01-28"))
+    request = make_request(mode="incremental", since=Since("meta.at", "2024-01-28"))
     for name, text in {"x.json": json.dumps(rows), "x.jsonl": "\n".join(map(json.dumps, rows))}.items():
         (tmp_path / name).write_text(text)
         kind = JsonSource if name == "x.json" else JsonlSource
-        _, records, _ = await collected(kind, kind.Options(path=name), tmp_path, request)
+        _, records, _ = await collect_run(kind, kind.Options(path=name), tmp_path, request)
         assert records == rows[-2:]

@@ -13,12 +13,12 @@ from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.text import LinesSource
-from tests.plugins.sample_data import full
+from tests.plugins.sample_data import make_request
 
 LONG_AGO = 1_700_000_000
 
 
-class Task:
+class FileTask:
     """Does what a node does: hands the notes and the cursor of a published run to the next one."""
 
     def __init__(self, folder: Path, kind: Any = CsvSource, **options: Any) -> None:
@@ -32,51 +32,53 @@ class Task:
         """The ids of the records."""
         cursor = self._high.to_cursor(text=False)
         since = Since(field, start if cursor is None else cursor, cursor is None) if field else None
-        return await self._collect(full(mode="incremental", since=since, source_state=self._notes, **request))
+        return await self._collect_ids(
+            make_request(mode="incremental", since=since, source_state=self._notes, **request)
+        )
 
-    async def again(self, wanted: Range, missing: bool = False) -> list[str]:
+    async def run_range(self, wanted: Range, missing: bool = False) -> list[str]:
         gaps = [(wanted.from_, wanted.to)] if missing else []
-        return await self._collect(full(mode="range", range=wanted, ranges=gaps, source_state=self._notes))
+        return await self._collect_ids(make_request(mode="range", range=wanted, ranges=gaps, source_state=self._notes))
 
-    async def _collect(self, request: CollectRequest) -> list[str]:
-        collector = self._kind()
-        await collector.initialize(self._context)
-        plans = await collector.plan(request)
-        self._notes = {**self._notes, **collector.source_state}
-        self.dropped, found = [], []
+    async def _collect_ids(self, request: CollectRequest) -> list[str]:
+        source = self._kind()
+        await source.initialize(self._context)
+        plans = await source.plan(request)
+        self._notes = {**self._notes, **source.source_state}
+        self.dropped, ids = [], []
         for plan in plans:
-            async for batch in collector.collect(CollectContext(request=request, shard=plan)):
-                found += [str(record["id"]) for record in batch.records]
+            async for batch in source.collect(CollectContext(request=request, shard=plan)):
+                ids += [str(record["id"]) for record in batch.records]
                 self.dropped += batch.dropped
                 if request.since is not None:
                     values = (record[request.since.field] for record in batch.records)
                     self._high = self._high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
-        return found
+        return ids
 
 
-def write(path: Path, text: str, *, more: bool = False) -> None:
+def write_file(path: Path, text: str, *, more: bool = False) -> None:
     """As a program that has finished with the file."""
     with path.open("a" if more else "w") as file:
         file.write(text)
 
 
 @pytest.mark.parametrize("field", ["", "at"])
-async def test_a_growing_file(tmp_path: Path, field: str) -> None:
+async def test_each_row_of_a_growing_file_is_collected_once(tmp_path: Path, field: str) -> None:
     """Rows with the value of the cursor, without a value, or with a time in the future hide no others."""
-    file, task = tmp_path / "a.csv", Task(tmp_path, path="a.csv")
-    write(file, "id,at\n1,2024-01-05\n2,9999-12-31\n")
+    file, task = tmp_path / "a.csv", FileTask(tmp_path, path="a.csv")
+    write_file(file, "id,at\n1,2024-01-05\n2,9999-12-31\n")
     assert await task.run(field) == ["1", "2"]
     assert await task.run(field) == []
-    write(file, "3,2024-01-05\n4,\n5,2024-01-04\n", more=True)
+    write_file(file, "3,2024-01-05\n4,\n5,2024-01-04\n", more=True)
     assert await task.run(field) == ["3", "4", "5"]
     assert await task.run(field) == []
 
 
 async def test_new_files_are_new_whatever_their_days(tmp_path: Path) -> None:
-    task = Task(tmp_path, path="*.csv*")
-    write(tmp_path / "b.csv", "id,at\n1,2024-01-30\n")
+    task = FileTask(tmp_path, path="*.csv*")
+    write_file(tmp_path / "b.csv", "id,at\n1,2024-01-30\n")
     assert await task.run("at", start="2024-01-01") == ["1"]
-    write(tmp_path / "a.csv", "id,at\n2,2023-01-20\n")
+    write_file(tmp_path / "a.csv", "id,at\n2,2023-01-20\n")
     (tmp_path / "c.csv.gz").write_bytes(gzip.compress(b"id,at\n3,2024-01-10\n"))
     assert await task.run("at") == ["2", "3"]
     (tmp_path / "a.csv").unlink()
@@ -84,8 +86,8 @@ async def test_new_files_are_new_whatever_their_days(tmp_path: Path) -> None:
 
 
 async def test_the_first_run_begins_at_the_start(tmp_path: Path) -> None:
-    write(tmp_path / "a.csv", "id,day\n1,31.12.2023\n2,01.01.2024\n3,01.02.2024\n")
-    assert await Task(tmp_path, path="a.csv").run("day", start="2024-01-01") == ["2", "3"]
+    write_file(tmp_path / "a.csv", "id,day\n1,31.12.2023\n2,01.01.2024\n3,01.02.2024\n")
+    assert await FileTask(tmp_path, path="a.csv").run("day", start="2024-01-01") == ["2", "3"]
 
 
 @pytest.mark.parametrize("name", ["a.csv", "a.csv.gz"])
@@ -93,7 +95,7 @@ async def test_of_a_replaced_file_the_rows_above_the_cursor_are_new(tmp_path: Pa
     def replace(text: str) -> None:
         (tmp_path / name).write_bytes(gzip.compress(text.encode()) if name.endswith("gz") else text.encode())
 
-    task = Task(tmp_path, path=name)
+    task = FileTask(tmp_path, path=name)
     replace("id,day\n1,28.01.2024\n2,31.01.2024\n")
     assert await task.run("day") == ["1", "2"]
     replace("id,day\n9,01.01.2024\n1,28.01.2024\n2,31.01.2024\n3,01.02.2024\n4,\n")
@@ -105,7 +107,7 @@ async def test_of_a_replaced_file_the_rows_above_the_cursor_are_new(tmp_path: Pa
 
 
 @pytest.mark.parametrize("copied", [False, True])
-async def test_logs_that_are_rotated(tmp_path: Path, copied: bool) -> None:
+async def test_each_line_of_rotated_logs_is_collected_once(tmp_path: Path, copied: bool) -> None:
     """Each line is collected once, whatever becomes of its file."""
 
     def rotate(old: str, new: str) -> None:
@@ -119,89 +121,91 @@ async def test_logs_that_are_rotated(tmp_path: Path, copied: bool) -> None:
         else:
             before.rename(tmp_path / new)
 
-    log, task = tmp_path / "app.log", Task(tmp_path, LinesSource, path="app.log*", field="id")
-    write(log, "1\n2\n")
+    log, task = tmp_path / "app.log", FileTask(tmp_path, LinesSource, path="app.log*", field="id")
+    write_file(log, "1\n2\n")
     assert await task.run() == ["1", "2"]
-    write(log, "3\n", more=True)
+    write_file(log, "3\n", more=True)
     rotate("app.log", "app.log.1")
-    write(log, "4\n", more=True)
+    write_file(log, "4\n", more=True)
     assert sorted(await task.run()) == ["3", "4"]
     rotate("app.log.1", "app.log.2.gz")
     rotate("app.log", "app.log.1")
-    write(log, "5\n", more=True)
+    write_file(log, "5\n", more=True)
     assert await task.run() == ["5"]
-    write(log, "6\n", more=True)
+    write_file(log, "6\n", more=True)
     rotate("app.log.2.gz", "app.log.3.gz")
     rotate("app.log", "app.log.2.gz")
-    write(log, "7\n", more=True)
+    write_file(log, "7\n", more=True)
     assert sorted(await task.run()) == ["6", "7"]
     assert await task.run() == []
 
 
 async def test_without_a_field_a_replaced_file_is_read_again(tmp_path: Path) -> None:
-    task = Task(tmp_path, path="a.csv")
-    write(tmp_path / "a.csv", "id\n1\n2\n")
+    task = FileTask(tmp_path, path="a.csv")
+    write_file(tmp_path / "a.csv", "id\n1\n2\n")
     assert await task.run() == ["1", "2"]
-    write(tmp_path / "a.csv", "id\n0\n1\n2\n")
+    write_file(tmp_path / "a.csv", "id\n0\n1\n2\n")
     assert await task.run() == ["0", "1", "2"]
 
 
 async def test_a_line_that_is_being_written_waits_for_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file, task = tmp_path / "a.csv", Task(tmp_path, path="a.csv")
-    write(file, "id,town\n1,Ulm\n2,Bo")
+    file, task = tmp_path / "a.csv", FileTask(tmp_path, path="a.csv")
+    write_file(file, "id,town\n1,Ulm\n2,Bo")
     assert await task.run() == ["1"]
     assert task.dropped == [Dropped("the last line has no end yet; the next run reads it", expected=True)]
-    write(file, "nn\n3,Rom", more=True)
+    write_file(file, "nn\n3,Rom", more=True)
     assert await task.run() == ["2"]
-    monkeypatch.setattr("plugins.files.reading.lines.QUIET", -1.0)
+    monkeypatch.setattr("plugins.files.reading.lines.SETTLE_SECONDS", -1.0)
     assert await task.run() == ["3"]
-    write(file, "enheim\n4,Kiel", more=True)
+    write_file(file, "enheim\n4,Kiel", more=True)
     assert await task.run() == ["3", "4"]
-    write(file, "\n5,Trier\n", more=True)
+    write_file(file, "\n5,Trier\n", more=True)
     assert await task.run() == ["5"]
 
 
 async def test_a_json_object_is_whole_without_a_line_end(tmp_path: Path) -> None:
-    file, task = tmp_path / "a.jsonl", Task(tmp_path, JsonlSource, path="a.jsonl")
-    write(file, '{"id": 1}\n{"id": 2}')
+    file, task = tmp_path / "a.jsonl", FileTask(tmp_path, JsonlSource, path="a.jsonl")
+    write_file(file, '{"id": 1}\n{"id": 2}')
     assert await task.run() == ["1", "2"]
-    write(file, '\n{"id": 3}\n{"id": ', more=True)
+    write_file(file, '\n{"id": 3}\n{"id": ', more=True)
     assert await task.run() == ["3"]
-    write(file, "4}\n", more=True)
+    write_file(file, "4}\n", more=True)
     assert await task.run() == ["4"]
 
 
-async def test_a_file_that_comes_late_into_a_covered_range(tmp_path: Path) -> None:
+async def test_a_late_file_in_a_covered_range_is_collected(tmp_path: Path) -> None:
     january = Range(field="at", from_="2024-01-01", to="2024-02-01")
-    task = Task(tmp_path, path="*.csv")
-    write(tmp_path / "a.csv", "id,at\n1,2024-01-10\n3,2024-01-30\n")
-    assert await task.again(january) == ["1", "3"]
-    assert await task.again(january) == []
-    write(tmp_path / "b.csv", "id,at\n2,2024-01-20\n4,2024-02-20\n")
-    write(tmp_path / "a.csv", "5,2024-01-31\n6,2024-02-01\n", more=True)
-    assert await task.again(january) == ["5", "2"]
-    assert await task.again(january) == []
-    assert await task.again(january, missing=True) == ["1", "3", "5", "2"]
+    task = FileTask(tmp_path, path="*.csv")
+    write_file(tmp_path / "a.csv", "id,at\n1,2024-01-10\n3,2024-01-30\n")
+    assert await task.run_range(january) == ["1", "3"]
+    assert await task.run_range(january) == []
+    write_file(tmp_path / "b.csv", "id,at\n2,2024-01-20\n4,2024-02-20\n")
+    write_file(tmp_path / "a.csv", "5,2024-01-31\n6,2024-02-01\n", more=True)
+    assert await task.run_range(january) == ["5", "2"]
+    assert await task.run_range(january) == []
+    assert await task.run_range(january, missing=True) == ["1", "3", "5", "2"]
 
 
 async def test_a_part_that_is_missing_is_collected_once(tmp_path: Path) -> None:
     """A new file has rows in the missing part and in the rest."""
-    task = Task(tmp_path, path="*.csv")
-    write(tmp_path / "a.csv", "id,at\n1,5\n2,15\n")
-    assert await task.again(Range(field="at", from_=0, to=10)) == ["1"]
-    write(tmp_path / "b.csv", "id,at\n3,6\n4,16\n")
-    wanted = full(mode="range", range=Range(field="at", from_=0, to=20), ranges=[(10, 20)], source_state=task._notes)
-    assert sorted(await task._collect(wanted)) == ["2", "3", "4"]
+    task = FileTask(tmp_path, path="*.csv")
+    write_file(tmp_path / "a.csv", "id,at\n1,5\n2,15\n")
+    assert await task.run_range(Range(field="at", from_=0, to=10)) == ["1"]
+    write_file(tmp_path / "b.csv", "id,at\n3,6\n4,16\n")
+    wanted = make_request(
+        mode="range", range=Range(field="at", from_=0, to=20), ranges=[(10, 20)], source_state=task._notes
+    )
+    assert sorted(await task._collect_ids(wanted)) == ["2", "3", "4"]
 
 
 async def test_thousands_of_small_files_need_few_shards(tmp_path: Path) -> None:
     for number in range(1200):
-        write(tmp_path / f"{number:04d}.csv", f"id\n{number}\n")
-    collector = CsvSource()
-    await collector.initialize(make_context(CsvSource.Options(path="*.csv"), roots=FolderRoots(tmp_path)))
-    plans = await collector.plan(full(hints={"shards": 4}))
+        write_file(tmp_path / f"{number:04d}.csv", f"id\n{number}\n")
+    source = CsvSource()
+    await source.initialize(make_context(CsvSource.Options(path="*.csv"), roots=FolderRoots(tmp_path)))
+    plans = await source.plan(make_request(hints={"shards": 4}))
     assert len(plans) <= 8
-    task = Task(tmp_path, path="*.csv")
+    task = FileTask(tmp_path, path="*.csv")
     assert sorted(map(int, await task.run())) == list(range(1200))
     os.utime(tmp_path / "0000.csv", (LONG_AGO, LONG_AGO))
     assert await task.run() == []

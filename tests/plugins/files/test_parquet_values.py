@@ -14,7 +14,7 @@ import pytest
 
 from collect_node.plugin import Permanent
 from plugins.files.formats.parquet import ParquetSource
-from tests.plugins.sample_data import DATA, collected, drops, full, needs_data, shared
+from tests.plugins.sample_data import DATA, collect_drops, collect_run, make_request, needs_data, shared
 
 pa = pytest.importorskip("pyarrow")
 import duckdb  # noqa: E402 -- pyarrow may be missing
@@ -26,9 +26,11 @@ TOO_LARGE = "large_string_map.brotli.parquet"
 SPARK = "int96_from_spark.parquet"
 
 
-async def read(file: Path, shards: int = 1) -> list[Any]:
+async def read_parquet(file: Path, shards: int = 1) -> list[Any]:
     options = ParquetSource.Options(path=file.name)
-    _, records, rejected = await collected(ParquetSource, options, file.parent, full(hints={"shards": shards}))
+    _, records, rejected = await collect_run(
+        ParquetSource, options, file.parent, make_request(hints={"shards": shards})
+    )
     assert not rejected
     return records
 
@@ -84,10 +86,10 @@ async def test_files_of_other_writers_are_read_as_pyarrow_reads_them(file: Path)
         table = pq.read_table(file, page_checksum_verification=True)
     except (OSError, pa.ArrowException):
         with pytest.raises(Permanent, match=re.escape(file.name)):
-            await read(file)
+            await read_parquet(file)
     else:
         assert "corrupt" not in file.name
-        assert await read(file) == expect_records(table)
+        assert await read_parquet(file) == expect_records(table)
 
 
 @shared
@@ -98,7 +100,7 @@ async def test_int96_from_spark_has_the_values_that_spark_wrote() -> None:
         1704141296123456, 1704070800000000, 253402225200000000, 1735599600000000, None, 9089380393200000000,
     ]  # fmt: skip
     expected = [{"a": value and format_with_duckdb(value)} for value in written]
-    assert await read(CORPUS / "data" / SPARK) == expected
+    assert await read_parquet(CORPUS / "data" / SPARK) == expected
 
 
 def generate_column(chance: random.Random, depth: int) -> tuple[Any, Any]:
@@ -132,12 +134,12 @@ def generate_column(chance: random.Random, depth: int) -> tuple[Any, Any]:
 async def test_generated_files_keep_their_values(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, int96: bool
 ) -> None:
-    monkeypatch.setattr("plugins.files.formats.parquet.ROWS", 17)
+    monkeypatch.setattr("plugins.files.formats.parquet.BATCH_ROWS", 17)
     chance = random.Random(seed)
     columns = [generate_column(chance, 3) for _ in range(25)]
     table = pa.table({f"c.{n}": pa.array([make() for _ in range(100)], kind) for n, (kind, make) in enumerate(columns)})
     pq.write_table(table, tmp_path / "x.parquet", row_group_size=40, use_deprecated_int96_timestamps=int96)
-    assert await read(tmp_path / "x.parquet", shards=2) == expect_records(table)
+    assert await read_parquet(tmp_path / "x.parquet", shards=2) == expect_records(table)
 
 
 async def test_int96_keeps_nanoseconds_in_any_year(tmp_path: Path) -> None:
@@ -152,7 +154,7 @@ async def test_int96_keeps_nanoseconds_in_any_year(tmp_path: Path) -> None:
         store_schema=False,
     )
     file.write_bytes(file.read_bytes().replace(struct.pack("<q", 10**9), struct.pack("<q", 10**9 + 1)))
-    assert await read(file) == [{"at": f"{day.isoformat()}.000000001"} for day in days]
+    assert await read_parquet(file) == [{"at": f"{day.isoformat()}.000000001"} for day in days]
 
 
 async def test_rare_types_are_converted_inside_structs_too(tmp_path: Path) -> None:
@@ -168,12 +170,12 @@ async def test_rare_types_are_converted_inside_structs_too(tmp_path: Path) -> No
     nested = pa.StructArray.from_arrays(list(columns.values()), names=list(columns))
     pq.write_table(pa.table({**columns, "nested": nested}), tmp_path / "x.parquet")
     expected = {name: text for name, (_, text) in values.items()}
-    assert await read(tmp_path / "x.parquet") == [{**expected, "nested": expected}]
+    assert await read_parquet(tmp_path / "x.parquet") == [{**expected, "nested": expected}]
 
 
 async def test_floats_that_become_null_are_counted(tmp_path: Path) -> None:
     pq.write_table(pa.table({"v": [[math.inf, None], [1.0, math.nan]]}), tmp_path / "x.parquet")
-    (drop,) = await drops(ParquetSource, ParquetSource.Options(path="x.parquet"), tmp_path)
+    (drop,) = await collect_drops(ParquetSource, ParquetSource.Options(path="x.parquet"), tmp_path)
     assert (drop.count, drop.example) == (2, "v")
 
 
@@ -186,7 +188,7 @@ def write_with_total(file: Path, total: int) -> None:
 
 async def test_a_footer_without_a_row_count_loses_no_row(tmp_path: Path) -> None:
     write_with_total(tmp_path / "x.parquet", 0)
-    assert await read(tmp_path / "x.parquet") == [{"id": 1}, {"id": 2}, {"id": 3}]
+    assert await read_parquet(tmp_path / "x.parquet") == [{"id": 1}, {"id": 2}, {"id": 3}]
 
 
 @pytest.mark.parametrize("damage", ["bit", "cut", "rows", "names", "text"])
@@ -204,4 +206,4 @@ async def test_a_damaged_file_fails_with_its_name(tmp_path: Path, damage: str) -
     if damage == "rows":
         write_with_total(file, 4)
     with pytest.raises(Permanent, match=r"x\.parquet: this is not a valid Parquet file"):
-        await read(file)
+        await read_parquet(file)

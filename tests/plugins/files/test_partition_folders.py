@@ -11,7 +11,7 @@ from collect_node.plugin import Permanent, Range, Since
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.parquet import ParquetSource
-from tests.plugins.sample_data import collected, drops, full
+from tests.plugins.sample_data import collect_drops, collect_run, make_request
 
 SOURCES: dict[str, Any] = {"csv": CsvSource, "json": JsonlSource, "parquet": ParquetSource}
 ROWS = """SELECT n AS id, 2020 + n % 4 AS year, ['007', '12'][n % 2 + 1] AS code,
@@ -26,18 +26,18 @@ def write_partitions(folder: Path, form: str) -> tuple[dict[str, Any], list[dict
     return {"path": f"sales/**/*.{form}", **types}, rows
 
 
-async def read(form: str, folder: Path, request: Any = None, **options: Any) -> list[Any]:
-    _, records, _ = await collected(SOURCES[form], SOURCES[form].Options(**options), folder, request)
+async def read_sorted(form: str, folder: Path, request: Any = None, **options: Any) -> list[Any]:
+    _, records, _ = await collect_run(SOURCES[form], SOURCES[form].Options(**options), folder, request)
     return sorted(records, key=itemgetter("id"))
 
 
 @pytest.mark.parametrize("form", SOURCES)
 async def test_folders_become_fields(tmp_path: Path, form: str) -> None:
     options, rows = write_partitions(tmp_path, form)
-    assert await read(form, tmp_path, full(hints={"shards": 5}), **options) == rows
+    assert await read_sorted(form, tmp_path, make_request(hints={"shards": 5}), **options) == rows
     options["path"] = f"sales/year=2021/**/*.{form}"
-    assert [row["year"] for row in await read(form, tmp_path, **options)] == [2021] * 10
-    assert (await read(form, tmp_path, path=options["path"], hive_partitioning=False))[0].keys() == {"id"}
+    assert [row["year"] for row in await read_sorted(form, tmp_path, **options)] == [2021] * 10
+    assert (await read_sorted(form, tmp_path, path=options["path"], hive_partitioning=False))[0].keys() == {"id"}
 
 
 @pytest.mark.parametrize("form", SOURCES)
@@ -46,17 +46,17 @@ async def test_ranges_and_cursors_work_on_any_column(
     tmp_path: Path, form: str, field: str, low: int, high: int
 ) -> None:
     options, rows = write_partitions(tmp_path, form)
-    request = full(mode="range", range=Range(field=field, from_=low, to=high, step=1))
-    assert await read(form, tmp_path, request, **options) == [row for row in rows if low <= row[field] < high]
-    request = full(mode="incremental", since=Since(field))
-    assert await read(form, tmp_path, request, **options) == rows
+    request = make_request(mode="range", range=Range(field=field, from_=low, to=high, step=1))
+    assert await read_sorted(form, tmp_path, request, **options) == [row for row in rows if low <= row[field] < high]
+    request = make_request(mode="incremental", since=Since(field))
+    assert await read_sorted(form, tmp_path, request, **options) == rows
 
 
 async def test_a_value_in_the_file_has_priority_and_a_difference_is_counted(tmp_path: Path) -> None:
     (tmp_path / "month=01").mkdir()
     (tmp_path / "month=01/x.json").write_text('{"id": 1, "month": 1}\n{"id": 2, "month": 2}\n{"id": 3}\n')
-    assert [row["month"] for row in await read("json", tmp_path, path="*/x.json")] == [1, 2, "01"]
-    (drop,) = await drops(JsonlSource, JsonlSource.Options(path="*/x.json"), tmp_path)
+    assert [row["month"] for row in await read_sorted("json", tmp_path, path="*/x.json")] == [1, 2, "01"]
+    (drop,) = await collect_drops(JsonlSource, JsonlSource.Options(path="*/x.json"), tmp_path)
     assert (drop.count, drop.example) == (1, "month=01")
 
 
@@ -65,4 +65,4 @@ async def test_a_type_that_does_not_apply_fails(tmp_path: Path, field: str, says
     (tmp_path / "day=soon").mkdir()
     (tmp_path / "day=soon/x.csv").write_text("id\n1\n")
     with pytest.raises(Permanent, match=f"day=soon/x.csv: .*{says}"):
-        await read("csv", tmp_path, path="*/x.csv", types={field: "date"})
+        await read_sorted("csv", tmp_path, path="*/x.csv", types={field: "date"})

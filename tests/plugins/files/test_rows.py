@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from plugins.files.formats.jsonl import JsonlSink
-from tests.bench.plugins.worker import Worker
+from tests.bench.plugins.worker import InProcessWorker
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ async def test_structs_give_the_bytes_of_dicts(
 ) -> None:
     with (tmp_path / "in.csv").open("w", newline="", encoding="utf-8") as file:
         csv.writer(file).writerows([["n", column], [1, 'ä"\n'], [2, ""]])
-    seen, encode = set[type](), JsonlSink._encode
+    seen, encode = set[type](), JsonlSink._encode_records
 
     def noting(self: JsonlSink, records: Any) -> bytes:
         seen.update(map(type, records))
@@ -34,10 +34,10 @@ async def test_structs_give_the_bytes_of_dicts(
 
     async def written(out: str) -> list[bytes]:
         task = {"plugin": "csv", "path": "in.csv", **source}, {"plugin": "jsonl", "path": out, **sink}
-        assert await Worker(tmp_path).run(*task) == 2
+        assert await InProcessWorker(tmp_path).run(*task) == 2
         return [part.read_bytes() for part in sorted((tmp_path / out).rglob("*.jsonl"))]
 
-    monkeypatch.setattr(JsonlSink, "_encode", noting)
+    monkeypatch.setattr(JsonlSink, "_encode_records", noting)
     first = await written("first")
     assert (dict not in seen) == structs
     monkeypatch.setattr(JsonlSink, "accepts_structs", False)

@@ -7,18 +7,18 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from tests.plugins.http_server import Api, serving
+from tests.plugins.http_server import FakeApi, serve_api
 
 SIZE = 4
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Api]:
-    async with serving() as made:
-        yield made
+async def api() -> AsyncIterator[FakeApi]:
+    async with serve_api() as server:
+        yield server
 
 
-class Growing:
+class GrowingApi:
     """Pages of `sizes`; at the request of number `at` the source has `more` records."""
 
     def __init__(self, records: int, at: int, more: int) -> None:
@@ -36,21 +36,21 @@ class Growing:
 
 @pytest.mark.parametrize("at", range(1, 8))
 @pytest.mark.parametrize("more", [1, 2, 3, 6, 9])
-async def test_no_record_is_passed_over_and_none_read_twice(api: Api, at: int, more: int) -> None:
+async def test_no_record_is_passed_over_and_none_read_twice(api: FakeApi, at: int, more: int) -> None:
     paging: dict[str, Any] = {"page": "{page}"}
-    api.handler = Growing(10, at, more)
-    batches = await api.batches(params=paging)
+    api.handler = GrowingApi(10, at, more)
+    batches = await api.collect_batches(params=paging)
     ids = [record["id"] for batch in batches for record in batch.records]
     assert ids == list(range(len(ids)))
     assert len(ids) >= 10
     for index, batch in enumerate(batches):
         position = json.loads(json.dumps(batch.end))
-        rest = await api.batches(resume=position, params=paging)
-        found = [record["id"] for b in [*batches[: index + 1], *rest] for record in b.records]
-        assert found == list(range(max(10, len(found))))
+        rest = await api.collect_batches(resume=position, params=paging)
+        resumed_ids = [record["id"] for b in [*batches[: index + 1], *rest] for record in b.records]
+        assert resumed_ids == list(range(max(10, len(resumed_ids))))
 
 
-async def test_pages_that_are_uneven_by_nature_cost_two_requests_more(api: Api) -> None:
+async def test_pages_that_are_uneven_by_nature_cost_two_requests_more(api: FakeApi) -> None:
     sizes = [4, 3, 1, 3, 2, 0]
     asked: list[int] = []
 
@@ -60,6 +60,6 @@ async def test_pages_that_are_uneven_by_nature_cost_two_requests_more(api: Api) 
         return web.json_response([{"id": f"{page}.{n}"} for n in range(sizes[page - 1])])
 
     api.handler = uneven
-    ids = await api.ids(params={"page": "{page}"})
+    ids = await api.collect_ids(params={"page": "{page}"})
     assert ids == [f"{page}.{n}" for page, size in enumerate(sizes, 1) for n in range(size)]
     assert asked == [1, 2, 3, 2, 3, 4, 5, 6]

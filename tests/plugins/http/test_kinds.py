@@ -1,4 +1,4 @@
-"""Kinds of APIs that people met: how they page, sign in, limit, fail, nest, and order reports."""
+"""Kinds of real APIs: how they paginate, authenticate, limit, fail, nest resources and generate reports."""
 
 import asyncio
 import json
@@ -19,33 +19,33 @@ from collect_node.plugin import (
     Since,
 )
 from plugins.http import sign_in
-from plugins.http.template import place
-from tests.plugins.http_server import ITEMS, NOW, Api, always, serving
+from plugins.http.template import render_template
+from tests.plugins.http_server import ITEMS, NOW, FakeApi, respond_with, serve_api
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Api]:
+async def api() -> AsyncIterator[FakeApi]:
     sign_in._sessions.clear()
-    async with serving() as made:
-        yield made
+    async with serve_api() as server:
+        yield server
 
 
-async def until_an_error(api: Api, resume: Any = None, **options: Any) -> tuple[list[Batch], Exception | None]:
+async def collect_until_error(api: FakeApi, resume: Any = None, **options: Any) -> tuple[list[Batch], Exception | None]:
     """What one attempt collects, and the error that ends it."""
-    collector, got = await api.collector(**options), []
+    source, got = await api.make_source(**options), []
     context = CollectContext(request=CollectRequest(task="t", run="r"), shard=ShardPlan(key="0"), resume=resume)
     try:
-        async for batch in collector.collect(context):
+        async for batch in source.collect(context):
             got.append(batch)
     except (Permanent, Retryable) as error:
         return got, error
     return got, None
 
 
-async def check_resumes(api: Api, batches: list[Batch], **options: Any) -> None:
+async def check_resumes(api: FakeApi, batches: list[Batch], **options: Any) -> None:
     """After each batch the rest is the same."""
     for index, batch in enumerate(batches):
-        rest = await api.batches(resume=json.loads(json.dumps(batch.end)), **options)
+        rest = await api.collect_batches(resume=json.loads(json.dumps(batch.end)), **options)
         records = [record for later in batches[index + 1 :] for record in later.records]
         assert [record for later in rest for record in later.records] == records, batch.end
 
@@ -53,28 +53,28 @@ async def check_resumes(api: Api, batches: list[Batch], **options: Any) -> None:
 # ---- pages
 
 
-async def test_the_last_page_may_repeat(api: Api) -> None:
+async def test_the_last_page_may_repeat(api: FakeApi) -> None:
     async def clamped(request: web.Request) -> web.Response:
         page = min(int(request.query["page"]), 3)
         return web.json_response(ITEMS[page * 4 - 4 : page * 4])
 
     api.handler = clamped
-    batches = await api.batches(params={"page": "{page}"})
+    batches = await api.collect_batches(params={"page": "{page}"})
     assert [record for batch in batches for record in batch.records] == ITEMS
     await check_resumes(api, batches, params={"page": "{page}"})
 
 
-async def test_a_cursor_that_repeats_is_the_end_and_empty_pages_are_not(api: Api) -> None:
+async def test_a_cursor_that_repeats_is_the_end_and_empty_pages_are_not(api: FakeApi) -> None:
     async def filtered(request: web.Request) -> web.Response:
         at = int(request.query.get("cursor", 0))
         return web.json_response({"items": ITEMS[at : at + 1] if at % 3 == 0 else [], "cursor": min(at + 1, 10)})
 
     api.handler = filtered
-    assert await api.ids(records="items", params={"cursor": "{cursor}"}, next="cursor") == [1, 4, 7, 10]
-    assert len(api.asked) == 11
+    assert await api.collect_ids(records="items", params={"cursor": "{cursor}"}, next="cursor") == [1, 4, 7, 10]
+    assert len(api.requests) == 11
 
 
-async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: Api) -> None:
+async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: FakeApi) -> None:
     async def endless(request: web.Request) -> web.Response:
         at = int(request.query.get("cursor", 0))
         return web.json_response({"items": [] if at else ITEMS, "next": at + 1})
@@ -82,8 +82,8 @@ async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: 
     api.handler = endless
     options: dict[str, Any] = {"records": "items", "params": {"cursor": "{cursor}"}, "next": "next"}
     with pytest.raises(Permanent, match="1,000 empty pages") as failure:
-        await api.batches(**options)
-    assert len(await api.ids(**options, has_more=str(failure.value).split('"')[-2])) == 10
+        await api.collect_batches(**options)
+    assert len(await api.collect_ids(**options, has_more=str(failure.value).split('"')[-2])) == 10
 
 
 @pytest.mark.parametrize(
@@ -96,43 +96,43 @@ async def test_cursors_without_end_fail_until_the_task_says_where_they_end(api: 
     ],
 )
 async def test_one_page_of_many_is_not_taken_for_all(
-    api: Api, more: dict[str, Any], options: dict[str, Any], says: str
+    api: FakeApi, more: dict[str, Any], options: dict[str, Any], says: str
 ) -> None:
-    api.handler = always(lambda: web.json_response({"items": ITEMS, **more}))
+    api.handler = respond_with(lambda: web.json_response({"items": ITEMS, **more}))
     with pytest.raises(Permanent, match=says):
-        await api.batches(records="items", **options)
-    assert len(await api.ids(records="items", next="")) == 10
+        await api.collect_batches(records="items", **options)
+    assert len(await api.collect_ids(records="items", next="")) == 10
 
 
-async def test_a_total_in_a_header_counts_too(api: Api) -> None:
-    api.handler = always(lambda: web.json_response(ITEMS, headers={"X-Total-Count": "250"}))
+async def test_a_total_in_a_header_counts_too(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response(ITEMS, headers={"X-Total-Count": "250"}))
     with pytest.raises(Permanent, match="header:X-Total-Count = 250"):
-        await api.batches()
+        await api.collect_batches()
 
 
-async def test_the_object_with_the_cursor_says_whether_it_leads_on(api: Api) -> None:
+async def test_the_object_with_the_cursor_says_whether_more_follows(api: FakeApi) -> None:
     """As in GraphQL, where the last page has a cursor too."""
     page = {"nodes": ITEMS, "pageInfo": {"endCursor": "x", "hasNextPage": False}}
-    api.handler = always(lambda: web.json_response({"data": {"repository": {"issues": page}}}))
+    api.handler = respond_with(lambda: web.json_response({"data": {"repository": {"issues": page}}}))
     body = {"query": "query($after: String) { … }", "variables": {"after": "{cursor}"}}
     path = "data.repository.issues"
-    found = api.ids(method="POST", body=body, records=f"{path}.nodes", next=f"{path}.pageInfo.endCursor")
-    assert len(await found) == 10
-    assert len(api.asked) == 1
+    ids = api.collect_ids(method="POST", body=body, records=f"{path}.nodes", next=f"{path}.pageInfo.endCursor")
+    assert len(await ids) == 10
+    assert len(api.requests) == 1
 
 
-async def test_the_next_url_of_an_inner_server_is_requested_at_the_configured_origin(api: Api) -> None:
+async def test_the_next_url_of_an_inner_server_is_requested_at_the_configured_origin(api: FakeApi) -> None:
     async def behind(request: web.Request) -> web.Response:
         page = int(request.query.get("page", 1))
         following = f"http://inner:8080/rows?page={page + 1}" if page < 3 else None
         return web.json_response({"results": [{"id": page}], "next": following})
 
     api.handler = behind
-    assert await api.ids(url=api.url("/api/rows"), records="results") == [1, 2, 3]
-    assert {request.path for request in api.asked} == {"/api/rows"}
+    assert await api.collect_ids(url=api.build_url("/api/rows"), records="results") == [1, 2, 3]
+    assert {request.path for request in api.requests} == {"/api/rows"}
 
 
-async def test_a_search_is_posted_with_the_cursor_in_its_body(api: Api) -> None:
+async def test_a_search_is_posted_with_the_cursor_in_its_body(api: FakeApi) -> None:
     async def search(request: web.Request) -> web.Response:
         body = await request.json()
         assert (request.method, dict(request.query), body.pop("size")) == ("POST", {}, 4)
@@ -149,15 +149,15 @@ async def test_a_search_is_posted_with_the_cursor_in_its_body(api: Api) -> None:
         "next": "hits.hits[-1].sort",
         "secrets": {"K": "canary"},
     }
-    batches = await api.batches(**options)
+    batches = await api.collect_batches(**options)
     assert [record for batch in batches for record in batch.records] == ITEMS
     await check_resumes(api, batches, **options)
 
 
-async def test_parameters_may_be_numbers_and_lists(api: Api) -> None:
-    api.handler = always(lambda: web.json_response([]))
-    await api.batches(params={"status": ["open", "new"], "limit": 50, "all": True})
-    assert list(api.asked[0].query.items()) == [
+async def test_parameters_may_be_numbers_and_lists(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response([]))
+    await api.collect_batches(params={"status": ["open", "new"], "limit": 50, "all": True})
+    assert list(api.requests[0].query.items()) == [
         ("status", "open"),
         ("status", "new"),
         ("limit", "50"),
@@ -168,7 +168,7 @@ async def test_parameters_may_be_numbers_and_lists(api: Api) -> None:
 # ---- signing in
 
 
-async def test_a_token_is_fetched_once_and_again_after_a_401(api: Api) -> None:
+async def test_a_token_is_fetched_once_and_again_after_a_401(api: FakeApi) -> None:
     """Page 2 refuses the first token. The run goes on there with a new one."""
     tokens: list[dict[str, str]] = []
 
@@ -185,19 +185,19 @@ async def test_a_token_is_fetched_once_and_again_after_a_401(api: Api) -> None:
     api.handler = handle
     auth = {
         "type": "oauth2",
-        "token_url": api.url("/token"),
+        "token_url": api.build_url("/token"),
         "client_id": "me",
         "client_secret": {"secret": "S"},
     }
     options: dict[str, Any] = {"auth": auth, "params": {"page": "{page}"}, "secrets": {"S": "canary"}}
-    assert await api.ids(**options) == [1, 2, 3]
+    assert await api.collect_ids(**options) == [1, 2, 3]
     assert tokens == [{"grant_type": "client_credentials"}] * 2
-    got, error = await until_an_error(api, {"page": 1}, **options)
+    got, error = await collect_until_error(api, {"page": 1}, **options)
     assert (got, len(tokens)) == ([], 3)
     assert isinstance(error, Permanent)
 
 
-async def test_a_client_that_belongs_into_the_form_is_sent_there(api: Api) -> None:
+async def test_a_client_that_belongs_into_the_form_is_sent_there(api: FakeApi) -> None:
     async def handle(request: web.Request) -> web.Response:
         if request.path != "/token":
             return web.json_response([{"token": request.query["key"]}])
@@ -207,15 +207,15 @@ async def test_a_client_that_belongs_into_the_form_is_sent_there(api: Api) -> No
         return web.json_response({"data": {"token": form["refresh_token"]}})
 
     api.handler = handle
-    auth = {"type": "oauth2", "token_url": api.url("/token"), "client_id": "me", "client_secret": {"secret": "S"},
+    auth = {"type": "oauth2", "token_url": api.build_url("/token"), "client_id": "me", "client_secret": {"secret": "S"},
             "refresh_token": {"secret": "S"}, "token_path": "data.token"}  # fmt: skip
-    (batch,) = await api.batches(auth=auth, secrets={"S": "canary"}, params={"key": "{token}"})
+    (batch,) = await api.collect_batches(auth=auth, secrets={"S": "canary"}, params={"key": "{token}"})
     assert batch.records == [{"token": "canary"}]
-    assert "Authorization" not in api.asked[-1].headers
+    assert "Authorization" not in api.requests[-1].headers
 
 
 @pytest.mark.parametrize("status", [200, 302])
-async def test_a_login_gives_a_cookie(api: Api, status: int) -> None:
+async def test_a_login_gives_a_cookie(api: FakeApi, status: int) -> None:
     async def handle(request: web.Request) -> web.Response:
         if request.path == "/login":
             assert await request.json() == {"user": "u", "password": "canary"}
@@ -225,11 +225,11 @@ async def test_a_login_gives_a_cookie(api: Api, status: int) -> None:
         return web.json_response(ITEMS if request.cookies.get("session") == "s-1" else [])
 
     api.handler = handle
-    auth = {"type": "login", "url": api.url("/login"), "body": {"user": "u", "password": {"secret": "P"}}}
-    assert len(await api.ids(auth=auth, secrets={"P": "canary"})) == 10
+    auth = {"type": "login", "url": api.build_url("/login"), "body": {"user": "u", "password": {"secret": "P"}}}
+    assert len(await api.collect_ids(auth=auth, secrets={"P": "canary"})) == 10
 
 
-async def test_an_error_does_not_show_the_token_that_a_login_gave(api: Api) -> None:
+async def test_an_error_does_not_show_the_token_that_a_login_gave(api: FakeApi) -> None:
     async def handle(request: web.Request) -> web.Response:
         if request.path == "/login":
             answer = web.json_response({"token": "canary-9"})
@@ -240,7 +240,7 @@ async def test_an_error_does_not_show_the_token_that_a_login_gave(api: Api) -> N
 
     api.handler = handle
     with pytest.raises(Permanent, match=r"no rights for Bearer \*\*\*"):
-        await api.batches(auth={"type": "login", "url": api.url("/login"), "token_path": "token"})
+        await api.collect_batches(auth={"type": "login", "url": api.build_url("/login"), "token_path": "token"})
 
 
 # ---- what answers mean
@@ -259,18 +259,18 @@ async def test_an_error_does_not_show_the_token_that_a_login_gave(api: Api) -> N
     ],
 )
 async def test_a_limit_is_waited_for(
-    api: Api, status: int, headers: dict[str, str], body: str, after: float | None
+    api: FakeApi, status: int, headers: dict[str, str], body: str, after: float | None
 ) -> None:
-    api.handler = always(lambda: web.Response(status=status, headers=headers, text=body))
+    api.handler = respond_with(lambda: web.Response(status=status, headers=headers, text=body))
     with pytest.raises(Retryable) as caught:
-        await api.batches(records="items")
+        await api.collect_batches(records="items")
     assert (caught.value.after, caught.value.give_up_after) == (after, 86_400)
 
 
-async def test_a_failure_is_no_limit_whatever_the_quota_says(api: Api) -> None:
-    api.handler = always(lambda: web.Response(status=502, headers={"X-RateLimit-Reset": str(int(NOW) + 3000)}))
+async def test_a_failure_is_no_limit_whatever_the_quota_says(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.Response(status=502, headers={"X-RateLimit-Reset": str(int(NOW) + 3000)}))
     with pytest.raises(Retryable) as caught:
-        await api.batches()
+        await api.collect_batches()
     assert (caught.value.after, caught.value.give_up_after) == (None, None)
 
 
@@ -282,33 +282,33 @@ async def test_a_failure_is_no_limit_whatever_the_quota_says(api: Api) -> None:
         {"errors": [{"message": "no valid key"}], "data": None},
     ],
 )
-async def test_an_error_with_a_good_status_is_no_empty_list(api: Api, body: dict[str, Any]) -> None:
-    api.handler = always(lambda: web.json_response(body))
+async def test_an_error_with_a_good_status_is_no_empty_list(api: FakeApi, body: dict[str, Any]) -> None:
+    api.handler = respond_with(lambda: web.json_response(body))
     with pytest.raises(Permanent, match="no valid key"):
-        await api.batches(records="data")
+        await api.collect_batches(records="data")
 
 
-async def test_rules_say_what_an_answer_means(api: Api) -> None:
+async def test_rules_say_what_an_answer_means(api: FakeApi) -> None:
     rules = [
         {"status": 404, "when": "code == 'none'", "action": "ignore"},
         {"when": "state == 'busy'", "action": "wait", "retry_after": "seconds"},
         {"when": "header:X-Odd", "action": "retry"},
         {"status": 418, "action": "accept"},
     ]
-    api.handler = always(lambda: web.json_response({"code": "none"}, status=404))
-    assert await api.ids(response_actions=rules) == []
-    api.handler = always(lambda: web.json_response({"code": "else"}, status=404))
+    api.handler = respond_with(lambda: web.json_response({"code": "none"}, status=404))
+    assert await api.collect_ids(response_actions=rules) == []
+    api.handler = respond_with(lambda: web.json_response({"code": "else"}, status=404))
     with pytest.raises(Permanent, match="404"):
-        await api.batches(response_actions=rules)
-    api.handler = always(lambda: web.json_response({"state": "busy", "seconds": 3}))
+        await api.collect_batches(response_actions=rules)
+    api.handler = respond_with(lambda: web.json_response({"state": "busy", "seconds": 3}))
     with pytest.raises(Retryable) as caught:
-        await api.batches(response_actions=rules)
+        await api.collect_batches(response_actions=rules)
     assert caught.value.after == 3
-    api.handler = always(lambda: web.json_response([], headers={"X-Odd": "yes"}))
+    api.handler = respond_with(lambda: web.json_response([], headers={"X-Odd": "yes"}))
     with pytest.raises(Retryable):
-        await api.batches(response_actions=rules)
-    api.handler = always(lambda: web.json_response(ITEMS, status=418))
-    assert len(await api.ids(response_actions=rules)) == 10
+        await api.collect_batches(response_actions=rules)
+    api.handler = respond_with(lambda: web.json_response(ITEMS, status=418))
+    assert len(await api.collect_ids(response_actions=rules)) == 10
 
 
 # ---- shapes of records
@@ -328,16 +328,16 @@ async def test_rules_say_what_an_answer_means(api: Api) -> None:
     ],
 )
 async def test_records_have_many_shapes(
-    api: Api, body: Any, options: dict[str, Any], records: list[dict[str, Any]]
+    api: FakeApi, body: Any, options: dict[str, Any], records: list[dict[str, Any]]
 ) -> None:
-    api.handler = always(lambda: web.json_response(body))
-    (batch,) = await api.batches(**options)
+    api.handler = respond_with(lambda: web.json_response(body))
+    (batch,) = await api.collect_batches(**options)
     assert batch.records == records
 
 
-async def test_short_rows_of_csv_are_dead_letters(api: Api) -> None:
-    api.handler = always(lambda: web.Response(text="id,name,name\n1,a,b\n2\n", content_type="text/csv"))
-    (batch,) = await api.batches()
+async def test_short_rows_of_csv_are_dead_letters(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.Response(text="id,name,name\n1,a,b\n2\n", content_type="text/csv"))
+    (batch,) = await api.collect_batches()
     assert batch.records == [{"id": "1", "name": "a", "name_3": "b"}]
     assert [rejected.reason for rejected in batch.rejected] == ["has 1 values, but there are 3 columns"]
 
@@ -345,7 +345,7 @@ async def test_short_rows_of_csv_are_dead_letters(api: Api) -> None:
 # ---- parents
 
 
-async def rooms(request: web.Request) -> web.Response:
+async def serve_rooms(request: web.Request) -> web.Response:
     """Two pages of rooms, and the visitors of each, two pages of them too. Room 3 is gone."""
     page, parts = int(request.query.get("page", 1)), request.path.strip("/").split("/")
     if len(parts) == 1:
@@ -355,15 +355,15 @@ async def rooms(request: web.Request) -> web.Response:
     return web.json_response([{"visitor": f"{parts[1]}-{page}-{n}"} for n in range(2)] if page <= 2 else [])
 
 
-async def test_a_request_for_each_record_of_another(api: Api) -> None:
-    api.handler = rooms
+async def test_a_child_request_is_made_for_each_parent_record(api: FakeApi) -> None:
+    api.handler = serve_rooms
     options: dict[str, Any] = {
-        "url": api.url("/rooms/{parent.id}/visitors"),
+        "url": api.build_url("/rooms/{parent.id}/visitors"),
         "params": {"page": "{page}"},
-        "parent": {"url": api.url("/rooms"), "params": {"page": "{page}"}},
+        "parent": {"url": api.build_url("/rooms"), "params": {"page": "{page}"}},
         "add_fields": {"room": "{parent.id}", "read": "{now:%Y}"},
     }
-    batches = await api.batches(**options)
+    batches = await api.collect_batches(**options)
     records = [record for batch in batches for record in batch.records]
     assert records == [
         {"visitor": f"{room}-{page}-{n}", "room": room, "read": "2023"}
@@ -377,7 +377,7 @@ async def test_a_request_for_each_record_of_another(api: Api) -> None:
     await check_resumes(api, batches, **options)
 
 
-async def test_children_are_requested_side_by_side_and_come_in_order(api: Api) -> None:
+async def test_children_are_requested_side_by_side_and_come_in_order(api: FakeApi) -> None:
     """The third one fails. What stands before it is kept, and nothing else is left behind."""
     now, most, several = 0, 0, asyncio.Event()
 
@@ -394,14 +394,14 @@ async def test_children_are_requested_side_by_side_and_come_in_order(api: Api) -
         return web.json_response([{"in": request.path[-1]}], status=500 if request.path[-1] == "3" else 200)
 
     api.handler = handle
-    options: dict[str, Any] = {"url": api.url("/rooms/{parent}"), "parent": {"url": api.url("/rooms")}}
-    got, error = await until_an_error(api, **options)
+    options: dict[str, Any] = {"url": api.build_url("/rooms/{parent}"), "parent": {"url": api.build_url("/rooms")}}
+    got, error = await collect_until_error(api, **options)
     assert [record["in"] for batch in got for record in batch.records] == ["0", "1", "2"]
     assert isinstance(error, Retryable)
     assert 3 <= most <= 5
 
 
-async def test_grandparents_and_plain_ids(api: Api) -> None:
+async def test_parents_may_be_chained_and_may_be_plain_ids(api: FakeApi) -> None:
     async def handle(request: web.Request) -> web.Response:
         parts = request.path.strip("/").split("/")
         if len(parts) == 1:
@@ -412,16 +412,16 @@ async def test_grandparents_and_plain_ids(api: Api) -> None:
 
     api.handler = handle
     options: dict[str, Any] = {
-        "url": api.url("/orgs/{parent.parent}/{parent.n}"),
-        "parent": [{"url": api.url("/orgs")}, {"url": api.url("/orgs/{parent}"), "records": "repos"}],
+        "url": api.build_url("/orgs/{parent.parent}/{parent.n}"),
+        "parent": [{"url": api.build_url("/orgs")}, {"url": api.build_url("/orgs/{parent}"), "records": "repos"}],
     }
-    batches = await api.batches(**options)
+    batches = await api.collect_batches(**options)
     paths = [record["path"] for batch in batches for record in batch.records]
     assert paths == ["/orgs/x/1", "/orgs/x/2", "/orgs/y/1", "/orgs/y/2"]
     await check_resumes(api, batches, **options)
 
 
-async def test_parents_that_change_during_a_wait_are_not_mixed_up(api: Api) -> None:
+async def test_parents_that_change_during_a_wait_are_not_mixed_up(api: FakeApi) -> None:
     """Room 1 is deleted while the run waits after room 2. The run goes on with room 3."""
     ids = [1, 2, 3]
 
@@ -431,33 +431,35 @@ async def test_parents_that_change_during_a_wait_are_not_mixed_up(api: Api) -> N
         return web.json_response([{"in": request.path[-1]}])
 
     api.handler = handle
-    options: dict[str, Any] = {"url": api.url("/rooms/{parent.id}"), "parent": {"url": api.url("/rooms")}}
-    batches = await api.batches(**options)
+    options: dict[str, Any] = {"url": api.build_url("/rooms/{parent.id}"), "parent": {"url": api.build_url("/rooms")}}
+    batches = await api.collect_batches(**options)
     ids.remove(1)
-    rest = await api.batches(resume=batches[1].end, **options)
+    rest = await api.collect_batches(resume=batches[1].end, **options)
     assert [record for batch in rest for record in batch.records] == [{"in": "3"}]
 
 
-async def test_a_report_is_ordered_once_waited_for_and_fetched(api: Api) -> None:
+async def test_a_report_is_ordered_once_waited_for_and_fetched(api: FakeApi) -> None:
     """The file lies on another server, which gets no credentials."""
     asked: list[str] = []
-    async with serving() as files:
-        files.handler = always(lambda: web.json_response(ITEMS))
+    async with serve_api() as files:
+        files.handler = respond_with(lambda: web.json_response(ITEMS))
 
         async def handle(request: web.Request) -> web.Response:
             asked.append(request.method)
             if request.method == "POST":
                 return web.json_response({"id": "r1"}, status=202)
             ready = len(asked) > 3
-            return web.json_response({"status": "DONE" if ready else "RUNNING", "url": files.url("/r1?sig=a%2Fb")})
+            return web.json_response(
+                {"status": "DONE" if ready else "RUNNING", "url": files.build_url("/r1?sig=a%2Fb")}
+            )
 
         api.handler = handle
         options: dict[str, Any] = {
             "url": "{parent.url}",
             "parent": [
-                {"url": api.url("/reports"), "method": "POST", "body": {"type": "sales"}},
+                {"url": api.build_url("/reports"), "method": "POST", "body": {"type": "sales"}},
                 {
-                    "url": api.url("/reports/{parent.id}"),
+                    "url": api.build_url("/reports/{parent.id}"),
                     "response_actions": [{"when": "status != 'DONE'", "action": "wait", "retry_after": 5}],
                 },
             ],
@@ -466,38 +468,38 @@ async def test_a_report_is_ordered_once_waited_for_and_fetched(api: Api) -> None
         }
         position, records = None, []
         for _ in range(3):
-            got, error = await until_an_error(api, position, **options)
+            got, error = await collect_until_error(api, position, **options)
             records += [record for batch in got for record in batch.records]
             position = json.loads(json.dumps(got[-1].end)) if got else position
         assert error is None
         assert records == ITEMS
         assert asked == ["POST", "GET", "GET", "GET"]
-        assert "canary" not in str(files.asked[0].headers)
-        assert files.asked[0].query["sig"] == "a/b"
+        assert "canary" not in str(files.requests[0].headers)
+        assert files.requests[0].query["sig"] == "a/b"
 
 
-async def test_the_source_is_checked_and_described_with_its_first_page(api: Api) -> None:
+async def test_the_source_is_checked_and_described_with_its_first_page(api: FakeApi) -> None:
     rows = [{"id": 1, "at": None, "ok": True}, {"id": 2, "at": "2024", "tags": [], "in": {}}]
-    api.handler = always(lambda: web.json_response(rows))
-    collector = await api.collector(params={"page": "{page}", "since": "{since:%Y-%m-%d}"})
-    await collector.check_connection()
-    (stream,) = await collector.discover()
+    api.handler = respond_with(lambda: web.json_response(rows))
+    source = await api.make_source(params={"page": "{page}", "since": "{since:%Y-%m-%d}"})
+    await source.check_connection()
+    (stream,) = await source.discover()
     assert (stream.name, stream.key) == ("items", ("id",))
     assert stream.fields == {"id": "number", "ok": "boolean", "at": "text", "tags": "list", "in": "object"}
-    assert [request.query["since"] for request in api.asked] == ["2023-11-13"] * 2
-    api.handler = always(lambda: web.Response(status=401, text="who are you?"))
+    assert [request.query["since"] for request in api.requests] == ["2023-11-13"] * 2
+    api.handler = respond_with(lambda: web.Response(status=401, text="who are you?"))
     with pytest.raises(Permanent, match="who are you"):
-        await collector.check_connection()
-    asked = len(api.asked)
-    order = await api.collector(url="{parent.url}", parent={"url": api.url(), "method": "POST"})
+        await source.check_connection()
+    asked = len(api.requests)
+    order = await api.make_source(url="{parent.url}", parent={"url": api.build_url(), "method": "POST"})
     await order.check_connection()
-    assert len(api.asked) == asked
+    assert len(api.requests) == asked
 
 
 # ---- time
 
 
-async def test_long_times_are_requested_in_windows(api: Api) -> None:
+async def test_long_times_are_requested_in_windows(api: FakeApi) -> None:
     async def month(request: web.Request) -> web.Response:
         since, until = request.query["from"], request.query["to"]
         return web.json_response(
@@ -510,22 +512,22 @@ async def test_long_times_are_requested_in_windows(api: Api) -> None:
         "window": "month",
         "request": {"mode": "incremental", "since": Since("at", "2023-08-20")},
     }
-    batches = await api.batches(**options)
+    batches = await api.collect_batches(**options)
     assert [record["at"] for batch in batches for record in batch.records] == [
         "2023-09-05",
         "2023-10-05",
         "2023-11-05",
     ]
-    assert [request.query["from"] for request in api.asked] == [
+    assert [request.query["from"] for request in api.requests] == [
         "2023-08-20",
         "2023-09-01",
         "2023-10-01",
         "2023-11-01",
     ]
-    assert api.asked[-1].query["to"] == "2023-11-14"
+    assert api.requests[-1].query["to"] == "2023-11-14"
     await check_resumes(api, batches, **options)
     with pytest.raises(Permanent, match=r"set start in \[incremental\]"):
-        await api.batches(**{**options, "request": {"mode": "incremental", "since": Since("at")}})
+        await api.collect_batches(**{**options, "request": {"mode": "incremental", "since": Since("at")}})
 
 
 @pytest.mark.parametrize(
@@ -540,9 +542,9 @@ async def test_long_times_are_requested_in_windows(api: Api) -> None:
         ("epoch_ms", "epoch_ms"),
     ],
 )
-async def test_times_are_compared_however_an_api_writes_them(api: Api, form: str, layout: str | None) -> None:
+async def test_times_are_compared_however_an_api_writes_them(api: FakeApi, form: str, layout: str | None) -> None:
     days = [f"2024-{month:02}-{day:02}" for month in (1, 2) for day in (9, 20)]
-    rows = [{"id": day, "at": place(f"{{since:{form}}}", {"since": day})} for day in days]
+    rows = [{"id": day, "at": render_template(f"{{since:{form}}}", {"since": day})} for day in days]
 
     async def pages(request: web.Request) -> web.Response:
         page = int(request.query["page"])
@@ -550,42 +552,42 @@ async def test_times_are_compared_however_an_api_writes_them(api: Api, form: str
 
     api.handler = pages
     wanted = {"mode": "range", "range": Range(field="at", from_="2024-01-15", to="2024-02-15")}
-    batches = await api.batches(request=wanted, params={"page": "{page}"})
+    batches = await api.collect_batches(request=wanted, params={"page": "{page}"})
     assert [record["id"] for batch in batches for record in batch.records] == days[1:3]
     assert batches[0].end.get("as") == layout
     await check_resumes(api, batches, request=wanted, params={"page": "{page}"})
 
 
-async def test_dates_become_a_cursor_that_sorts(api: Api) -> None:
+async def test_dates_become_a_cursor_that_sorts(api: FakeApi) -> None:
     """As text, 01.02.2024 would come before 31.12.2023."""
     days = ["30.12.2023", "31.12.2023", "01.02.2024"]
-    api.handler = always(lambda: web.json_response([{"at": day} for day in days]))
-    (batch,) = await api.batches(request={"mode": "incremental", "since": Since("at")})
+    api.handler = respond_with(lambda: web.json_response([{"at": day} for day in days]))
+    (batch,) = await api.collect_batches(request={"mode": "incremental", "since": Since("at")})
     assert (batch.max_cursor, len(batch.records)) == ("2024-02-01T00:00:00Z", 3)
     days.append("02.02.2024")
-    (batch,) = await api.batches(request={"mode": "incremental", "since": Since("at", batch.max_cursor)})
+    (batch,) = await api.collect_batches(request={"mode": "incremental", "since": Since("at", batch.max_cursor)})
     assert [record["at"] for record in batch.records] == ["02.02.2024"]
     assert batch.max_cursor == "2024-02-02T00:00:00Z"
 
 
-async def test_dates_that_may_be_american_are_refused_until_the_task_says_so(api: Api) -> None:
-    api.handler = always(lambda: web.json_response([{"at": "01/02/2024"}, {"at": "03/02/2024"}]))
+async def test_dates_that_may_be_american_are_refused_until_the_task_says_so(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response([{"at": "01/02/2024"}, {"at": "03/02/2024"}]))
     since: dict[str, Any] = {"mode": "incremental", "since": Since("at", "2024-02-15")}
     with pytest.raises(Permanent, match=r"formats = .*%d/%m/%Y"):
-        await api.batches(request=since)
-    (batch,) = await api.batches(request=since, formats={"at": "%m/%d/%Y"})
+        await api.collect_batches(request=since)
+    (batch,) = await api.collect_batches(request=since, formats={"at": "%m/%d/%Y"})
     assert batch.records == [{"at": "03/02/2024"}]
 
 
-async def test_what_a_range_leaves_out_is_counted_with_its_reason(api: Api) -> None:
+async def test_what_a_range_leaves_out_is_counted_with_its_reason(api: FakeApi) -> None:
     rows = [{"at": "2024-01-02"}, {"at": "2024-03-01"}, {"at": 5}, {"at": None}, {}]
-    api.handler = always(lambda: web.json_response(rows))
+    api.handler = respond_with(lambda: web.json_response(rows))
     wanted = {"mode": "range", "range": Range(field="at", from_="2024-01-01", to="2024-02-01")}
-    (plan,) = await api.plan(wanted)
-    (batch,) = await api.batches(request=wanted, shard=plan)
+    (plan,) = await api.plan_shards(wanted)
+    (batch,) = await api.collect_batches(request=wanted, shard=plan)
     assert batch.records == rows[:1]
     assert [(dropped.count, dropped.expected, dropped.example) for dropped in batch.dropped] == [
         (1, True, "2024-03-01"), (1, False, "5"), (2, False, "")
     ]  # fmt: skip
-    (batch,) = await api.batches(request=wanted, shard=plan, params={"day": "{since}"})
+    (batch,) = await api.collect_batches(request=wanted, shard=plan, params={"day": "{since}"})
     assert batch.records == [rows[0], rows[3], rows[4]]

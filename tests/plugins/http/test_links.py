@@ -3,7 +3,7 @@
 import pytest
 from yarl import URL
 
-from plugins.http.fetch import links
+from plugins.http.fetch import parse_link_headers
 
 BASE = URL("http://host/a/items?page=1")
 
@@ -29,4 +29,4 @@ BASE = URL("http://host/a/items?page=1")
 )
 def test_the_next_page_is_found(headers: list[str], following: str | None) -> None:
     expected = None if following is None else BASE.join(URL(following))
-    assert links(headers, BASE).get("next") == expected
+    assert parse_link_headers(headers, BASE).get("next") == expected

@@ -13,19 +13,19 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from collect_node.plugin import Permanent
-from plugins.http.session import Web
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
-from tests.plugins.http_server import ITEMS, Api, always, serving
+from tests.plugins.http_server import ITEMS, FakeApi, respond_with, serve_api
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Api]:
-    async with serving() as made:
-        yield made
+async def api() -> AsyncIterator[FakeApi]:
+    async with serve_api() as server:
+        yield server
 
 
 @contextlib.asynccontextmanager
-async def secure(folder: Path) -> AsyncIterator[str]:
+async def serve_https(folder: Path) -> AsyncIterator[str]:
     """An API with a certificate that no public authority has signed. It is in cert.pem."""
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=a"
     files = ["-addext", "subjectAltName=DNS:localhost", "-keyout", "key.pem", "-out", "cert.pem"]
@@ -45,7 +45,7 @@ async def secure(folder: Path) -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def tunnel(seen: list[bytes]) -> AsyncIterator[int]:
+async def run_connect_proxy(seen: list[bytes]) -> AsyncIterator[int]:
     """A proxy that understands CONNECT only. `seen`: the first lines of the requests."""
 
     async def pump(source: asyncio.StreamReader, to: asyncio.StreamWriter) -> None:
@@ -67,19 +67,19 @@ async def tunnel(seen: list[bytes]) -> AsyncIterator[int]:
     server.close()
 
 
-def through(api: Api, proxy: str, **more: object) -> None:
-    api.pool = Web(NetworkRules(allow=["127.0.0.0/8", "::1"], proxy=proxy, **more))  # type: ignore[arg-type]
+def use_proxy(api: FakeApi, proxy: str, **more: object) -> None:
+    api.pool = SessionPool(NetworkRules(allow=["127.0.0.0/8", "::1"], proxy=proxy, **more))  # type: ignore[arg-type]
 
 
-async def test_requests_go_through_the_proxy_but_not_those_to_excepted_domains(api: Api) -> None:
-    async with serving() as proxy:
-        proxy.handler = always(lambda: web.json_response(ITEMS[:3]))
-        through(api, f"http://me:canary@127.0.0.1:{proxy.server.port}", no_proxy=["corp.example", "127.0.0.1"])
-        assert await api.ids(url="http://api.example.org/items") == [1, 2, 3]
-        (asked,) = proxy.asked
+async def test_requests_go_through_the_proxy_but_not_those_to_excepted_domains(api: FakeApi) -> None:
+    async with serve_api() as proxy:
+        proxy.handler = respond_with(lambda: web.json_response(ITEMS[:3]))
+        use_proxy(api, f"http://me:canary@127.0.0.1:{proxy.server.port}", no_proxy=["corp.example", "127.0.0.1"])
+        assert await api.collect_ids(url="http://api.example.org/items") == [1, 2, 3]
+        (asked,) = proxy.requests
         assert (asked.host, asked.headers["Proxy-Authorization"]) == ("api.example.org", "Basic bWU6Y2FuYXJ5")
-        api.handler = always(lambda: web.json_response(ITEMS))
-        assert len(await api.ids()) == 10
+        api.handler = respond_with(lambda: web.json_response(ITEMS))
+        assert len(await api.collect_ids()) == 10
         await api.pool.close()
 
 
@@ -87,7 +87,7 @@ async def test_requests_go_through_the_proxy_but_not_those_to_excepted_domains(a
     ("host", "direct"),
     [("corp.example", True), ("api.corp.example", True), ("notcorp.example", False), ("example", False)],
 )
-def test_domains_without_the_proxy(host: str, direct: bool) -> None:
+def test_no_proxy_domains_are_reached_directly(host: str, direct: bool) -> None:
     rules = NetworkRules(proxy="http://p:1", no_proxy=[".corp.example"])
     assert (rules.proxy_for(host) is None) is direct
     assert NetworkRules(**rules.arguments).proxy_for(host) == rules.proxy_for(host)
@@ -99,14 +99,14 @@ def test_a_refused_address_is_not_reached_through_the_proxy_either() -> None:
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="makes its certificate with openssl")
-async def test_an_authority_of_the_company_is_trusted_if_it_is_named(api: Api, tmp_path: Path) -> None:
+async def test_an_authority_of_the_company_is_trusted_if_it_is_named(api: FakeApi, tmp_path: Path) -> None:
     seen: list[bytes] = []
-    async with secure(tmp_path) as url, tunnel(seen) as port:
+    async with serve_https(tmp_path) as url, run_connect_proxy(seen) as port:
         with pytest.raises(Permanent, match=r"certificate is not trusted .* \[network\] ca_file") as caught:
-            await api.batches(url=url)
+            await api.collect_batches(url=url)
         assert caught.value.code == "tls"
         await api.pool.close()
-        through(api, f"http://127.0.0.1:{port}", ca_file=tmp_path / "cert.pem")
-        assert len(await api.ids(url=url)) == 10
+        use_proxy(api, f"http://127.0.0.1:{port}", ca_file=tmp_path / "cert.pem")
+        assert len(await api.collect_ids(url=url)) == 10
         assert seen == [f"CONNECT {url.split('/')[2]} HTTP/1.1".encode()]
         await api.pool.close()

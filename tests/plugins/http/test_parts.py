@@ -9,10 +9,10 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from collect_node.plugin import Permanent
-from plugins.http.body import Unreadable, detect, read, unpack
-from plugins.http.fetch import Answer, Request
-from plugins.http.selector import Selector, is_true
-from plugins.http.template import misspelt, place, place_in_url
+from plugins.http.body import UnreadableBody, decompress_body, detect_format, parse_body
+from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.selector import Selector, is_truthy
+from plugins.http.template import find_misspelling, render_template, render_url
 
 DAY = "2024-01-05T10:00:00Z"
 
@@ -33,39 +33,48 @@ DAY = "2024-01-05T10:00:00Z"
         ("query { issues(id: 5) {id} }", "query { issues(id: 5) {id} }"),
     ],
 )
-def test_values_are_placed(template: Any, placed: Any) -> None:
-    assert place(template, {"since": DAY, "page": 7, "parent.id": "a/b"}) == placed
+def test_placeholders_are_filled_in(template: Any, placed: Any) -> None:
+    assert render_template(template, {"since": DAY, "page": 7, "parent.id": "a/b"}) == placed
 
 
 def test_a_cursor_that_counts_seconds_is_a_time_too() -> None:
-    assert place("{since:%Y-%m-%d}", {"since": 1704448800}) == "2024-01-05"
-    assert place("{since:epoch}", {"since": 1704448800000}) == 1704448800
+    assert render_template("{since:%Y-%m-%d}", {"since": 1704448800}) == "2024-01-05"
+    assert render_template("{since:epoch}", {"since": 1704448800000}) == 1704448800
 
 
 def test_values_in_a_url_are_escaped_but_a_url_stays_one() -> None:
     values = {"parent.id": "a/b?c", "parent.url": "https://files.example/x?sig=1%2F2", "since": None}
-    assert place_in_url("http://x/rooms/{parent.id}/visitors", values) == "http://x/rooms/a%2Fb%3Fc/visitors"
-    assert place_in_url("{parent.url}", values) == "https://files.example/x?sig=1%2F2"
+    assert render_url("http://x/rooms/{parent.id}/visitors", values) == "http://x/rooms/a%2Fb%3Fc/visitors"
+    assert render_url("{parent.url}", values) == "https://files.example/x?sig=1%2F2"
     with pytest.raises(Permanent, match=r"set incremental\.start"):
-        place_in_url("http://x/{since}", values)
+        render_url("http://x/{since}", values)
 
 
 def test_a_format_needs_a_time() -> None:
     with pytest.raises(Permanent, match=r"'soon' is not a time"):
-        place("{since:epoch}", {"since": "soon"})
+        render_template("{since:epoch}", {"since": "soon"})
 
 
 def test_a_misspelt_placeholder_is_noticed() -> None:
-    assert misspelt({"a": ["{page}", "{curser}"]}) == "{curser} is not a placeholder; did you mean {cursor}?"
-    assert misspelt("{ viewer {login} }") is None
+    assert find_misspelling({"a": ["{page}", "{curser}"]}) == "{curser} is not a placeholder; did you mean {cursor}?"
+    assert find_misspelling("{ viewer {login} }") is None
 
 
-def answer(body: Any, headers: dict[str, str] | None = None, links: dict[str, URL] | None = None) -> Answer:
+def make_response(
+    body: Any, headers: dict[str, str] | None = None, links: dict[str, URL] | None = None
+) -> HttpResponse:
     url = URL("http://x/items")
-    return Answer(
-        request=Request(method="GET", url=url, headers={}), url=url, status=200, reason="", cookies={}, charset=None,
-        headers=CIMultiDict(headers or {}), links=links or {}, body=json.dumps(body).encode(),
-    )  # fmt: skip
+    return HttpResponse(
+        request=HttpRequest(method="GET", url=url, headers={}),
+        url=url,
+        status=200,
+        reason="",
+        cookies={},
+        charset=None,
+        headers=CIMultiDict(headers or {}),
+        links=links or {},
+        body=json.dumps(body).encode(),
+    )
 
 
 @pytest.mark.parametrize(
@@ -86,18 +95,18 @@ def answer(body: Any, headers: dict[str, str] | None = None, links: dict[str, UR
         ("@", ...),
     ],
 )
-def test_values_are_taken(path: str, value: Any) -> None:
+def test_selectors_find_values_in_a_response(path: str, value: Any) -> None:
     document = {
         "@odata.nextLink": "http://x/2",
         "meta": {"next-cursor": "c1", "page": 1, "pages": 2, "@odata.count": 3},
         "data": [{"id": 1}, {"id": 2}],
     }
-    response = answer(document, {"X-Next": "h"}, {"next": URL("http://x/l")})
-    assert Selector(path).find(response) == (document if value is ... else value)
+    response = make_response(document, {"X-Next": "h"}, {"next": URL("http://x/l")})
+    assert Selector(path).extract_value(response) == (document if value is ... else value)
 
 
-def test_headers_say_no_in_text() -> None:
-    assert [is_true(value) for value in ("false", "0", "", None, 0, "1", "x", True)] == [False] * 5 + [True] * 3
+def test_false_and_zero_as_text_count_as_false() -> None:
+    assert [is_truthy(value) for value in ("false", "0", "", None, 0, "1", "x", True)] == [False] * 5 + [True] * 3
 
 
 def test_every_digit_is_kept_and_nan_is_null() -> None:
@@ -105,7 +114,7 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
         b'[{"id": 18446744073709551616, "sum": 955031734.1681486901, "pi": 3.141592653589793, "e": 1e2},'
         b' {"id": 1, "sum": 0.30000000000000004, "money": 99999999999999.99}'
     )
-    first, second = read(text + b"]", "json", None)
+    first, second = parse_body(text + b"]", "json", None)
     assert first == {
         "id": 18446744073709551616,
         "sum": "955031734.1681486901",
@@ -113,7 +122,7 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
         "e": 100,
     }
     assert second == {"id": 1, "sum": 0.30000000000000004, "money": "99999999999999.99"}
-    odd = read(text + b', {"a": NaN, "b": -Infinity, "c": 0.1}]', "json", None)
+    odd = parse_body(text + b', {"a": NaN, "b": -Infinity, "c": 0.1}]', "json", None)
     assert odd == [first, second, {"a": None, "b": None, "c": 0.1}]
 
 
@@ -138,7 +147,7 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
     ],
 )
 def test_bodies_are_read_in_their_format(body: bytes, content_type: str, path: str, document: Any) -> None:
-    assert read(body, detect(body, content_type, path), None) == document
+    assert parse_body(body, detect_format(body, content_type, path), None) == document
 
 
 @pytest.mark.parametrize(
@@ -153,15 +162,15 @@ def test_bodies_are_read_in_their_format(body: bytes, content_type: str, path: s
     ],
 )
 def test_other_bodies_are_unreadable(body: bytes, form: Any) -> None:
-    with pytest.raises(Unreadable):
-        read(body, form, None)
+    with pytest.raises(UnreadableBody):
+        parse_body(body, form, None)
 
 
 def test_gzip_files_are_unpacked_up_to_the_limit() -> None:
     packed = gzip.compress(b"x" * 1000)
-    assert unpack(packed, 1000) == b"x" * 1000
-    assert unpack(b"plain", 1) == b"plain"
+    assert decompress_body(packed, 1000) == b"x" * 1000
+    assert decompress_body(b"plain", 1) == b"plain"
     with pytest.raises(OverflowError):
-        unpack(packed, 999)
-    with pytest.raises(Unreadable, match="too early"):
-        unpack(packed[:-8], 1000)
+        decompress_body(packed, 999)
+    with pytest.raises(UnreadableBody, match="too early"):
+        decompress_body(packed[:-8], 1000)

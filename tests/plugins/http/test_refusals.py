@@ -12,21 +12,21 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Retryable, ShardPlan
-from plugins.http.answer import seconds_until
+from plugins.http.answer import parse_retry_after
 from plugins.http.options import HttpOptions
-from plugins.http.session import Web
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from plugins.option_decoding import OptionErrors, resolve_options
-from tests.plugins.http_server import BY_CURSOR, ITEMS, NOW, Api, Handler, always, by_cursor, serving
+from tests.plugins.http_server import BY_CURSOR, ITEMS, NOW, FakeApi, Handler, by_cursor, respond_with, serve_api
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Api]:
-    async with serving() as made:
-        yield made
+async def api() -> AsyncIterator[FakeApi]:
+    async with serve_api() as server:
+        yield server
 
 
-async def test_credentials_and_bodies_are_sent(api: Api) -> None:
+async def test_credentials_and_bodies_are_sent(api: FakeApi) -> None:
     bodies = []
 
     async def note(request: web.Request) -> web.Response:
@@ -35,13 +35,15 @@ async def test_credentials_and_bodies_are_sent(api: Api) -> None:
 
     api.handler = note
     basic = {"type": "basic", "user": "ann", "password": {"secret": "P"}}
-    await api.batches(auth=basic, secrets={"P": "pw"}, method="POST", body={"q": 1})
-    assert api.asked[-1].headers["Authorization"] == "Basic YW5uOnB3"
-    assert (api.asked[-1].method, bodies) == ("POST", [{"q": 1}])
+    await api.collect_batches(auth=basic, secrets={"P": "pw"}, method="POST", body={"q": 1})
+    assert api.requests[-1].headers["Authorization"] == "Basic YW5uOnB3"
+    assert (api.requests[-1].method, bodies) == ("POST", [{"q": 1}])
     bearer = {"type": "bearer", "token": {"secret": "P"}}
-    await api.batches(auth=bearer, secrets={"P": "pw"}, headers={"X-Key": {"secret": "P"}}, method="POST", body={})
-    assert api.asked[-1].headers["Authorization"] == "Bearer pw"
-    assert api.asked[-1].headers["X-Key"] == "pw"
+    await api.collect_batches(
+        auth=bearer, secrets={"P": "pw"}, headers={"X-Key": {"secret": "P"}}, method="POST", body={}
+    )
+    assert api.requests[-1].headers["Authorization"] == "Bearer pw"
+    assert api.requests[-1].headers["X-Key"] == "pw"
 
 
 @pytest.mark.parametrize(
@@ -58,12 +60,14 @@ async def test_credentials_and_bodies_are_sent(api: Api) -> None:
         (304, None, Permanent, None),
     ],
 )
-async def test_refusals(api: Api, status: int, header: str | None, kind: type[Exception], after: float | None) -> None:
+async def test_an_error_status_gives_a_short_error_without_secrets(
+    api: FakeApi, status: int, header: str | None, kind: type[Exception], after: float | None
+) -> None:
     headers = {"Retry-After": header} if header else {}
     text = "" if status == 304 else "no\n  such thing " + "x" * 1000
-    api.handler = always(lambda: web.Response(status=status, text=text, headers=headers))
+    api.handler = respond_with(lambda: web.Response(status=status, text=text, headers=headers))
     with pytest.raises(kind) as caught:
-        await api.batches(params={"key": "hidden"})
+        await api.collect_batches(params={"key": "hidden"})
     assert caught.value.code == f"http-{status}"  # type: ignore[attr-defined]
     assert getattr(caught.value, "after", None) == after
     assert str(status) in str(caught.value)
@@ -90,7 +94,7 @@ async def test_refusals(api: Api, status: int, header: str | None, kind: type[Ex
     ],
 )
 def test_the_time_to_wait_is_understood_and_bounded(value: Any, seconds: float | None) -> None:
-    assert seconds_until(value, NOW) == seconds
+    assert parse_retry_after(value, NOW) == seconds
 
 
 @pytest.mark.parametrize(
@@ -104,12 +108,12 @@ def test_the_time_to_wait_is_understood_and_bounded(value: Any, seconds: float |
         (lambda: web.json_response([{"a": "x" * 5000}]), {"max_bytes": 1000}, "page-size", "1000 bytes"),
     ],
 )
-async def test_answers_that_are_not_what_was_meant(
-    api: Api, response: Callable[[], web.Response], options: dict[str, Any], code: str, says: str
+async def test_an_unexpected_response_is_a_permanent_error(
+    api: FakeApi, response: Callable[[], web.Response], options: dict[str, Any], code: str, says: str
 ) -> None:
-    api.handler = always(response)
+    api.handler = respond_with(response)
     with pytest.raises(Permanent) as caught:
-        await api.batches(**options)
+        await api.collect_batches(**options)
     assert caught.value.code == code
     assert says in str(caught.value)
 
@@ -124,18 +128,18 @@ async def test_answers_that_are_not_what_was_meant(
         ("[" * 100_000, "recursion"),
     ],
 )
-async def test_an_answer_that_cannot_be_read_is_no_empty_page(api: Api, body: str, says: str) -> None:
+async def test_an_answer_that_cannot_be_read_is_no_empty_page(api: FakeApi, body: str, says: str) -> None:
     """A gateway in trouble answers so with status 200. The run must not end there as if it were the last page."""
-    api.handler = always(lambda: web.Response(text=body))
+    api.handler = respond_with(lambda: web.Response(text=body))
     with pytest.raises(Retryable, match=says):
-        await api.batches(params={"page": "{page}"})
+        await api.collect_batches(params={"page": "{page}"})
 
 
-async def test_a_bomb_is_counted_unpacked(api: Api) -> None:
+async def test_the_size_limit_applies_after_decompression(api: FakeApi) -> None:
     packed = gzip.compress(b"[" + b" " * 50_000_000 + b"]")
-    api.handler = always(lambda: web.Response(body=packed, headers={"Content-Encoding": "gzip"}))
+    api.handler = respond_with(lambda: web.Response(body=packed, headers={"Content-Encoding": "gzip"}))
     with pytest.raises(Permanent) as caught:
-        await api.batches(max_bytes=100_000)
+        await api.collect_batches(max_bytes=100_000)
     assert caught.value.code == "page-size"
 
 
@@ -146,14 +150,14 @@ async def test_a_bomb_is_counted_unpacked(api: Api) -> None:
         ("https://127.0.0.1:{port}/items", "does not answer with TLS; check the port, or use http://"),
     ],
 )
-async def test_a_server_that_cannot_be_reached_is_explained(api: Api, url: str, says: str) -> None:
+async def test_a_server_that_cannot_be_reached_is_explained(api: FakeApi, url: str, says: str) -> None:
     with pytest.raises(Retryable) as caught:
-        await api.batches(url=url.replace("{port}", str(api.server.port)))
+        await api.collect_batches(url=url.replace("{port}", str(api.server.port)))
     assert caught.value.code == "connection"
     assert says in str(caught.value)
 
 
-async def test_a_broken_connection_can_be_tried_again(api: Api) -> None:
+async def test_a_broken_connection_can_be_tried_again(api: FakeApi) -> None:
     async def drop(request: web.Request) -> web.Response:
         assert request.transport is not None
         request.transport.close()
@@ -161,21 +165,21 @@ async def test_a_broken_connection_can_be_tried_again(api: Api) -> None:
 
     api.handler = drop
     with pytest.raises(Retryable):
-        await api.batches()
+        await api.collect_batches()
 
 
-async def test_a_slow_server_times_out(api: Api) -> None:
+async def test_a_slow_server_times_out(api: FakeApi) -> None:
     async def slow(_request: web.Request) -> web.Response:
         await asyncio.sleep(30)
         return web.Response()
 
     api.handler = slow
     with pytest.raises(Retryable) as caught:
-        await api.batches(timeout=0.05)
+        await api.collect_batches(timeout=0.05)
     assert caught.value.code == "timeout"
 
 
-async def test_a_failure_in_the_middle_resumes_with_the_same_page(api: Api) -> None:
+async def test_a_failure_in_the_middle_resumes_with_the_same_page(api: FakeApi) -> None:
     inner, options = by_cursor, BY_CURSOR
     fail = True
 
@@ -185,22 +189,22 @@ async def test_a_failure_in_the_middle_resumes_with_the_same_page(api: Api) -> N
         return await inner(request)
 
     api.handler = flaky
-    collector = await api.collector(**options)
+    source = await api.make_source(**options)
     request = CollectRequest(task="t", run="r")
     got: list[Batch] = []
     with pytest.raises(Retryable):
-        await gather(collector.collect(CollectContext(request=request, shard=ShardPlan(key="0"))), got)
+        await gather_batches(source.collect(CollectContext(request=request, shard=ShardPlan(key="0"))), got)
     fail = False
-    got += await api.batches(resume=got[-1].end, **options)
+    got += await api.collect_batches(resume=got[-1].end, **options)
     assert [record for batch in got for record in batch.records] == ITEMS
 
 
-async def gather(batches: AsyncIterator[Batch], into: list[Batch]) -> None:
+async def gather_batches(batches: AsyncIterator[Batch], into: list[Batch]) -> None:
     async for batch in batches:
         into.append(batch)
 
 
-def redirect(*targets: str, status: int = 302) -> Handler:
+def make_redirect_handler(*targets: str, status: int = 302) -> Handler:
     left = list(targets)
 
     async def handle(_request: web.Request) -> web.Response:
@@ -211,12 +215,12 @@ def redirect(*targets: str, status: int = 302) -> Handler:
     return handle
 
 
-async def test_redirects_are_followed_five_times(api: Api) -> None:
-    api.handler = redirect(*(f"/hop/{n}" for n in range(5)))
-    assert len(await api.ids()) == 10
-    api.handler = redirect(*(f"/hop/{n}" for n in range(6)))
+async def test_redirects_are_followed_five_times(api: FakeApi) -> None:
+    api.handler = make_redirect_handler(*(f"/hop/{n}" for n in range(5)))
+    assert len(await api.collect_ids()) == 10
+    api.handler = make_redirect_handler(*(f"/hop/{n}" for n in range(6)))
     with pytest.raises(Permanent, match="more than 5 redirects"):
-        await api.batches()
+        await api.collect_batches()
 
 
 @pytest.mark.parametrize(
@@ -224,60 +228,60 @@ async def test_redirects_are_followed_five_times(api: Api) -> None:
     ["http://127.0.0.2:9/", "http://10.0.0.1/", "http://169.254.169.254/latest/meta-data", "http://[::1]:9/",
      "http://localhost.:9/x", "http://2130706434/"],
 )  # fmt: skip
-async def test_a_redirect_to_an_inner_address_is_refused(api: Api, target: str) -> None:
-    api.pool = Web(NetworkRules(allow=["127.0.0.1/32"], deny=["127.0.0.1/32"] if "localhost" in target else []))
-    api.handler = redirect(target)
+async def test_a_redirect_to_an_inner_address_is_refused(api: FakeApi, target: str) -> None:
+    api.pool = SessionPool(NetworkRules(allow=["127.0.0.1/32"], deny=["127.0.0.1/32"] if "localhost" in target else []))
+    api.handler = make_redirect_handler(target)
     with pytest.raises(Permanent) as caught:
-        await api.batches()
+        await api.collect_batches()
     assert caught.value.code in ("network", "url")
 
 
 @pytest.mark.parametrize("target", ["file:///etc/passwd", "ftp://127.0.0.1/x", "gopher://127.0.0.1/"])
-async def test_a_redirect_to_another_scheme_is_refused(api: Api, target: str) -> None:
-    api.handler = redirect(target)
+async def test_a_redirect_to_another_scheme_is_refused(api: FakeApi, target: str) -> None:
+    api.handler = make_redirect_handler(target)
     with pytest.raises(Permanent) as caught:
-        await api.batches()
+        await api.collect_batches()
     assert caught.value.code == "redirects"
 
 
-async def test_credentials_do_not_follow_to_another_origin(api: Api) -> None:
+async def test_credentials_do_not_follow_to_another_origin(api: FakeApi) -> None:
     secret = {"headers": {"X-Key": {"secret": "K"}}, "auth": {"type": "bearer", "token": {"secret": "K"}}}
-    async with serving() as other:
-        other.handler = always(lambda: web.json_response(ITEMS))
-        api.handler = redirect(other.url("/elsewhere"))
-        assert len(await api.ids(secrets={"K": "canary"}, **secret)) == 10
-        assert "canary" not in str(other.asked[0].headers)
-    assert "canary" in str(api.asked[0].headers)
+    async with serve_api() as other:
+        other.handler = respond_with(lambda: web.json_response(ITEMS))
+        api.handler = make_redirect_handler(other.build_url("/elsewhere"))
+        assert len(await api.collect_ids(secrets={"K": "canary"}, **secret)) == 10
+        assert "canary" not in str(other.requests[0].headers)
+    assert "canary" in str(api.requests[0].headers)
 
 
-async def test_credentials_do_not_follow_to_the_page_after_a_redirect(api: Api) -> None:
+async def test_credentials_do_not_follow_to_the_page_after_a_redirect(api: FakeApi) -> None:
     """The other server names the next page. It is requested where the task's own URL points."""
     secret = {"params": {"key": {"secret": "K"}}, "auth": {"type": "bearer", "token": {"secret": "K"}}}
-    async with serving() as other:
-        other.handler = always(lambda: web.json_response(ITEMS, headers={"Link": '</more>; rel="next"'}))
-        seen: list[web.Request] = api.asked
+    async with serve_api() as other:
+        other.handler = respond_with(lambda: web.json_response(ITEMS, headers={"Link": '</more>; rel="next"'}))
+        seen: list[web.Request] = api.requests
 
         async def first(_request: web.Request) -> web.Response:
             if len(seen) == 1:
-                return web.Response(status=302, headers={"Location": other.url("/elsewhere")})
+                return web.Response(status=302, headers={"Location": other.build_url("/elsewhere")})
             return web.json_response([])
 
         api.handler = first
-        assert len(await api.ids(secrets={"K": "canary"}, **secret)) == 10
-        assert len(other.asked) == 1
-        assert "canary" not in str(other.asked[0].headers) + other.asked[0].path_qs
-    assert [request.path for request in api.asked] == ["/items", "/more"]
+        assert len(await api.collect_ids(secrets={"K": "canary"}, **secret)) == 10
+        assert len(other.requests) == 1
+        assert "canary" not in str(other.requests[0].headers) + other.requests[0].path_qs
+    assert [request.path for request in api.requests] == ["/items", "/more"]
 
 
-async def test_a_body_does_not_follow_to_another_origin(api: Api) -> None:
-    async with serving() as other:
-        api.handler = redirect(other.url("/elsewhere"), status=307)
+async def test_a_body_does_not_follow_to_another_origin(api: FakeApi) -> None:
+    async with serve_api() as other:
+        api.handler = make_redirect_handler(other.build_url("/elsewhere"), status=307)
         with pytest.raises(Permanent, match="may hold credentials"):
-            await api.batches(method="POST", body={"key": {"secret": "K"}}, secrets={"K": "canary"})
-        assert other.asked == []
+            await api.collect_batches(method="POST", body={"key": {"secret": "K"}}, secrets={"K": "canary"})
+        assert other.requests == []
 
 
-async def test_a_cursor_that_goes_in_a_circle_ends_with_an_error(api: Api) -> None:
+async def test_a_cursor_that_goes_in_a_circle_ends_with_an_error(api: FakeApi) -> None:
     cursors = {"": "a", "a": "b", "b": "c", "c": "a"}
 
     async def circle(request: web.Request) -> web.Response:
@@ -286,32 +290,32 @@ async def test_a_cursor_that_goes_in_a_circle_ends_with_an_error(api: Api) -> No
 
     api.handler = circle
     with pytest.raises(Permanent, match="circle"):
-        await api.batches(records="items", params={"cursor": "{cursor}"}, next="next")
-    assert len(api.asked) < 10
+        await api.collect_batches(records="items", params={"cursor": "{cursor}"}, next="next")
+    assert len(api.requests) < 10
 
 
-async def test_a_missing_page_says_how_to_take_it_as_the_end(api: Api) -> None:
+async def test_a_missing_page_says_how_to_take_it_as_the_end(api: FakeApi) -> None:
     async def pages(request: web.Request) -> web.Response:
         return web.json_response(ITEMS) if request.query["page"] == "1" else web.Response(status=404)
 
     api.handler = pages
     with pytest.raises(Permanent, match=r'response_actions = .*status = 404, action = "ignore"') as caught:
-        await api.batches(params={"page": "{page}"})
+        await api.collect_batches(params={"page": "{page}"})
     assert caught.value.code == "http-404"
 
 
-async def test_a_server_that_ignores_the_page_ends_with_an_error(api: Api) -> None:
-    api.handler = always(lambda: web.json_response(ITEMS))
+async def test_a_server_that_ignores_the_page_ends_with_an_error(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response(ITEMS))
     for place in ("{page}", "{offset}"):
-        api.asked.clear()
+        api.requests.clear()
         with pytest.raises(Permanent, match="same records as the one before"):
-            await api.batches(params={"at": place})
-        assert len(api.asked) == 2
+            await api.collect_batches(params={"at": place})
+        assert len(api.requests) == 2
 
 
-async def test_a_byte_order_mark_is_skipped(api: Api) -> None:
-    api.handler = always(lambda: web.Response(body=b"\xef\xbb\xbf" + json.dumps(ITEMS).encode()))
-    assert len(await api.ids()) == 10
+async def test_a_byte_order_mark_is_skipped(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.Response(body=b"\xef\xbb\xbf" + json.dumps(ITEMS).encode()))
+    assert len(await api.collect_ids()) == 10
 
 
 @pytest.mark.parametrize(

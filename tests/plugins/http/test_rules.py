@@ -12,8 +12,8 @@ from aiohttp.abc import ResolveResult
 from aiohttp.test_utils import TestServer
 
 from collect_node.plugin import Permanent, Retryable
-from plugins.http.connector import RuledResolver
-from plugins.http.session import Web
+from plugins.http.connector import FilteringResolver
+from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 
 REFUSED = [
@@ -89,23 +89,23 @@ def test_what_is_not_public_is_refused(address: str) -> None:
 
 @pytest.mark.parametrize("address", PUBLIC)
 def test_what_is_public_is_allowed(address: str) -> None:
-    assert NetworkRules().refusal(address) is None
+    assert NetworkRules().find_block_reason(address) is None
 
 
 def test_the_order_is_deny_allow_default() -> None:
     rules = NetworkRules(allow=["10.0.0.0/8", "::1/128"], deny=["10.0.0.5/32", "8.8.8.0/24"])
-    assert rules.refusal("10.0.0.4") is None
-    assert rules.refusal("::ffff:10.0.0.4") is None
-    assert rules.refusal("::1") is None
-    assert rules.refusal("10.0.0.5") == "denied"
-    assert rules.refusal("::ffff:10.0.0.5") == "denied"
-    assert rules.refusal("8.8.8.8") == "denied"
-    assert rules.refusal("192.168.0.1") == "private"
+    assert rules.find_block_reason("10.0.0.4") is None
+    assert rules.find_block_reason("::ffff:10.0.0.4") is None
+    assert rules.find_block_reason("::1") is None
+    assert rules.find_block_reason("10.0.0.5") == "denied"
+    assert rules.find_block_reason("::ffff:10.0.0.5") == "denied"
+    assert rules.find_block_reason("8.8.8.8") == "denied"
+    assert rules.find_block_reason("192.168.0.1") == "private"
     with pytest.raises(Permanent, match=r"\[network\] deny"):
         rules.check("x", "8.8.8.8")
 
 
-def test_a_network_that_is_none_is_an_error() -> None:
+def test_an_invalid_network_is_an_error() -> None:
     with pytest.raises(ValueError, match=r"10\.0\.0\.1/8"):
         NetworkRules(allow=["10.0.0.1/8"])
 
@@ -117,10 +117,10 @@ async def server() -> AsyncIterator[TestServer]:
 
     app = web.Application()
     app.router.add_get("/", answer)
-    made = TestServer(app, host="127.0.0.1")
-    await made.start_server()
-    yield made
-    await made.close()
+    test_server = TestServer(app, host="127.0.0.1")
+    await test_server.start_server()
+    yield test_server
+    await test_server.close()
 
 
 @pytest.mark.parametrize(
@@ -129,22 +129,22 @@ async def server() -> AsyncIterator[TestServer]:
      "127.0.1", "[::ffff:127.0.0.1]", "[::ffff:7f00:1]", "127.0.0.1.", "LOCALHOST", "[::1]", "[::]", "0"],
 )  # fmt: skip
 async def test_no_spelling_of_loopback_is_connected_to(server: TestServer, host: str) -> None:
-    pool = Web(NetworkRules())
+    pool = SessionPool(NetworkRules())
     try:
         with pytest.raises((Permanent, aiohttp.InvalidURL)) as caught:
-            await pool.session().get(f"http://{host}:{server.port}/")
+            await pool.get_session().get(f"http://{host}:{server.port}/")
         reasons = ("[network] allow", "is not a valid host")
         assert isinstance(caught.value, aiohttp.InvalidURL) or any(text in str(caught.value) for text in reasons)
     finally:
         await pool.close()
 
 
-async def test_an_allowed_network_is_reached_and_the_session_is_one(server: TestServer) -> None:
-    pool = Web(NetworkRules(allow=["127.0.0.0/8"]))
+async def test_an_allowed_network_is_reached_with_one_shared_session(server: TestServer) -> None:
+    pool = SessionPool(NetworkRules(allow=["127.0.0.0/8"]))
     try:
-        assert pool.session() is pool.session()
+        assert pool.get_session() is pool.get_session()
         for host in ("127.0.0.1", "localhost"):
-            async with pool.session().get(f"http://{host}:{server.port}/") as response:
+            async with pool.get_session().get(f"http://{host}:{server.port}/") as response:
                 assert await response.text() == "reached"
     finally:
         await pool.close()
@@ -153,15 +153,15 @@ async def test_an_allowed_network_is_reached_and_the_session_is_one(server: Test
 async def test_the_environment_sets_no_proxy(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTP_PROXY", "http://203.0.113.1:9")
     monkeypatch.setenv("http_proxy", "http://203.0.113.1:9")
-    pool = Web(NetworkRules(allow=["127.0.0.0/8"]))
+    pool = SessionPool(NetworkRules(allow=["127.0.0.0/8"]))
     try:
-        async with pool.session().get(f"http://127.0.0.1:{server.port}/") as response:
+        async with pool.get_session().get(f"http://127.0.0.1:{server.port}/") as response:
             assert response.status == 200
     finally:
         await pool.close()
 
 
-class Rebinding:
+class RebindingResolver:
     """A resolver whose answers change with each question."""
 
     def __init__(self, *answers: list[str]) -> None:
@@ -178,9 +178,9 @@ class Rebinding:
 
 
 async def test_each_resolution_is_checked_anew_and_mixed_answers_are_filtered() -> None:
-    resolver = RuledResolver(NetworkRules())
-    resolver._system = Rebinding(["8.8.8.8", "127.0.0.1"], ["10.0.0.1", "127.0.0.1"])  # type: ignore[assignment]
-    assert [found["host"] for found in await resolver.resolve("rebind.example")] == ["8.8.8.8"]
+    resolver = FilteringResolver(NetworkRules())
+    resolver._system = RebindingResolver(["8.8.8.8", "127.0.0.1"], ["10.0.0.1", "127.0.0.1"])  # type: ignore[assignment]
+    assert [result["host"] for result in await resolver.resolve("rebind.example")] == ["8.8.8.8"]
     with pytest.raises(Permanent, match=r"rebind\.example.*10\.0\.0\.1"):
         await resolver.resolve("rebind.example")
 

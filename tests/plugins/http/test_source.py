@@ -9,13 +9,13 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Range, Since
-from tests.plugins.http_server import BY_CURSOR, ITEMS, Api, Handler, always, by_cursor, serving
+from tests.plugins.http_server import BY_CURSOR, ITEMS, FakeApi, Handler, by_cursor, respond_with, serve_api
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Api]:
-    async with serving() as made:
-        yield made
+async def api() -> AsyncIterator[FakeApi]:
+    async with serve_api() as server:
+        yield server
 
 
 async def by_page(request: web.Request) -> web.Response:
@@ -45,7 +45,7 @@ async def by_link(request: web.Request) -> web.Response:
     return web.json_response(ITEMS[(page - 1) * 4 : page * 4], headers=links)
 
 
-WAYS: dict[str, tuple[Handler, dict[str, Any]]] = {
+PAGINATION_STYLES: dict[str, tuple[Handler, dict[str, Any]]] = {
     "page": (by_page, {"records": "data.items", "params": {"page": "{page}"}}),
     "page, sized": (
         by_page,
@@ -71,52 +71,52 @@ WAYS: dict[str, tuple[Handler, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-async def test_every_page_once_and_resume_at_each_position(api: Api, way: str) -> None:
-    api.handler, options = WAYS[way]
+@pytest.mark.parametrize("way", PAGINATION_STYLES)
+async def test_every_page_once_and_resume_at_each_position(api: FakeApi, way: str) -> None:
+    api.handler, options = PAGINATION_STYLES[way]
     options = {**options, "params": {**options.get("params", {}), "key": {"secret": "KEY"}}}
     secret: dict[str, Any] = {"secrets": {"KEY": "canary-5"}}
-    batches = await api.batches(**options, **secret)
+    batches = await api.collect_batches(**options, **secret)
     assert [record for batch in batches for record in batch.records] == ITEMS
-    assert all(request.query["key"] == "canary-5" for request in api.asked)
-    assert api.taken == len(api.asked) == len(batches)
+    assert all(request.query["key"] == "canary-5" for request in api.requests)
+    assert api.taken == len(api.requests) == len(batches)
     assert batches[0].start is None
     for index, batch in enumerate(batches):
         position = json.loads(json.dumps(batch.end))
         assert "canary-5" not in json.dumps(position)
-        rest = await api.batches(resume=position, **options, **secret)
+        rest = await api.collect_batches(resume=position, **options, **secret)
         assert [(b.start, b.end, b.records) for b in rest] == [
             (b.start, b.end, b.records) for b in batches[index + 1 :]
         ]
 
 
-async def test_a_single_answer_without_pages(api: Api) -> None:
-    api.handler = always(lambda: web.json_response([*ITEMS, "odd", 5]))
-    (batch,) = await api.batches()
+async def test_a_response_without_pages_is_one_batch(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response([*ITEMS, "odd", 5]))
+    (batch,) = await api.collect_batches()
     assert (len(batch.records), batch.end) == (10, {"done": True})
     assert [rejected.raw for rejected in batch.rejected] == ["odd", 5]
 
 
 @pytest.mark.parametrize(("status", "body"), [(204, ""), (200, '{"items": null}'), (200, '{"items": []}')])
-async def test_nothing_is_an_empty_page(api: Api, status: int, body: str) -> None:
-    api.handler = always(lambda: web.Response(status=status, text=body))
-    assert await api.ids(records="items") == []
+async def test_an_empty_response_is_an_empty_page(api: FakeApi, status: int, body: str) -> None:
+    api.handler = respond_with(lambda: web.Response(status=status, text=body))
+    assert await api.collect_ids(records="items") == []
 
 
-async def test_incremental_asks_and_filters(api: Api) -> None:
-    api.handler = always(lambda: web.json_response(ITEMS))
+async def test_an_incremental_run_sends_the_cursor_and_filters(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response(ITEMS))
     since: dict[str, Any] = {"mode": "incremental", "since": Since("at", "2024-01-08")}
-    assert await api.ids(request=since, params={"updated_after": "{since}"}) == [9, 10]
-    assert api.asked[0].query["updated_after"] == "2024-01-08"
+    assert await api.collect_ids(request=since, params={"updated_after": "{since}"}) == [9, 10]
+    assert api.requests[0].query["updated_after"] == "2024-01-08"
     inclusive = {"mode": "incremental", "since": Since("at", "2024-01-08", inclusive=True)}
-    assert await api.ids(request=inclusive) == [8, 9, 10]
+    assert await api.collect_ids(request=inclusive) == [8, 9, 10]
     first = {"mode": "incremental", "since": Since("at")}
-    assert len(await api.ids(request=first, params={"updated_after": "{since}"})) == 10
-    assert "updated_after" not in api.asked[-1].query
+    assert len(await api.collect_ids(request=first, params={"updated_after": "{since}"})) == 10
+    assert "updated_after" not in api.requests[-1].query
 
 
-async def test_a_range_has_a_shard_for_each_gap_which_says_what_it_covers(api: Api) -> None:
-    api.handler, options = WAYS["cursor"]
+async def test_a_range_has_a_shard_for_each_gap_which_says_what_it_covers(api: FakeApi) -> None:
+    api.handler, options = PAGINATION_STYLES["cursor"]
     gaps = (("2024-01-02", "2024-01-04"), ("2024-01-09", "2024-02-01"))
     wanted = {
         "mode": "range",
@@ -124,20 +124,22 @@ async def test_a_range_has_a_shard_for_each_gap_which_says_what_it_covers(api: A
         "ranges": gaps,
     }
     options = {**options, "params": {**options["params"], "from": "{since}", "to": "{until}"}}
-    plans = await api.plan(wanted, **options)
+    plans = await api.plan_shards(wanted, **options)
     assert tuple(plan.covers for plan in plans) == gaps
     for plan, ids in zip(plans, ([2, 3], [9, 10]), strict=True):
-        batches = await api.batches(request=wanted, shard=plan, **options)
+        batches = await api.collect_batches(request=wanted, shard=plan, **options)
         assert [record["id"] for batch in batches for record in batch.records] == ids
-        assert (api.asked[-1].query["from"], api.asked[-1].query["to"]) == plan.covers
+        assert (api.requests[-1].query["from"], api.requests[-1].query["to"]) == plan.covers
         for index, batch in enumerate(batches):
-            rest = await api.batches(request=wanted, shard=plan, resume=batch.end, **options)
+            rest = await api.collect_batches(request=wanted, shard=plan, resume=batch.end, **options)
             assert [b.records for b in rest] == [b.records for b in batches[index + 1 :]]
 
 
-async def test_a_range_without_gaps_is_cut_by_its_step(api: Api) -> None:
+async def test_a_range_without_gaps_is_cut_by_its_step(api: FakeApi) -> None:
     whole = Range(field="at", from_="2024-01-01", to="2024-01-03")
-    assert [plan.covers for plan in await api.plan({"mode": "range", "range": whole})] == [("2024-01-01", "2024-01-03")]
+    assert [plan.covers for plan in await api.plan_shards({"mode": "range", "range": whole})] == [
+        ("2024-01-01", "2024-01-03")
+    ]
     days = msgspec.structs.replace(whole, step="day")
-    assert len(await api.plan({"mode": "range", "range": days})) == 2
-    assert [plan.covers for plan in await api.plan({})] == [None]
+    assert len(await api.plan_shards({"mode": "range", "range": days})) == 2
+    assert [plan.covers for plan in await api.plan_shards({})] == [None]

@@ -11,11 +11,11 @@ from aiohttp import web
 
 from collect_node.plugin import Batch, Permanent, PluginContext, RecordError, Retryable, SinkContext
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
-from plugins.http.session import Web
+from plugins.http.session import SessionPool
 from plugins.http.sink import WebhookOptions, WebhookSink
 from plugins.net import NetworkRules
 from plugins.option_decoding import OptionErrors, resolve_options
-from tests.plugins.http_server import Api, serving
+from tests.plugins.http_server import FakeApi, serve_api
 
 ROWS = [{"id": n, "name": f"n{n}"} for n in range(5)]
 
@@ -23,49 +23,51 @@ ROWS = [{"id": n, "name": f"n{n}"} for n in range(5)]
 class Receiver:
     """Keeps the bodies that it accepts, one for each key."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: FakeApi) -> None:
         self.api = api
         self.bodies: dict[str, Any] = {}
         self.requests: list[tuple[web.Request, str]] = []
         self.status: Any = lambda _body: 200
-        api.handler = self.receive
+        api.handler = self.handle_request
 
-    async def receive(self, request: web.Request) -> web.Response:
+    async def handle_request(self, request: web.Request) -> web.Response:
         text = await request.text()
         self.requests.append((request, text))
         if (status := self.status(json.loads(text))) < 300:
             self.bodies[request.headers["Idempotency-Key"]] = json.loads(text)
         return web.Response(status=status, text="said the receiver")
 
-    async def sink(self, *, resume: Any = None, **options: Any) -> WebhookSink:
-        made = resolve_options(WebhookOptions, {"url": self.api.url(), **options}, {"S": "whsec_Y2FuYXJ5"}.get)
+    async def open_sink(self, *, resume: Any = None, **options: Any) -> WebhookSink:
+        resolved = resolve_options(
+            WebhookOptions, {"url": self.api.build_url(), **options}, {"S": "whsec_Y2FuYXJ5"}.get
+        )
         sink = WebhookSink()
-        await sink.initialize(make_context(made, http=self.api.pool.session))
+        await sink.initialize(make_context(resolved, http=self.api.pool.get_session))
         assert (await sink.open(SinkContext(task="t", run="r", shard="0", resume=resume))).position == resume
         return sink
 
 
 @pytest.fixture
 async def receiver() -> AsyncIterator[Receiver]:
-    async with serving() as api:
+    async with serve_api() as api:
         yield Receiver(api)
 
 
 @pytest.mark.parametrize("mode", sorted(WebhookSink.modes))
-async def test_the_contract(receiver: Receiver, mode: str) -> None:
+async def test_the_webhook_sink_meets_the_contract(receiver: Receiver, mode: str) -> None:
     """Records arrive at least once, whatever crashes."""
 
     class Connected(WebhookSink):
         async def initialize(self, context: PluginContext) -> None:
-            context = make_context(context.options, http=pool.session)
+            context = make_context(context.options, http=pool.get_session)
             await super().initialize(context)
 
-    pool = Web(NetworkRules(allow=["127.0.0.1/32"]))
+    pool = SessionPool(NetworkRules(allow=["127.0.0.1/32"]))
 
     def target(name: str) -> SinkTarget:
         receiver.bodies.clear()
         return SinkTarget(
-            options=WebhookOptions(url=receiver.api.url(f"/{name}"), batch_size=4),
+            options=WebhookOptions(url=receiver.api.build_url(f"/{name}"), batch_size=4),
             stored=lambda: [record for body in receiver.bodies.values() for record in body],
             mode=mode,
         )
@@ -75,7 +77,7 @@ async def test_the_contract(receiver: Receiver, mode: str) -> None:
 
 
 async def test_batches_are_signed_and_keep_their_key(receiver: Receiver) -> None:
-    sink = await receiver.sink(batch_size=3, secret={"secret": "S"}, headers={"X-Team": "data"})
+    sink = await receiver.open_sink(batch_size=3, secret={"secret": "S"}, headers={"X-Team": "data"})
     batch = Batch("", ROWS, None, 5)
     await sink.write(batch)
     assert list(receiver.bodies.values()) == [ROWS[:3], ROWS[3:]]
@@ -83,22 +85,22 @@ async def test_batches_are_signed_and_keep_their_key(receiver: Receiver) -> None
     signed = f"{first.headers['webhook-id']}.{first.headers['webhook-timestamp']}.{body}".encode()
     expected = base64.b64encode(hmac.digest(b"canary", signed, "sha256")).decode()
     assert (first.headers["webhook-signature"], first.headers["X-Team"]) == (f"v1,{expected}", "data")
-    again = await receiver.sink(batch_size=3)
+    again = await receiver.open_sink(batch_size=3)
     await again.write(batch)
     assert (len(receiver.bodies), len(receiver.requests)) == (2, 4)
     await again.write(Batch("", ROWS, 5, 10))
     assert len(receiver.bodies) == 4
 
 
-async def test_a_body_of_the_receivers_own_form(receiver: Receiver) -> None:
-    sink = await receiver.sink(batch_size=1, body={"text": "New: {record.name}", "order": "{record}"})
+async def test_the_body_may_be_a_template(receiver: Receiver) -> None:
+    sink = await receiver.open_sink(batch_size=1, body={"text": "New: {record.name}", "order": "{record}"})
     await sink.write(Batch("", ROWS[:2], None, 2))
     assert list(receiver.bodies.values()) == [{"text": f"New: n{n}", "order": ROWS[n]} for n in range(2)]
 
 
 async def test_a_refused_record_is_set_aside_and_the_others_are_sent_once(receiver: Receiver) -> None:
     receiver.status = lambda body: 422 if body[0]["id"] == 2 else 200
-    sink = await receiver.sink(batch_size=1)
+    sink = await receiver.open_sink(batch_size=1)
     with pytest.raises(RecordError, match=r"422 .*said the receiver") as caught:
         await sink.write(Batch("", ROWS, None, 5))
     assert caught.value.record == ROWS[2]
@@ -110,11 +112,11 @@ async def test_a_refused_record_is_set_aside_and_the_others_are_sent_once(receiv
 async def test_other_refusals_end_the_attempt(receiver: Receiver, status: int, kind: type[Exception]) -> None:
     receiver.status = lambda _body: status
     with pytest.raises(kind, match="said the receiver"):
-        await (await receiver.sink()).write(Batch("", ROWS, None, 5))
+        await (await receiver.open_sink()).write(Batch("", ROWS, None, 5))
 
 
 async def test_a_shard_continues_where_it_has_reported(receiver: Receiver) -> None:
-    await receiver.sink(resume={"page": 4})
+    await receiver.open_sink(resume={"page": 4})
 
 
 @pytest.mark.parametrize(

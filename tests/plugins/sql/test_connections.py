@@ -13,18 +13,18 @@ from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkCo
 from collect_node.plugin.testing import make_context
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql.sink import SqlSink
-from plugins.sql.url import Access, parse
-from tests.plugins.databases import Base
+from plugins.sql.url import ConnectionSettings, parse_database_url
+from tests.plugins.databases import ScratchDatabase
 from tests.plugins.test_deadlines import DEADLINE, FOR_EVER, Relay, run_plugin
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 """Drivers forget sockets that go silent while they connect."""
 
-AT_ONCE = 40
+MAX_CONNECTIONS = 40
 """Connections of one test. The servers allow 100."""
 
 
-def redirect(base: Base, host: str) -> str:
+def replace_host(base: ScratchDatabase, host: str) -> str:
     return base.url.replace(base.server.partition("@")[2], host)
 
 
@@ -38,25 +38,27 @@ def redirect(base: Base, host: str) -> str:
 async def test_a_connection_that_goes_silent_ends_the_attempt(
     server: str, plugin: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    base = Base(request.getfixturevalue(server))
+    base = ScratchDatabase(request.getfixturevalue(server))
     base.run("CREATE TABLE t (id int PRIMARY KEY, v text)", "INSERT INTO t VALUES (1, 'a')")
 
     def run(host: str, number: int) -> Any:
         own = {"sink sql": {"table": f"t{number}"}, "source mysql-changes": {"idle_timeout": 0.01}}.get(plugin, {})
-        options = {"url": redirect(base, host), "table": "t", "timeout": FOR_EVER, "tls": "off"}
+        options = {"url": replace_host(base, host), "table": "t", "timeout": FOR_EVER, "tls": "off"}
         return run_plugin(plugin, options | own, tmp_path)  # type: ignore[operator]  # all are dicts
 
-    working = Relay(parse(base.url).port, math.inf)
+    working = Relay(parse_database_url(base.url).port, math.inf)
     async with working.listen() as host:
         await run(host, -1)
     assert True in working.keepalive
 
-    monkeypatch.setattr("plugins.sql.server.GRACE", 3 * DEADLINE - FOR_EVER)  # shortens only the client's deadline
+    monkeypatch.setattr(
+        "plugins.sql.server.TIMEOUT_GRACE", 3 * DEADLINE - FOR_EVER
+    )  # shortens only the client's deadline
     for dialect in ("postgresql", "mysql"):
         monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_CLEANUP", DEADLINE)
-    limits = range(0, working.messages, working.messages // AT_ONCE + 1)
+    limits = range(0, working.messages, working.messages // MAX_CONNECTIONS + 1)
     async with contextlib.AsyncExitStack() as relays:
-        hosts = [await relays.enter_async_context(Relay(parse(base.url).port, n).listen()) for n in limits]
+        hosts = [await relays.enter_async_context(Relay(parse_database_url(base.url).port, n).listen()) for n in limits]
         tasks = [*map(asyncio.create_task, map(run, hosts, limits))]
         _, hanging = await asyncio.wait(tasks, timeout=FOR_EVER / 2)
         assert not hanging
@@ -75,7 +77,7 @@ async def open_sink(url: str, table: str) -> AsyncIterator[tuple[SqlSink, Any]]:
         await sink.shutdown()
 
 
-async def store(sink: SqlSink, number: int) -> None:
+async def commit_record(sink: SqlSink, number: int) -> None:
     await sink.write(Batch("", [{"id": number}], number - 1 or None, number))
     await sink.commit(number - 1 or None, Checkpoint(number))
 
@@ -87,31 +89,31 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
     """The host freezes at each step of a commit. The frozen attempt can then still be cancelled."""
     for dialect in ("postgresql", "mysql"):
         monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_CLEANUP", DEADLINE)
-    base = Base(request.getfixturevalue("postgresql" if server == "pgbouncer" else server))
-    port, waits = parse(request.getfixturevalue(server)).port, []
+    base = ScratchDatabase(request.getfixturevalue("postgresql" if server == "pgbouncer" else server))
+    port, waits = parse_database_url(request.getfixturevalue(server)).port, []
 
     async def take_over(table: str) -> None:
         while True:
             try:
-                async with open_sink(redirect(base, f"127.0.0.1:{port}"), table) as (sink, position):
+                async with open_sink(replace_host(base, f"127.0.0.1:{port}"), table) as (sink, position):
                     if position == 2:
-                        await store(sink, 3)
+                        await commit_record(sink, 3)
                     return await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=3))
             except Retryable as error:
                 waits.append(error.give_up_after)
 
     async def freeze(step: int) -> None:
         relay, table = Relay(port, FOR_EVER**3), f"t{step}"
-        async with relay.listen() as host, open_sink(redirect(base, host), table) as (sink, _):
-            await store(sink, 1)
+        async with relay.listen() as host, open_sink(replace_host(base, host), table) as (sink, _):
+            await commit_record(sink, 1)
             before = relay.messages
-            await store(sink, 2)
+            await commit_record(sink, 2)
             await prepared.wait()
             monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1)
             for dialect in ("postgresql", "mysql"):
                 monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_STALL", 2)
             relay.limit = 2 * relay.messages - before - step  # that many messages before the end of a commit
-            frozen = asyncio.create_task(store(sink, 3))
+            frozen = asyncio.create_task(commit_record(sink, 3))
             while relay.messages <= relay.limit and not frozen.done():
                 await asyncio.sleep(0.01)
             await take_over(table)
@@ -124,45 +126,48 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
         await asyncio.gather(*map(freeze, steps))
     assert any(waits)
     for step in steps:
-        assert sorted(row["id"] for row in base.table(f"t{step}")) == [1, 2, 3]
+        assert sorted(row["id"] for row in base.read_table(f"t{step}")) == [1, 2, 3]
 
 
 async def test_a_lock_wait_spares_the_sessions_of_other_tasks(postgresql: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A source and the sink of another table are in the middle of a statement, as they are on a slow network."""
-    base = Base(postgresql)
+    base = ScratchDatabase(postgresql)
     base.run("CREATE TABLE t (id int)")
     async with contextlib.AsyncExitStack() as stack:
-        others = [Access(place=parse(base.url), target=name).create_database() for name in ("", ".other")]
+        others = [
+            ConnectionSettings(url=parse_database_url(base.url), target=name).create_database()
+            for name in ("", ".other")
+        ]
         for db in others:
             stack.push_async_callback((await db.connect()).close)
-            await db.begin(read_only=False)
-            await db.columns("t")
+            await db.begin_transaction(read_only=False)
+            await db.describe_columns("t")
         monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1.5)
         sink, _ = await stack.enter_async_context(open_sink(base.url, "t"))
-        await others[0].run("LOCK TABLE _collect_positions")
-        monkeypatch.setattr("plugins.sql.postgresql.MAX_STALL", 1)
+        await others[0].execute("LOCK TABLE _collect_positions")
+        monkeypatch.setattr("plugins.sql.postgresql.STALL_TIMEOUT", 1)
         with pytest.raises(Retryable, match="holds a lock"):
-            await store(sink, 1)
+            await commit_record(sink, 1)
         for db in others:
-            await db.end(commit=True)
+            await db.end_transaction(commit=True)
 
 
 async def test_a_large_commit_is_sent_in_short_statements(postgresql: str) -> None:
     """One long COPY would be taken for a stalled one."""
-    base = Base(postgresql)
+    base = ScratchDatabase(postgresql)
     base.run("CREATE TABLE t (id int, v text, sent timestamptz DEFAULT statement_timestamp())")
     records = [{"id": n, "v": 'a\n"\\.\n' * 10_000} for n in range(40)]
-    db = await Access(place=parse(base.url)).create_database().connect()
-    await db.insert(None, "t", {name: [record[name] for record in records] for name in ("id", "v")})
+    db = await ConnectionSettings(url=parse_database_url(base.url)).create_database().connect()
+    await db.insert_rows(None, "t", {name: [record[name] for record in records] for name in ("id", "v")})
     await db.close()
-    assert base.rows("SELECT id, v FROM t ORDER BY id") == records
-    assert len(base.rows("SELECT DISTINCT sent FROM t")) > 2
+    assert base.fetch_rows("SELECT id, v FROM t ORDER BY id") == records
+    assert len(base.fetch_rows("SELECT DISTINCT sent FROM t")) > 2
 
 
 async def test_sources_and_sinks_share_the_connections_of_pgbouncer(
     postgresql: str, pgbouncer: str, tmp_path: Path
 ) -> None:
-    base = Base(postgresql)
+    base = ScratchDatabase(postgresql)
     base.run("CREATE TYPE mood AS ENUM ('ok')", "CREATE TABLE t (id int PRIMARY KEY, v text, m mood[])")
     base.run("INSERT INTO t SELECT n, 'v', '{ok}' FROM generate_series(1, 500) AS n")
     url = f"{pgbouncer}/{base.name}"
@@ -170,10 +175,10 @@ async def test_sources_and_sinks_share_the_connections_of_pgbouncer(
         *(run_plugin("source sql", {"url": url, "table": "t"}, tmp_path) for _ in range(4)),
         *(run_plugin("sink sql", {"url": url, "table": f"t{n}"}, tmp_path) for n in range(4)),
     )
-    assert [len(base.table(f"t{n}")) for n in range(4)] == [2] * 4
+    assert [len(base.read_table(f"t{n}")) for n in range(4)] == [2] * 4
     base.url = url
     leftovers = "SELECT name FROM pg_prepared_statements WHERE statement NOT LIKE '%pg_prepared_statements%'"
-    assert [base.rows(f"{leftovers} -- {n}") for n in range(3)] == [[]] * 3
+    assert [base.fetch_rows(f"{leftovers} -- {n}") for n in range(3)] == [[]] * 3
 
 
 @pytest.mark.parametrize(
@@ -191,13 +196,13 @@ async def test_sources_and_sinks_share_the_connections_of_pgbouncer(
     ],
 )
 def test_a_url_chooses_the_encryption(query: str, option: Any, tls: str) -> None:
-    assert Access(place=parse(f"postgresql://u@h/d?{query}"), tls=option).tls == tls
+    assert ConnectionSettings(url=parse_database_url(f"postgresql://u@h/d?{query}"), tls=option).tls == tls
 
 
 @pytest.mark.parametrize(("mode", "encrypted"), [("REQUIRED", True), ("DISABLED", False)])
 async def test_the_server_sees_the_encryption_of_the_url(mysql8: str, mode: str, encrypted: bool) -> None:
-    db = await Access(place=parse(f"{mysql8}/?ssl-mode={mode}")).create_database().connect()
-    [[_, cipher]] = await db.rows("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
+    db = await ConnectionSettings(url=parse_database_url(f"{mysql8}/?ssl-mode={mode}")).create_database().connect()
+    [[_, cipher]] = await db.fetch_rows("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
     await db.close()
     assert bool(cipher) == encrypted
 

@@ -23,7 +23,7 @@ import pytest
 from plugins.sql import scan, shards
 from plugins.sql.database import Database
 from plugins.sql.source import SqlSource
-from tests.plugins.copies import Copy
+from tests.plugins.copies import CopyRunner
 from tests.plugins.databases import Session, open_session
 from tests.plugins.key_types import KEY_TYPES, SETUP
 
@@ -58,7 +58,7 @@ CURSORS: dict[str, Callable[[int], str]] = {
 """Column type -> the literal for a tick of the writer's clock."""
 
 
-class Table:
+class GeneratedTable:
     """A generated table and its writer. `options`: how the source reads it."""
 
     def __init__(self, session: Session, server: str, seed: int) -> None:
@@ -77,10 +77,10 @@ class Table:
         nulls = ["NULL"] if self.shape in ("view", "query", "nullable", "nullable primary key") else []
         self._values = [[*types[name], *nulls[: choose([0, 1])]] for name in self._types]
         self._server = server
-        self.options = self._create(nullable=bool(nulls))
-        self._insert(choose([0, 30, 30, 30, 30, 30]))
+        self.options = self._create_table(nullable=bool(nulls))
+        self._insert_rows(choose([0, 30, 30, 30, 30, 30]))
 
-    def select(self) -> Counter[tuple[int, int]]:
+    def select_versions(self) -> Counter[tuple[int, int]]:
         return Counter((n, v) for n, v in self.session.run(f"SELECT n, v FROM {self.name}"))
 
     def write(self) -> None:
@@ -89,17 +89,17 @@ class Table:
         self._tick += self.random.random() < 0.4
         older = [n for n, tick in self._ticks.items() if tick != self._tick]
         if not older or self.random.random() < 0.5:
-            self._insert(1)
+            self._insert_rows(1)
             return
         n = self.random.choice(older)
         self._ticks[n] = self._tick
-        self._run(f"UPDATE {self.name} SET v = v + 1, at = {CURSORS[self._cursor](self._tick)} WHERE n = {n}")
+        self._run_statement(f"UPDATE {self.name} SET v = v + 1, at = {CURSORS[self._cursor](self._tick)} WHERE n = {n}")
 
-    def _run(self, statement: str) -> None:
+    def _run_statement(self, statement: str) -> None:
         self.statements.append(statement[:1500])
         self.session.run(statement)
 
-    def _insert(self, count: int) -> None:
+    def _insert_rows(self, count: int) -> None:
         """The server skips the rows whose keys it considers duplicates."""
         rows = []
         for n in itertools.islice(self._numbers, count):
@@ -113,9 +113,9 @@ class Table:
         self.random.shuffle(targets)
         for index, target in enumerate(targets):
             if part := rows[index :: len(targets)]:
-                self._run(f"{insert} INTO {target} VALUES {', '.join(part)}{end}")
+                self._run_statement(f"{insert} INTO {target} VALUES {', '.join(part)}{end}")
 
-    def _create(self, *, nullable: bool) -> dict[str, Any]:
+    def _create_table(self, *, nullable: bool) -> dict[str, Any]:
         name, shape, choose = self.name, self.shape, self.random.choice
         types = [kind.removesuffix("-- alone") + ("" if nullable else " NOT NULL") for kind in self._types]
         parts = [f"{column} {kind}" for column, kind in zip(self.key, types, strict=True)]
@@ -128,19 +128,19 @@ class Table:
         endings = {"without rowid": "WITHOUT ROWID", "partitioned": "PARTITION BY RANGE (n)"}
         if shape == "partitioned":
             parts[-1] = f"PRIMARY KEY ({', '.join(key)}, n)"
-        self._run(f"CREATE TABLE {name} ({', '.join(parts)}) {endings.get(shape, '')}")
+        self._run_statement(f"CREATE TABLE {name} ({', '.join(parts)}) {endings.get(shape, '')}")
         if choose([True, False]):
-            self._run(f"CREATE INDEX {name}_at ON {name} (at)")
+            self._run_statement(f"CREATE INDEX {name}_at ON {name} (at)")
         if shape == "index":
             directed = ", ".join(column + choose(["", " DESC"]) for column in key)
-            self._run(f"CREATE UNIQUE INDEX {name}_key ON {name} ({directed})")
+            self._run_statement(f"CREATE UNIQUE INDEX {name}_key ON {name} ({directed})")
         elif shape == "inherited":
-            self._run(f"CREATE TABLE {name}_child () INHERITS ({name})")
+            self._run_statement(f"CREATE TABLE {name}_child () INHERITS ({name})")
         elif shape == "partitioned":
-            self._run(f"CREATE TABLE {name}_low PARTITION OF {name} FOR VALUES FROM (0) TO (15)")
-            self._run(f"CREATE TABLE {name}_rest PARTITION OF {name} DEFAULT")
+            self._run_statement(f"CREATE TABLE {name}_low PARTITION OF {name} FOR VALUES FROM (0) TO (15)")
+            self._run_statement(f"CREATE TABLE {name}_rest PARTITION OF {name} DEFAULT")
         elif shape == "view":
-            self._run(f"CREATE VIEW {name}_view AS SELECT * FROM {name}")
+            self._run_statement(f"CREATE VIEW {name}_view AS SELECT * FROM {name}")
             return {"table": f"{name}_view", "key": self.key}
         elif shape == "query":
             return {"query": f"SELECT * FROM {name}", "key": self.key}
@@ -152,10 +152,10 @@ class Campaign:
 
     def __init__(self, session: Session, server: str, folder: Path) -> None:
         self.session, self.server, self.folder = session, server, folder
-        self.table: Table | None = None
+        self.table: GeneratedTable | None = None
         self.failures: list[str] = []
 
-    def seeds(self, offset: int, share: int = 1) -> range:
+    def list_seeds(self, offset: int, share: int = 1) -> range:
         """By default, `share` tests together use each key type once."""
         types = len(KEY_TYPES[self.server])
         first = FIRST_SEED + offset * 10_000 * types
@@ -164,16 +164,18 @@ class Campaign:
         return seeds
 
     @contextlib.contextmanager
-    def case(self, seed: int, *, keyed: bool, identified: bool = False) -> Iterator[tuple[Table, Copy]]:
+    def run_case(
+        self, seed: int, *, keyed: bool, identified: bool = False
+    ) -> Iterator[tuple[GeneratedTable, CopyRunner]]:
         """`identified`: the source's key must be unique, though the source may not know that it is."""
-        self.table = table = Table(self.session, self.server, seed)
+        self.table = table = GeneratedTable(self.session, self.server, seed)
         if identified and table.shape in NON_UNIQUE:
             table.options["key"] = [*table.key, "n"]
         options = SqlSource.Options(url=self.session.url, **table.options)
         try:
             yield (
                 table,
-                Copy(SqlSource, options, self.folder, table.name, keyed=keyed, chance=table.random),
+                CopyRunner(SqlSource, options, self.folder, table.name, keyed=keyed, chance=table.random),
             )
         except Exception as error:  # noqa: BLE001 -- the test reports all failing cases together
             print(f"seed {seed}:", *table.statements, sep="\n  ")
@@ -194,8 +196,8 @@ def campaign(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
             yield
 
     monkeypatch.setattr(Database, "transaction", interleaved)
-    monkeypatch.setattr(scan, "ROWS", 3)
-    monkeypatch.setattr(shards, "SMALL", 4)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 3)
+    monkeypatch.setattr(shards, "MIN_ROWS_TO_SHARD", 4)
     with open_session(request, server, tmp_path) as session:
         for statement in SETUP[server]:
             session.run(statement)
@@ -204,26 +206,26 @@ def campaign(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
 
 
 async def test_a_full_copy_has_every_row_once(campaign: Campaign) -> None:
-    for seed in campaign.seeds(0):
-        with campaign.case(seed, keyed=False) as (table, copy):
-            before = {n for n, _ in table.select()}
+    for seed in campaign.list_seeds(0):
+        with campaign.run_case(seed, keyed=False) as (table, copy):
+            before = {n for n, _ in table.select_versions()}
             writes = table.writes_left = table.random.choice([0, 0, MAX_WRITES])
             await copy.run()
             copied = Counter(n for n, _ in copy.read().elements())
             assert not before - copied.keys(), "missing"
-            assert not copied - Counter(n for n, _ in table.select()), "duplicated"
-            assert writes or copy.read() == table.select()
+            assert not copied - Counter(n for n, _ in table.select_versions()), "duplicated"
+            assert writes or copy.read() == table.select_versions()
     assert not campaign.failures, "\n".join(campaign.failures)
 
 
 @pytest.mark.parametrize("keyed", [True, False], ids=["keyed", "unkeyed"])
 async def test_an_incremental_copy_catches_up_with_a_writer(campaign: Campaign, keyed: bool) -> None:
     """A sink without a key keeps old versions too, but each of them only once."""
-    for seed in campaign.seeds(1 + keyed, share=2):
-        with campaign.case(seed, keyed=keyed, identified=not keyed) as (table, copy):
+    for seed in campaign.list_seeds(1 + keyed, share=2):
+        with campaign.run_case(seed, keyed=keyed, identified=not keyed) as (table, copy):
             for table.writes_left in (MAX_WRITES, MAX_WRITES, 0):
                 await copy.run("at")
-            copied, source = copy.read(), table.select()
+            copied, source = copy.read(), table.select_versions()
             assert not source - copied, "missing"
             assert not copy.alerts
             assert not copy.dead_letters

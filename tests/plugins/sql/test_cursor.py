@@ -16,11 +16,11 @@ from plugins.sql.cursor_boundary import find_max_value
 from plugins.sql.database import Database
 from plugins.sql.relation import Relation
 from plugins.sql.source import SqlSource
-from tests.plugins.databases import SERVERS, Base, connect
-from tests.plugins.sample_data import full
+from tests.plugins.databases import SERVERS, ScratchDatabase, connect_session
+from tests.plugins.sample_data import make_request
 
 
-class Task:
+class IncrementalTask:
     """`run`: changes the database. `keyed`: the sink has a key."""
 
     def __init__(self, folder: Path, options: Any, run: Callable[..., None], *, keyed: bool = False) -> None:
@@ -30,38 +30,38 @@ class Task:
         self.notes: dict[str, Any] = {}
         self.alerts: list[str] = []
 
-    async def _alert(self, text: str, *, critical: bool = False) -> None:
+    async def _record_alert(self, text: str, *, critical: bool = False) -> None:
         self.alerts.append(text)
 
     async def collect(self, *between: str) -> list[int]:
         """The ids that the next run collects. `between`: statements after its plan."""
         since = Since("at", self.cursor, inclusive=self.keyed or self.cursor is None, keyed=self.keyed)
-        request = full(mode="incremental", since=since, source_state=self.notes)
-        collector = SqlSource()
+        request = make_request(mode="incremental", since=since, source_state=self.notes)
+        source = SqlSource()
         context = make_context(self.options, roots=FolderRoots(self._folder))
-        await collector.initialize(replace(context, alert=self._alert))
+        await source.initialize(replace(context, alert=self._record_alert))
         try:
-            plans = await collector.plan(request)
+            plans = await source.plan(request)
             self.run(*between)
             contexts = [CollectContext(request=request, shard=plan) for plan in plans]
-            batches = [batch for context in contexts async for batch in collector.collect(context)]
+            batches = [batch for context in contexts async for batch in source.collect(context)]
         finally:
-            await collector.shutdown()
+            await source.shutdown()
         high = ordering.MaxValue()
         for batch in batches:
             values: Iterable[Any] = (record["at"] for record in batch.records)
             high = high.include_values(values if batch.max_cursor is None else [batch.max_cursor])
         self.cursor = ordering.advance_cursor(self.cursor, [high.to_cursor(text=False)])
-        self.notes |= collector.source_state
+        self.notes |= source.source_state
         return sorted(record["id"] for batch in batches for record in batch.records)
 
 
 @pytest.fixture(params=[*SERVERS, "sqlite"])
-def task(request: pytest.FixtureRequest, tmp_path: Path) -> Task:
+def task(request: pytest.FixtureRequest, tmp_path: Path) -> IncrementalTask:
     """Collects the table `t`."""
     if request.param != "sqlite":
-        base = Base(request.getfixturevalue(request.param))
-        return Task(tmp_path, SqlSource.Options(url=base.url, table="t"), base.run)
+        base = ScratchDatabase(request.getfixturevalue(request.param))
+        return IncrementalTask(tmp_path, SqlSource.Options(url=base.url, table="t"), base.run)
 
     def run(*statements: str) -> None:
         with sqlite3.connect(tmp_path / "x.db") as db:
@@ -69,14 +69,14 @@ def task(request: pytest.FixtureRequest, tmp_path: Path) -> Task:
                 db.execute(statement)
         db.close()
 
-    return Task(tmp_path, SqlSource.Options(path="x.db", table="t"), run)
+    return IncrementalTask(tmp_path, SqlSource.Options(path="x.db", table="t"), run)
 
 
 INSERT = "INSERT INTO t VALUES"
 
 
 @pytest.mark.parametrize("key", ["id int PRIMARY KEY", "id int, other char(1) DEFAULT 'x', PRIMARY KEY (other, id)"])
-async def test_rows_that_come_late_with_the_value_of_the_cursor(task: Task, key: str) -> None:
+async def test_late_rows_that_equal_the_cursor_are_collected_once(task: IncrementalTask, key: str) -> None:
     """Each row comes once, though no sink has a key."""
     task.run(f"CREATE TABLE t (at date, {key})")
     insert = "INSERT INTO t (id, at) VALUES"
@@ -102,8 +102,8 @@ async def test_rows_that_come_late_with_the_value_of_the_cursor(task: Task, key:
         ({"MAX_KEYS": 2}, [7], 1),
     ],
 )
-async def test_many_rows_of_one_value(
-    task: Task, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], second: list[int], alerts: int
+async def test_too_many_rows_at_the_cursor_raise_an_alert(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch, limits: dict[str, int], second: list[int], alerts: int
 ) -> None:
     """If a run cannot note their keys, the next one says that it misses a row."""
     for name, limit in limits.items():
@@ -116,7 +116,7 @@ async def test_many_rows_of_one_value(
     assert [text[:29] for text in task.alerts] == ["t: 1 new rows may be missing "] * alerts
 
 
-async def test_more_late_rows_than_a_run_can_note(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_more_late_rows_than_a_run_can_note(task: IncrementalTask, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(boundary, "MAX_KEYS", 2)
     task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (3, 5)")
     assert await task.collect() == [3]
@@ -124,7 +124,7 @@ async def test_more_late_rows_than_a_run_can_note(task: Task, monkeypatch: pytes
     assert await task.collect() == [1, 2, 4, 5, 6]
 
 
-async def test_a_late_row_that_repeats_a_key_is_reported(task: Task) -> None:
+async def test_a_late_row_that_repeats_a_key_is_reported(task: IncrementalTask) -> None:
     task.options = replace(task.options, table="v", key="id")
     task.run("CREATE TABLE t (id int, at int)", "CREATE VIEW v AS SELECT * FROM t", f"{INSERT} (1, 5)")
     assert await task.collect() == [1]
@@ -133,7 +133,7 @@ async def test_a_late_row_that_repeats_a_key_is_reported(task: Task) -> None:
     assert len(task.alerts) == 1
 
 
-async def test_the_note_of_version_1_0_0(task: Task) -> None:
+async def test_the_source_state_of_version_1_0_0_is_understood(task: IncrementalTask) -> None:
     task.run(
         "CREATE TABLE t (id int PRIMARY KEY, at int)",
         f"{INSERT} (1, 5), (2, 5), (3, 5), (4, NULL), (5, NULL)",
@@ -143,7 +143,7 @@ async def test_the_note_of_version_1_0_0(task: Task) -> None:
 
 
 @pytest.mark.parametrize("keyed", [True, False])
-async def test_a_run_that_was_planned_on_an_empty_table_collects_nothing(task: Task, keyed: bool) -> None:
+async def test_a_run_that_was_planned_on_an_empty_table_collects_nothing(task: IncrementalTask, keyed: bool) -> None:
     task.keyed = keyed
     task.run("CREATE TABLE t (id int PRIMARY KEY, at int)")
     assert await task.collect(f"{INSERT} (1, 5)") == []
@@ -151,7 +151,9 @@ async def test_a_run_that_was_planned_on_an_empty_table_collects_nothing(task: T
 
 
 @pytest.mark.parametrize("task", SERVERS, indirect=True)
-async def test_tables_that_share_a_cursor_share_the_upper_bound(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tables_that_share_a_cursor_share_the_upper_bound(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise the bound of one table lifts the cursor over a row that the bound of another one has left out."""
     schema = "public" if task.options.url.startswith("postgresql") else task.options.url.rpartition("/")[2]
     task.options = replace(task.options, table=None, schema=schema)
@@ -170,7 +172,7 @@ async def test_tables_that_share_a_cursor_share_the_upper_bound(task: Task, monk
 
 
 @pytest.mark.parametrize("task", SERVERS, indirect=True)
-async def test_times_outside_of_the_calendar_have_no_place(task: Task) -> None:
+async def test_infinite_and_zero_dates_do_not_move_the_cursor(task: IncrementalTask) -> None:
     postgres = task.options.url.startswith("postgresql")
     low, high = ("'-infinity'", "'infinity'") if postgres else ("'0000-00-00'", "'9999-12-31'")
     task.run(
@@ -196,9 +198,9 @@ async def test_times_outside_of_the_calendar_have_no_place(task: Task) -> None:
     ],
 )
 async def test_a_transaction_that_is_open_during_a_run(
-    task: Task, keyed: bool, column: str, setting: str, monkeypatch: pytest.MonkeyPatch
+    task: IncrementalTask, keyed: bool, column: str, setting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(horizon, "POLLS", [0])
+    monkeypatch.setattr(horizon, "POLL_DELAYS", [0])
     task.keyed, url = keyed, task.options.url
     database = url.rpartition("/")[2]
     task.run(f"CREATE TABLE t (id int PRIMARY KEY, at {column})")
@@ -209,7 +211,7 @@ async def test_a_transaction_that_is_open_during_a_run(
         task.options = replace(task.options, url=url.replace("postgres@", f"{database}@"))
     elif setting == "query":
         task.options = replace(task.options, table=None, query="SELECT * FROM t", key="id")
-    with connect(url) as slow:
+    with connect_session(url) as slow:
         slow.run("BEGIN")
         slow.run("SELECT 1" if setting == "writes late" else f"{INSERT} (1)")
         task.run(f"{INSERT} (2)")
@@ -222,11 +224,13 @@ async def test_a_transaction_that_is_open_during_a_run(
 
 
 @pytest.mark.parametrize("task", ["postgresql"], indirect=True)
-async def test_a_task_advances_though_a_transaction_is_always_open(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(horizon, "POLLS", [0])
+async def test_a_task_advances_though_a_transaction_is_always_open(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(horizon, "POLL_DELAYS", [0])
     task.run("CREATE TABLE t (id int PRIMARY KEY, at serial)")
     runs = []
-    with connect(task.options.url) as slow:
+    with connect_session(task.options.url) as slow:
         for number in (1, 3, 5):
             slow.run("BEGIN")
             slow.run(f"{INSERT} ({number})")
@@ -239,7 +243,7 @@ async def test_a_task_advances_though_a_transaction_is_always_open(task: Task, m
 
 @pytest.mark.parametrize("index", [True, False])
 @pytest.mark.parametrize("keyed", [True, False])
-async def test_rows_without_a_place(task: Task, index: bool, keyed: bool) -> None:
+async def test_null_and_future_values_do_not_move_the_cursor(task: IncrementalTask, index: bool, keyed: bool) -> None:
     """A single time in the future does not end the task. With a key such rows come in each run, otherwise once."""
     task.keyed = keyed
     task.run("CREATE TABLE t (id int PRIMARY KEY, at date)", *(["CREATE INDEX i ON t (at)"] if index else []))
@@ -253,7 +257,7 @@ async def test_rows_without_a_place(task: Task, index: bool, keyed: bool) -> Non
 
 
 @pytest.mark.parametrize("task", ["postgresql"], indirect=True)
-async def test_a_bound_that_is_not_a_number_is_refused(task: Task) -> None:
+async def test_a_bound_that_is_not_a_number_is_refused(task: IncrementalTask) -> None:
     task.keyed = True
     task.run("CREATE TABLE t (id int PRIMARY KEY, at numeric(9,2))", f"{INSERT} (1, 5), (2, 'NaN')")
     with pytest.raises(Permanent, match=r"(?i)the highest value of 'at' is '?nan'?, which cannot be a cursor"):
@@ -261,14 +265,16 @@ async def test_a_bound_that_is_not_a_number_is_refused(task: Task) -> None:
 
 
 @pytest.mark.parametrize("task", ["sqlite"], indirect=True)
-async def test_the_highest_value_among_rows_whose_key_is_null(task: Task, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scan, "ROWS", 2)
+async def test_the_highest_value_among_rows_whose_key_is_null(
+    task: IncrementalTask, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scan, "PAGE_ROWS", 2)
     task.keyed = True
     task.run("CREATE TABLE t (k TEXT PRIMARY KEY, id, at)", f"{INSERT} (NULL, 1, 1), (NULL, 2, 2), (NULL, 3, 3)")
     assert await task.collect() == [1, 2, 3]
 
 
-async def test_a_table_without_any_value(task: Task) -> None:
+async def test_a_table_without_any_value(task: IncrementalTask) -> None:
     task.run("CREATE TABLE t (id int PRIMARY KEY, at date)")
     assert await task.collect() == []
     task.run(f"{INSERT} (1, NULL)")
@@ -278,7 +284,7 @@ async def test_a_table_without_any_value(task: Task) -> None:
 
 
 @pytest.mark.parametrize("task", ["sqlite"], indirect=True)
-async def test_numbers_and_text_in_one_column(task: Task) -> None:
+async def test_numbers_and_text_in_one_column(task: IncrementalTask) -> None:
     task.run("CREATE TABLE t (id INTEGER PRIMARY KEY, at)", f"{INSERT} (1, 5), (2, 6), (3, 6.0)")
     assert await task.collect() == [1, 2, 3]
     task.run(f"{INSERT} (4, 'x4'), (5, '6'), (6, 7)")
@@ -288,7 +294,7 @@ async def test_numbers_and_text_in_one_column(task: Task) -> None:
 
 
 @pytest.mark.parametrize("task", ["sqlite"], indirect=True)
-async def test_equal_values_in_other_spellings(task: Task) -> None:
+async def test_equal_values_in_other_spellings(task: IncrementalTask) -> None:
     task.run("CREATE TABLE t (id INTEGER PRIMARY KEY, at)")
     task.run(f"{INSERT} (1, '2024-01-05'), (2, '2024-01-05T00:00:00Z'), (3, '2024-01-05')")
     assert await task.collect() == [1, 2, 3]
@@ -296,7 +302,7 @@ async def test_equal_values_in_other_spellings(task: Task) -> None:
     assert await task.collect() == [4, 5]
 
 
-async def test_a_decimal_cursor_with_more_digits_than_a_float(task: Task) -> None:
+async def test_a_decimal_cursor_with_more_digits_than_a_float(task: IncrementalTask) -> None:
     kind = "decimal(30,12)" if task.options.url else "text"
     task.run(f"CREATE TABLE t (id int PRIMARY KEY, at {kind})")
     rows = [f"{INSERT} ({9 - tick}, '1700000000.10000000000{tick}')" for tick in range(6)]

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from plugins.sql.source import SqlSource
-from plugins.sql.url import load_dialects, parse
-from tests.plugins.sample_data import collected
+from plugins.sql.url import load_dialects, parse_database_url
+from tests.plugins.sample_data import collect_run
 
 MODULE = """
 from plugins.sql.sqlite import Sqlite
@@ -52,10 +52,10 @@ def acme(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("acme")
 def test_a_third_party_dialect_adds_its_schemes_and_port() -> None:
-    assert parse("acmed://user@host/shop").port == 4711
-    assert parse("postgres://user@host/shop").port == 5432, "it cannot take over one of our schemes"
+    assert parse_database_url("acmed://user@host/shop").port == 4711
+    assert parse_database_url("postgres://user@host/shop").port == 5432, "it cannot take over one of our schemes"
     with pytest.raises(ValueError, match="sqlite:, acme: or acmed://"):
-        parse("oracle://user@host/shop")
+        parse_database_url("oracle://user@host/shop")
 
 
 @pytest.mark.usefixtures("acme")
@@ -63,7 +63,7 @@ async def test_the_source_reads_through_a_third_party_dialect(tmp_path: Path) ->
     with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
         db.executescript("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
     options = SqlSource.Options(url="acme:shop.db", table="t")
-    assert (await collected(SqlSource, options, tmp_path))[1] == [{"id": 1}, {"id": 2}]
+    assert (await collect_run(SqlSource, options, tmp_path))[1] == [{"id": 1}, {"id": 2}]
 
 
 def test_checking_options_imports_no_driver() -> None:

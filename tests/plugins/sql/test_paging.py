@@ -1,4 +1,4 @@
-"""What paging costs the server, and tables that the generator of `test_sql_copies` does not make."""
+"""What paging costs the server, and tables that the generator of `test_copies` does not make."""
 
 import asyncio
 import json
@@ -14,9 +14,9 @@ from plugins.sql import scan
 from plugins.sql.postgresql import Postgresql
 from plugins.sql.source import SqlSource
 from plugins.sql.sqlite import Sqlite
-from tests.plugins.databases import Base, open_session, postgres
+from tests.plugins.databases import ScratchDatabase, open_session, postgres
 from tests.plugins.key_types import SETUP
-from tests.plugins.sample_data import full
+from tests.plugins.sample_data import make_request
 
 __all__ = ["postgres"]
 
@@ -25,17 +25,17 @@ DIGITS = "(SELECT 0 AS d UNION ALL " + " UNION ALL ".join(f"SELECT {digit}" for 
 NUMBERS = f"(SELECT a.d * 400 + b.d * 20 + c.d AS n FROM {DIGITS} a, {DIGITS} b, {DIGITS} c WHERE a.d < 10) AS numbers"
 
 
-async def read(url: str, folder: Path = Path(), **options: Any) -> dict[str, list[Record]]:
-    """The records of each stream, read in pages of `scan.ROWS`."""
-    collector, request = SqlSource(), full()
-    await collector.initialize(make_context(SqlSource.Options(url=url, **options), roots=FolderRoots(folder)))
+async def read_streams(url: str, folder: Path = Path(), **options: Any) -> dict[str, list[Record]]:
+    """The records of each stream, read in pages of `scan.PAGE_ROWS`."""
+    source, request = SqlSource(), make_request()
+    await source.initialize(make_context(SqlSource.Options(url=url, **options), roots=FolderRoots(folder)))
     streams: dict[str, list[Record]] = {}
     try:
-        for plan in await collector.plan(request):
-            async for batch in collector.collect(CollectContext(request=request, shard=plan, batch_records=1)):
+        for plan in await source.plan(request):
+            async for batch in source.collect(CollectContext(request=request, shard=plan, batch_records=1)):
                 streams.setdefault(batch.stream, []).extend(batch.records)
     finally:
-        await collector.shutdown()
+        await source.shutdown()
     return streams
 
 
@@ -60,7 +60,7 @@ def count_visited_rows(plan: dict[str, Any]) -> int:
     ],
 )
 async def test_postgresql_reads_each_row_about_once(
-    postgres: Base, columns: str, values: str, index: str, monkeypatch: pytest.MonkeyPatch
+    postgres: ScratchDatabase, columns: str, values: str, index: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server's own EXPLAIN ANALYZE counts the rows of each statement that the source sends."""
     postgres.run(
@@ -70,7 +70,7 @@ async def test_postgresql_reads_each_row_about_once(
         f"INSERT INTO t SELECT {values} FROM {NUMBERS}",
         "ANALYZE t",
     )
-    page, visited = Postgresql.page, list[int]()
+    page, visited = Postgresql.fetch_page, list[int]()
 
     async def explain(db: Postgresql, statement: str, parameters: Sequence[Any], *rest: Any) -> Any:
         if 'FROM "t"' in statement:
@@ -78,9 +78,9 @@ async def test_postgresql_reads_each_row_about_once(
             visited.append(count_visited_rows(json.loads(text)[0]["Plan"]))
         return await page(db, statement, parameters, *rest)
 
-    monkeypatch.setattr(Postgresql, "page", explain)
-    monkeypatch.setattr(scan, "ROWS", 100)
-    assert len((await read(postgres.url, table="t"))["t"]) == COUNT
+    monkeypatch.setattr(Postgresql, "fetch_page", explain)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 100)
+    assert len((await read_streams(postgres.url, table="t"))["t"]) == COUNT
     assert COUNT <= sum(visited) < 3 * COUNT
 
 
@@ -105,7 +105,7 @@ async def test_mysql_reads_each_row_about_once(
     key: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(scan, "ROWS", 100)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 100)
     with open_session(request, server, Path()) as session:
         session.run(f"CREATE TABLE t ({columns}, PRIMARY KEY ({key}))")
         session.run(f"INSERT INTO t SELECT {values} FROM {NUMBERS}")
@@ -115,7 +115,7 @@ async def test_mysql_reads_each_row_about_once(
             return sum(int(count) for _, count in session.run("SHOW GLOBAL STATUS LIKE 'Handler_read%'"))
 
         before = count_reads()
-        assert len((await read(session.url, table="t"))["t"]) == COUNT
+        assert len((await read_streams(session.url, table="t"))["t"]) == COUNT
         while (reads := count_reads() - before) < COUNT:  # a session adds its counts when it has ended
             await asyncio.sleep(0.01)
         assert reads < 3 * COUNT
@@ -133,23 +133,23 @@ async def test_mysql_reads_each_row_about_once(
 async def test_sqlite_searches_the_index(
     request: pytest.FixtureRequest, tmp_path: Path, definition: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    page, steps = Sqlite.page, list[str]()
+    page, steps = Sqlite.fetch_page, list[str]()
 
     async def explain(db: Sqlite, statement: str, parameters: Sequence[Any], *rest: Any) -> Any:
         if ">" in statement:
-            steps.extend(row[3] for row in await db.rows(f"EXPLAIN QUERY PLAN {statement}", *parameters))
+            steps.extend(row[3] for row in await db.fetch_rows(f"EXPLAIN QUERY PLAN {statement}", *parameters))
         return await page(db, statement, parameters, *rest)
 
-    monkeypatch.setattr(Sqlite, "page", explain)
-    monkeypatch.setattr(scan, "ROWS", 1000)
+    monkeypatch.setattr(Sqlite, "fetch_page", explain)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 1000)
     with open_session(request, "sqlite", tmp_path) as session:
         session.run(f"CREATE TABLE t {definition}")
         session.run(f"INSERT INTO t SELECT 'k' || n, n FROM {NUMBERS}")
-        assert len((await read(session.url, tmp_path, table="t"))["t"]) == COUNT
+        assert len((await read_streams(session.url, tmp_path, table="t"))["t"]) == COUNT
     assert {step.split()[0] for step in steps} == {"SEARCH"}
 
 
-async def test_a_schema_copy_has_each_row_once(postgres: Base) -> None:
+async def test_a_schema_copy_has_each_row_once(postgres: ScratchDatabase) -> None:
     postgres.run(
         "CREATE TABLE parent (id int PRIMARY KEY)",
         "CREATE TABLE child (PRIMARY KEY (id)) INHERITS (parent)",
@@ -160,7 +160,7 @@ async def test_a_schema_copy_has_each_row_once(postgres: Base) -> None:
         "CREATE TABLE guest PARTITION OF other.whole DEFAULT",
         *(f"INSERT INTO {name} VALUES ({id_})" for id_, name in enumerate(["parent", "child", "whole", "guest"])),
     )
-    streams = await read(postgres.url, schema="public")
+    streams = await read_streams(postgres.url, schema="public")
     assert streams == {
         "parent": [{"id": 0}],
         "child": [{"id": 1}],
@@ -173,33 +173,33 @@ async def test_a_schema_copy_has_each_row_once(postgres: Base) -> None:
 async def test_keys_that_are_longer_than_mysql_sorts_by_default(
     request: pytest.FixtureRequest, server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scan, "ROWS", 2)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 2)
     with open_session(request, server, Path()) as session:
         session.run("CREATE TABLE t (k text COLLATE utf8mb4_bin)")
         for end in "qwertyuiop":
             session.run(f"INSERT INTO t VALUES (concat(repeat('😀', 3000), '{end}'))")
-        records = (await read(session.url, table="t", key="k"))["t"]
+        records = (await read_streams(session.url, table="t", key="k"))["t"]
         assert [record["k"][-1] for record in records] == sorted("qwertyuiop")
         session.run("INSERT INTO t VALUES (repeat('x', 4000))")
         with pytest.raises(Permanent, match="the key k is longer than 3072 characters"):
-            await read(session.url, table="t", key="k")
+            await read_streams(session.url, table="t", key="k")
 
 
 async def test_a_system_versioned_table_belongs_to_its_schema(mariadb: str) -> None:
-    base = Base(mariadb)
+    base = ScratchDatabase(mariadb)
     base.run("CREATE TABLE t (id int PRIMARY KEY) WITH SYSTEM VERSIONING", "INSERT INTO t VALUES (1)")
-    assert await read(base.url, schema=base.name) == {"t": [{"id": 1}]}
+    assert await read_streams(base.url, schema=base.name) == {"t": [{"id": 1}]}
 
 
 @pytest.mark.parametrize("first", ["number", "text"])
 async def test_an_sqlite_union_of_columns_with_different_affinities(
     request: pytest.FixtureRequest, tmp_path: Path, first: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scan, "ROWS", 2)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 2)
     parts = sorted(["number", "text"], reverse=first == "text")
     query = " UNION ALL ".join(f"SELECT {part} AS k, '{part}' || number AS v FROM t" for part in parts)
     with open_session(request, "sqlite", tmp_path) as session:
         session.run("CREATE TABLE t (number INTEGER, text TEXT)")
         session.run("INSERT INTO t VALUES (1, 1), (2, 2), (9, 9), (10, 10), (11, 11), (100, 100), (20, 20)")
-        records = (await read(session.url, tmp_path, query=query, key="k"))["query"]
+        records = (await read_streams(session.url, tmp_path, query=query, key="k"))["query"]
         assert sorted(record["v"] for record in records) == sorted(v for _, v in session.run(query))

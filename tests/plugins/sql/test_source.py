@@ -1,4 +1,4 @@
-"""Databases as a source, on real servers. `test_sql_collector` has the cases of SQLite."""
+"""Databases as a source, on real servers. `test_reading` has the cases of SQLite."""
 
 import asyncio
 import contextlib
@@ -24,19 +24,19 @@ from plugins.net import NetworkRules
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.sql import scan, shards
 from plugins.sql.source import SqlSource
-from tests.plugins.databases import Base, base, mysql, postgres
-from tests.plugins.sample_data import collected, full
+from tests.plugins.databases import ScratchDatabase, base, mysql, postgres
+from tests.plugins.sample_data import collect_run, make_request
 
 __all__ = ["base", "mysql", "postgres"]
 
 
-async def rows(base: Base, request: CollectRequest | None = None, **options: Any) -> list[Record]:
+async def read_rows(base: ScratchDatabase, request: CollectRequest | None = None, **options: Any) -> list[Record]:
     chosen = SqlSource.Options(url=base.url, **options)
-    return (await collected(SqlSource, chosen, Path(), request))[1]
+    return (await collect_run(SqlSource, chosen, Path(), request))[1]
 
 
-def wrong(base: Base) -> dict[str, dict[str, Any]]:
-    """Options that cannot work. {error}: what they lead to."""
+def list_wrong_options(base: ScratchDatabase) -> dict[str, dict[str, Any]]:
+    """Map the pattern of each expected error to the options that cause it."""
     other = base.url.replace(base.name, "nothing")
     return {
         "source-missing: .*check the database": {"url": other, "table": "t"},
@@ -51,33 +51,33 @@ def wrong(base: Base) -> dict[str, dict[str, Any]]:
     }
 
 
-async def test_errors_name_the_remedy(base: Base) -> None:
+async def test_errors_name_the_remedy(base: ScratchDatabase) -> None:
     quote = '"{}"' if base.server.startswith("postgresql") else "`{}`"
     base.run(
         "CREATE TABLE towns (id int PRIMARY KEY, name varchar(9))",
         "INSERT INTO towns VALUES (1, NULL)",
         f"CREATE TABLE {quote.format('Mixed')} (id int)",
     )
-    found = {}
-    for expected, options in wrong(base).items():
-        collector = SqlSource()
-        await collector.initialize(make_context(SqlSource.Options(**{"url": base.url, **options})))
+    errors = {}
+    for expected, options in list_wrong_options(base).items():
+        source = SqlSource()
+        await source.initialize(make_context(SqlSource.Options(**{"url": base.url, **options})))
         try:
-            await collector.plan(full())
+            await source.plan(make_request())
         except CollectError as error:
-            found[expected] = f"{error.code}: {error}"
-        await collector.shutdown()
-    for expected in wrong(base):
+            errors[expected] = f"{error.code}: {error}"
+        await source.shutdown()
+    for expected in list_wrong_options(base):
         with pytest.raises(CollectError, match=expected):
-            raise CollectError(found.get(expected, "no error"))
+            raise CollectError(errors.get(expected, "no error"))
 
 
-async def test_the_network_rules_hold(base: Base) -> None:
-    collector = SqlSource()
+async def test_the_network_rules_hold(base: ScratchDatabase) -> None:
+    source = SqlSource()
     context = make_context(SqlSource.Options(url=base.url, table="t"))
-    await collector.initialize(msgspec.structs.replace(context, network=NetworkRules()))
+    await source.initialize(msgspec.structs.replace(context, network=NetworkRules()))
     with pytest.raises(Permanent, match=r"127\.0\.0\.1, which is loopback; to allow it, add"):
-        await collector.plan(full())
+        await source.plan(make_request())
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ async def test_the_network_rules_hold(base: Base) -> None:
         ),
     ],
 )
-def test_options_that_cannot_be(options: dict[str, Any], message: str) -> None:
+def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(OptionErrors) as caught:
         decode_options(SqlSource.Options, options)
     assert message in str(caught.value).replace("/", "", 1)
@@ -163,26 +163,26 @@ async def test_values_lose_nothing(
         f"INSERT INTO t VALUES ({', '.join(literal for literal, _, _ in types.values())})",
     )
     names = [definition.partition(" ")[0] for definition in types]
-    [record] = await rows(base, table="t")
+    [record] = await read_rows(base, table="t")
     assert record == dict(zip(names, (value for _, value, _ in types.values()), strict=True))
     assert [type(value) for value in record.values()] == [type(value) for _, value, _ in types.values()]
-    collector = SqlSource()
-    await collector.initialize(make_context(SqlSource.Options(url=base.url, table="t")))
-    [stream] = await collector.discover()
-    await collector.shutdown()
+    source = SqlSource()
+    await source.initialize(make_context(SqlSource.Options(url=base.url, table="t")))
+    [stream] = await source.discover()
+    await source.shutdown()
     assert (stream.name, stream.key) == ("t", ("id",))
     assert stream.fields == dict(zip(names, (kind for _, _, kind in types.values()), strict=True))
 
 
 @pytest.mark.parametrize("name", ['we"`ird; --', "select", "Mixed Case", "100 %s ? $1 :x", "ü.b"])
-async def test_names_are_quoted(base: Base, name: str) -> None:
+async def test_names_are_quoted(base: ScratchDatabase, name: str) -> None:
     quote = '"' if base.server.startswith("postgresql") else "`"
     quoted = f"{quote}{name.replace(quote, quote * 2)}{quote}"
     base.run(f"CREATE TABLE {quoted} ({quoted} int PRIMARY KEY)", f"INSERT INTO {quoted} VALUES (1), (2)")
-    since = full(mode="incremental", since=Since(name, 1))
-    assert await rows(base, table=name) == [{name: 1}, {name: 2}]
-    assert await rows(base, since, table=name, key=name) == [{name: 2}]
-    assert await rows(base, query=f"SELECT * FROM {quoted} -- '%s' ?", key=name) == [{name: 1}, {name: 2}]
+    since = make_request(mode="incremental", since=Since(name, 1))
+    assert await read_rows(base, table=name) == [{name: 1}, {name: 2}]
+    assert await read_rows(base, since, table=name, key=name) == [{name: 2}]
+    assert await read_rows(base, query=f"SELECT * FROM {quoted} -- '%s' ?", key=name) == [{name: 1}, {name: 2}]
 
 
 @pytest.mark.parametrize(
@@ -201,33 +201,35 @@ async def test_names_are_quoted(base: Base, name: str) -> None:
 )
 @pytest.mark.parametrize("count", [1, 4])
 async def test_keys_cut_a_table_into_shards(
-    base: Base, columns: str, values: list[tuple[Any, ...]], count: int, monkeypatch: pytest.MonkeyPatch
+    base: ScratchDatabase, columns: str, values: list[tuple[Any, ...]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Pages of two rows end everywhere, also between rows whose first columns are equal."""
-    monkeypatch.setattr(shards, "SMALL", 1)
-    monkeypatch.setattr(scan, "ROWS", 2)
+    monkeypatch.setattr(shards, "MIN_ROWS_TO_SHARD", 1)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 2)
     base.run(f"CREATE TABLE t ({columns})")
     for a, b in values:
         base.run(f"INSERT INTO t VALUES ('{str(a).replace(chr(39), chr(39) * 2)}', '{b}')")
     options = SqlSource.Options(url=base.url, table="t")
-    plans, found, _ = await collected(SqlSource, options, Path(), full(hints={"shards": count}))
-    assert len(found) == len(values)
-    assert sorted(str(record["b"]) for record in found) == sorted(str(b) for _, b in values)
+    plans, records, _ = await collect_run(SqlSource, options, Path(), make_request(hints={"shards": count}))
+    assert len(records) == len(values)
+    assert sorted(str(record["b"]) for record in records) == sorted(str(b) for _, b in values)
     assert (len(plans) > 1) == (count > 1)
 
 
 async def test_a_query_without_a_unique_key_keeps_equal_rows_together(
-    base: Base, monkeypatch: pytest.MonkeyPatch
+    base: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(scan, "ROWS", 3)
+    monkeypatch.setattr(scan, "PAGE_ROWS", 3)
     base.run("CREATE TABLE t (id int PRIMARY KEY, team int)")
     base.run(f"INSERT INTO t VALUES {', '.join(f'({number}, {number % 3})' for number in range(40))}")
-    found = await rows(base, query="SELECT team, id FROM t", key="team")
-    assert sorted(record["id"] for record in found) == [*range(40)]
+    records = await read_rows(base, query="SELECT team, id FROM t", key="team")
+    assert sorted(record["id"] for record in records) == [*range(40)]
 
 
 @pytest.mark.parametrize("index", [True, False])
-async def test_more_nulls_than_a_run_can_note(base: Base, index: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_more_nulls_than_a_run_can_note(
+    base: ScratchDatabase, index: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without keys in the sinks they are set aside, by the first run too."""
     monkeypatch.setattr(boundary, "MAX_KEYS", 0)
     time = "datetime(6)" if base.server.startswith("mysql") else "timestamp"
@@ -236,7 +238,9 @@ async def test_more_nulls_than_a_run_can_note(base: Base, index: bool, monkeypat
     options = SqlSource.Options(url=base.url, table="t")
 
     async def run(since: Since) -> tuple[list[int], list[int]]:
-        _, records, rejected = await collected(SqlSource, options, Path(), full(mode="incremental", since=since))
+        _, records, rejected = await collect_run(
+            SqlSource, options, Path(), make_request(mode="incremental", since=since)
+        )
         return sorted(record["id"] for record in records), sorted(letter.raw["id"] for letter in rejected)
 
     cursor = "2024-01-05T10:00:00.000002"
@@ -247,21 +251,24 @@ async def test_more_nulls_than_a_run_can_note(base: Base, index: bool, monkeypat
     assert await run(Since("at", cursor, inclusive=True, keyed=True)) == ([2, 3, 4, 5, 6], [])
 
 
-async def test_rows_that_change_during_a_run_are_left_to_the_next(base: Base) -> None:
+async def test_rows_that_change_during_a_run_are_left_to_the_next(base: ScratchDatabase) -> None:
     """Otherwise the cursor could pass a row that changed after it was read."""
     base.run(
         "CREATE TABLE t (id int PRIMARY KEY, version int NOT NULL)",
         "INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)",
     )
-    collector, request = SqlSource(), full(mode="incremental", since=Since("version"))
-    await collector.initialize(make_context(SqlSource.Options(url=base.url, table="t")))
-    plans = await collector.plan(request)
+    source, request = SqlSource(), make_request(mode="incremental", since=Since("version"))
+    await source.initialize(make_context(SqlSource.Options(url=base.url, table="t")))
+    plans = await source.plan(request)
     base.run("UPDATE t SET version = 4 WHERE id = 1", "UPDATE t SET version = 5 WHERE id = 3")
     contexts = [CollectContext(request=request, shard=plan) for plan in plans]
-    batches = [batch for context in contexts async for batch in collector.collect(context)]
-    await collector.shutdown()
+    batches = [batch for context in contexts async for batch in source.collect(context)]
+    await source.shutdown()
     assert [record["id"] for batch in batches for record in batch.records] == [2]
-    assert [record["id"] for record in await rows(base, full(since=Since("version", 2)), table="t")] == [1, 3]
+    assert [record["id"] for record in await read_rows(base, make_request(since=Since("version", 2)), table="t")] == [
+        1,
+        3,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -275,14 +282,14 @@ async def test_rows_that_change_during_a_run_are_left_to_the_next(base: Base) ->
         ("at", 5, "holds date values; 5 cannot be compared"),
     ],
 )
-async def test_a_range_of_another_kind_is_refused(base: Base, field: str, bound: Any, message: str) -> None:
+async def test_a_range_of_another_kind_is_refused(base: ScratchDatabase, field: str, bound: Any, message: str) -> None:
     base.run("CREATE TABLE t (id int PRIMARY KEY, at date)")
     to = "2024-02-01" if isinstance(bound, str) else 9
     with pytest.raises(Permanent, match=message):
-        await rows(base, full(mode="range", range=Range(field=field, from_=bound, to=to)), table="t")
+        await read_rows(base, make_request(mode="range", range=Range(field=field, from_=bound, to=to)), table="t")
 
 
-async def test_all_tables_of_a_schema(base: Base) -> None:
+async def test_all_tables_of_a_schema_are_read(base: ScratchDatabase) -> None:
     schema = base.name if base.server.startswith("mysql") else "public"
     for table in ("a", "Ü x", "audit_1"):
         quoted = f'"{table}"' if schema == "public" else f"`{table}`"
@@ -291,22 +298,22 @@ async def test_all_tables_of_a_schema(base: Base) -> None:
             f"INSERT INTO {quoted} (id) VALUES (1)",
         )
     options = SqlSource.Options(url=base.url, schema=schema, exclude=["audit_*"])
-    collector, request = SqlSource(), full()
-    await collector.initialize(make_context(options))
-    found = {}
-    for plan in await collector.plan(request):
-        async for batch in collector.collect(CollectContext(request=request, shard=plan)):
-            found[batch.stream] = batch.records
-    assert found == {"a": [{"id": 1, "at": None}], "Ü x": [{"id": 1, "at": None}]}
-    await collector.plan(full(mode="incremental", since=Since("at")))
+    source, request = SqlSource(), make_request()
+    await source.initialize(make_context(options))
+    by_stream = {}
+    for plan in await source.plan(request):
+        async for batch in source.collect(CollectContext(request=request, shard=plan)):
+            by_stream[batch.stream] = batch.records
+    assert by_stream == {"a": [{"id": 1, "at": None}], "Ü x": [{"id": 1, "at": None}]}
+    await source.plan(make_request(mode="incremental", since=Since("at")))
     with pytest.raises(Permanent, match="the field 'id' is not a time, so one cursor cannot serve several tables"):
-        await collector.plan(full(mode="incremental", since=Since("id")))
+        await source.plan(make_request(mode="incremental", since=Since("id")))
     with pytest.raises(Permanent, match="a range of several tables cannot be recorded"):
-        await collector.plan(full(mode="range", range=Range(field="id", from_=1, to=2)))
-    await collector.shutdown()
+        await source.plan(make_request(mode="range", range=Range(field="id", from_=1, to=2)))
+    await source.shutdown()
 
 
-async def test_a_source_cannot_write(base: Base) -> None:
+async def test_a_source_cannot_write(base: ScratchDatabase) -> None:
     base.run("CREATE TABLE t (id int PRIMARY KEY)")
     if base.server.startswith("mysql"):
         base.run(
@@ -316,29 +323,29 @@ async def test_a_source_cannot_write(base: Base) -> None:
     else:
         base.run("CREATE FUNCTION f() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (1) RETURNING 1'")
     with pytest.raises(Permanent, match="a source may only read"):
-        await rows(base, query="SELECT f() AS id", key="id")
-    assert base.table("t") == []
+        await read_rows(base, query="SELECT f() AS id", key="id")
+    assert base.read_table("t") == []
 
 
-async def test_a_source_rolls_back_what_a_read_only_transaction_allows(postgres: Base) -> None:
+async def test_a_source_rolls_back_what_a_read_only_transaction_allows(postgres: ScratchDatabase) -> None:
     postgres.run("SELECT lo_from_bytea(4242, 'abc')")
     query = "SELECT 1 AS id, (SELECT count(lo_unlink(oid)) FROM pg_largeobject_metadata) AS n"
     with contextlib.suppress(Permanent):  # since version 16 the server refuses it
-        await rows(postgres, query=query, key="id")
-    assert len(postgres.table("pg_largeobject_metadata")) == 1
+        await read_rows(postgres, query=query, key="id")
+    assert len(postgres.read_table("pg_largeobject_metadata")) == 1
 
 
 async def test_a_query_stays_in_a_read_only_transaction_after_a_page_was_cut(
-    mysql: Base, monkeypatch: pytest.MonkeyPatch
+    mysql: ScratchDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Cutting a page replaces the connection."""
-    monkeypatch.setattr(scan, "BYTES", 1000)
+    monkeypatch.setattr(scan, "MAX_PAGE_BYTES", 1000)
     mysql.run("CREATE TABLE t (id int, note text)", "INSERT INTO t SELECT seq, repeat('x', 100) FROM seq_1_to_30")
-    records = await rows(mysql, query="SELECT id, note, 1 - @@in_transaction AS outside FROM t", key="id")
+    records = await read_rows(mysql, query="SELECT id, note, 1 - @@in_transaction AS outside FROM t", key="id")
     assert [record["outside"] for record in records] == [0] * 30
 
 
-async def test_a_cancelled_query_ends_on_the_server(base: Base) -> None:
+async def test_a_cancelled_query_ends_on_the_server(base: ScratchDatabase) -> None:
     if base.server.startswith("mysql"):
         sleep = "SELECT sleep(60) AS id"
         busy = "SELECT 1 FROM information_schema.processlist WHERE info LIKE '%sleep(60)%' AND info NOT LIKE '%list%'"
@@ -348,29 +355,29 @@ async def test_a_cancelled_query_ends_on_the_server(base: Base) -> None:
             "SELECT 1 FROM pg_stat_activity WHERE state = 'active' AND query LIKE '%pg_sleep(60)%' "
             "AND pid <> pg_backend_pid()"
         )
-    collector = SqlSource()
-    await collector.initialize(make_context(SqlSource.Options(url=base.url, query=sleep, key="id")))
-    task = asyncio.create_task(collector.plan(full()))
-    await until(lambda: bool(base.rows(busy)))
+    source = SqlSource()
+    await source.initialize(make_context(SqlSource.Options(url=base.url, query=sleep, key="id")))
+    task = asyncio.create_task(source.plan(make_request()))
+    await wait_until(lambda: bool(base.fetch_rows(busy)))
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    await collector.shutdown()
-    await until(lambda: not base.rows(busy))
+    await source.shutdown()
+    await wait_until(lambda: not base.fetch_rows(busy))
 
 
-async def until(true: Any) -> None:
+async def wait_until(condition: Any) -> None:
     end = time.monotonic() + 10
-    while not await asyncio.to_thread(true):
+    while not await asyncio.to_thread(condition):
         assert time.monotonic() < end
         await asyncio.sleep(0.05)
 
 
-async def test_large_values_end_a_page(base: Base, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_values_end_a_page(base: ScratchDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rest of the page is not read into memory."""
-    monkeypatch.setattr(scan, "BYTES", 200_000)
+    monkeypatch.setattr(scan, "MAX_PAGE_BYTES", 200_000)
     text = "longtext" if base.server.startswith("mysql") else "text"
     base.run(f"CREATE TABLE t (id int PRIMARY KEY, note {text})")
     base.run(f"INSERT INTO t VALUES {', '.join(f'({number}, repeat(0, 1000))' for number in range(2000))}".replace(
         "repeat(0,", "repeat('x',"))  # fmt: skip
-    assert [record["id"] for record in await rows(base, table="t")] == [*range(2000)]
+    assert [record["id"] for record in await read_rows(base, table="t")] == [*range(2000)]

@@ -11,13 +11,13 @@ from typing import Any, ClassVar
 import pytest
 
 from collect_node.plugin import Batch, CollectContext, Record
-from node.core.protocol.jobs import JobKey, Report
+from node.core.protocol.jobs import JobKey, JobReport
 from node.execution.plugins import Cadence, PluginHost
 from plugins.sql.sink import SqlSink
 from plugins.sql.source import SqlSource
-from tests.node.execution.conftest import Bench, job
+from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, registry
-from tests.plugins.databases import Base
+from tests.plugins.databases import ScratchDatabase
 
 SERVERS = ["postgresql", "mysql8", "mariadb", "sqlite"]
 MODES: dict[str, dict[str, Any]] = {
@@ -39,34 +39,34 @@ class GivenSource(CountSource):
                 yield Batch(stream, records, index or None, index + 1, bytes=1)
 
 
-class Warehouse(Bench):
+class Warehouse(JobHarness):
     """A database, and a task whose runs write into it. A commit follows every second batch."""
 
     def __init__(self, folder: Path, server: str, url: str = "") -> None:
         super().__init__(folder)
-        self.server, self.base = server, Base(url) if url else None
+        self.server, self.base = server, ScratchDatabase(url) if url else None
         self.url = self.base.url if self.base else "sqlite:a.db"
         self.cadence = Cadence(commit_bytes=2)
         self._runs = 0
 
-    def host(self) -> PluginHost:
+    def make_host(self) -> PluginHost:
         plugins = registry()
         plugins.add("collector", "given", GivenSource)
         plugins.add("collector", "sql", SqlSource)
         plugins.add("sink", "sql", SqlSink)
-        return dataclasses.replace(super().host(), registry=plugins)
+        return dataclasses.replace(super().make_host(), registry=plugins)
 
-    def execute(self, script: str) -> list[tuple[Any, ...]]:
+    def execute_script(self, script: str) -> list[tuple[Any, ...]]:
         """Run statements with the database's own driver, and return the rows of the last one, sorted."""
         *first, last = script.split("; ")
         if self.base is not None:
             self.base.run(*first)
-            return sorted((tuple(row.values()) for row in self.base.rows(last)), key=repr)
+            return sorted((tuple(row.values()) for row in self.base.fetch_rows(last)), key=repr)
         with contextlib.closing(sqlite3.connect(self.folder / "a.db", isolation_level=None)) as db:
             db.executescript("; ".join(first))
             return sorted(db.execute(last), key=repr)
 
-    async def load(self, *batches: list[Record] | Mapping[str, list[Record]], **options: Any) -> Report:
+    async def load_batches(self, *batches: list[Record] | Mapping[str, list[Record]], **options: Any) -> JobReport:
         """Run the task once. A batch that is a mapping has records for several streams."""
         GivenSource.batches = [
             pair for batch in batches for pair in (batch.items() if isinstance(batch, Mapping) else [("s", batch)])
@@ -92,7 +92,7 @@ def db(request: pytest.FixtureRequest, tmp_path: Path) -> Warehouse:
     return open_warehouse(request, tmp_path, request.param)
 
 
-def rows(*ids: int, **fields: Any) -> list[Record]:
+def make_rows(*ids: int, **fields: Any) -> list[Record]:
     return [{"id": id_, **fields} for id_ in ids]
 
 
@@ -103,14 +103,14 @@ async def test_rows_that_break_a_constraint_become_dead_letters(db: Warehouse, m
         "(id int PRIMARY KEY, name varchar(3) NOT NULL, n smallint CHECK (n >= 0), mail varchar(9) UNIQUE, p int, "
         "FOREIGN KEY (p) REFERENCES parent (id))"
     )
-    db.execute(
+    db.execute_script(
         "CREATE TABLE parent (id int PRIMARY KEY); INSERT INTO parent VALUES (1); "
         f"CREATE TABLE t {definition}; CREATE TABLE twin {definition}"
     )
     options, generation = MODES.get(mode, UPSERT), int(mode not in MODES)
-    await db.load(rows(0, name="old", mail="old"), **options)
+    await db.load_batches(make_rows(0, name="old", mail="old"), **options)
     if mode in ("upsert", "append"):
-        db.execute("INSERT INTO twin SELECT * FROM t")
+        db.execute_script("INSERT INTO twin SELECT * FROM t")
     faults: list[Record] = [
         {"name": None},
         {"name": "long"},
@@ -126,24 +126,24 @@ async def test_rows_that_break_a_constraint_become_dead_letters(db: Warehouse, m
     for record in records:
         values = ", ".join("NULL" if value is None else repr(value) for value in record.values())
         try:
-            db.execute(f"{pragma}INSERT INTO twin VALUES ({values})")
+            db.execute_script(f"{pragma}INSERT INTO twin VALUES ({values})")
         except Exception:  # noqa: BLE001 -- each driver has its own
             refused.append(record["id"])
-    report = await db.load(*(records[n : n + 7] for n in range(0, 40, 7)), generation=generation, **options)
+    report = await db.load_batches(*(records[n : n + 7] for n in range(0, 40, 7)), generation=generation, **options)
     assert (report.state, report.error, db.refused) == ("done", "", refused)
     assert (report.counts.written, report.counts.dead) == (40 - len(refused), len(refused))
-    assert db.execute("SELECT * FROM t") == db.execute("SELECT * FROM twin")
+    assert db.execute_script("SELECT * FROM t") == db.execute_script("SELECT * FROM twin")
     assert len(refused) >= 4
 
 
 @pytest.mark.parametrize("mode", MODES)
 async def test_a_unique_index_on_an_expression_refuses_rows(db: Warehouse, mode: str) -> None:
     part = "mail(1)" if db.server == "mariadb" else "(substr(mail, 1, 1))"
-    db.execute(f"CREATE TABLE t (id int PRIMARY KEY, mail varchar(9)); CREATE UNIQUE INDEX u ON t ({part})")
-    await db.load(rows(1, mail="a1"), **MODES[mode])
-    await db.load(rows(2, mail="a2") + rows(3, mail="b3") + rows(4, mail="b4"), **MODES[mode])
+    db.execute_script(f"CREATE TABLE t (id int PRIMARY KEY, mail varchar(9)); CREATE UNIQUE INDEX u ON t ({part})")
+    await db.load_batches(make_rows(1, mail="a1"), **MODES[mode])
+    await db.load_batches(make_rows(2, mail="a2") + make_rows(3, mail="b3") + make_rows(4, mail="b4"), **MODES[mode])
     first = (2, "a2") if mode == "replace" else (1, "a1")
-    assert db.execute("SELECT * FROM t") == [first, (3, "b3")]
+    assert db.execute_script("SELECT * FROM t") == [first, (3, "b3")]
     assert db.refused == ([4] if mode == "replace" else [2, 4])
 
 
@@ -151,26 +151,26 @@ def create_trigger(db: Warehouse, code: str) -> None:
     """Run the code before each insert into the table t."""
     head = "CREATE TRIGGER g BEFORE INSERT ON t FOR EACH ROW"
     if db.server == "postgresql":
-        db.execute(
+        db.execute_script(
             f"CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {code};RETURN NEW;END$$; "
             f"{head} EXECUTE FUNCTION f()"
         )
     else:
-        db.execute(f"{head} BEGIN {code};END")
+        db.execute_script(f"{head} BEGIN {code};END")
 
 
 @pytest.mark.parametrize("mode", ["upsert", "append"])
 async def test_a_row_that_a_trigger_refuses_becomes_a_dead_letter(db: Warehouse, mode: str) -> None:
-    db.execute("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE audit (id int)")
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE audit (id int)")
     refusal = {
         "postgresql": "IF NEW.id = 2 THEN RAISE 'no';END IF",
         "sqlite": "SELECT RAISE(FAIL, 'no') WHERE NEW.id = 2",
     }.get(db.server, "IF NEW.id = 2 THEN SIGNAL SQLSTATE '45000';END IF")
     create_trigger(db, f"INSERT INTO audit VALUES (NEW.id);{refusal}")
-    assert ((await db.load(rows(1, 2, 3), **MODES[mode])).error, db.refused) == ("", [2])
+    assert ((await db.load_batches(make_rows(1, 2, 3), **MODES[mode])).error, db.refused) == ("", [2])
     for id_, value in ((4, 1), (5, "wider")):
-        assert ((await db.load(rows(id_, added=value), **MODES[mode])).error, db.refused) == ("", [])
-    assert db.execute("SELECT id FROM t") == db.execute("SELECT * FROM audit") == [(1,), (3,), (4,), (5,)]
+        assert ((await db.load_batches(make_rows(id_, added=value), **MODES[mode])).error, db.refused) == ("", [])
+    assert db.execute_script("SELECT id FROM t") == db.execute_script("SELECT * FROM audit") == [(1,), (3,), (4,), (5,)]
 
 
 @pytest.mark.parametrize("server", SERVERS[:3])
@@ -179,51 +179,51 @@ async def test_a_trigger_may_correct_a_row(
     request: pytest.FixtureRequest, tmp_path: Path, server: str, mode: str
 ) -> None:
     db = open_warehouse(request, tmp_path, server)
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, n int NOT NULL CHECK (n > 0))")
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, n int NOT NULL CHECK (n > 0))")
     create_trigger(db, "SET " * (server != "postgresql") + "NEW.n = abs(coalesce(NEW.n, 9))")
-    await db.load(rows(1, n=-1) + rows(2, n=None), **MODES[mode])
-    assert (db.execute("SELECT * FROM t"), db.refused) == ([(1, 1), (2, 9)], [])
+    await db.load_batches(make_rows(1, n=-1) + make_rows(2, n=None), **MODES[mode])
+    assert (db.execute_script("SELECT * FROM t"), db.refused) == ([(1, 1), (2, 9)], [])
 
 
 async def test_a_system_versioned_table_is_replaced(mariadb: str, tmp_path: Path) -> None:
     db = Warehouse(tmp_path, "mariadb", mariadb)
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, v int) WITH SYSTEM VERSIONING")
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, v int) WITH SYSTEM VERSIONING")
     for value in (1, 2):
-        assert (await db.load(rows(1, v=value))).error == ""
-    assert db.execute("SELECT * FROM t") == [(1, 2)]
+        assert (await db.load_batches(make_rows(1, v=value))).error == ""
+    assert db.execute_script("SELECT * FROM t") == [(1, 2)]
 
 
 @pytest.mark.parametrize("mode", MODES)
 async def test_a_row_may_refer_to_a_later_row(db: Warehouse, mode: str) -> None:
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id))")
-    report = await db.load(rows(1, boss=3) + rows(2, boss=1) + rows(3), **MODES[mode])
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id))")
+    report = await db.load_batches(make_rows(1, boss=3) + make_rows(2, boss=1) + make_rows(3), **MODES[mode])
     assert (report.error, db.refused) == ("", [])
-    report = await db.load(rows(4, boss=9), **MODES[mode])
+    report = await db.load_batches(make_rows(4, boss=9), **MODES[mode])
     assert report.error or db.refused
-    assert db.execute("SELECT * FROM t") == [(1, 3), (2, 1), (3, None)]
+    assert db.execute_script("SELECT * FROM t") == [(1, 3), (2, 1), (3, None)]
 
 
 @pytest.mark.parametrize("module", ["fts4", "fts5"])
 async def test_a_trigger_of_sqlite_may_fill_a_full_text_index(tmp_path: Path, module: str) -> None:
     db = Warehouse(tmp_path, "sqlite")
-    db.execute(f"CREATE TABLE t (id int, v text); CREATE VIRTUAL TABLE words USING {module}(v)")
+    db.execute_script(f"CREATE TABLE t (id int, v text); CREATE VIRTUAL TABLE words USING {module}(v)")
     create_trigger(db, "INSERT INTO words VALUES (NEW.v)")
-    assert (await db.load(rows(1, v="a b"))).error == ""
-    assert db.execute("SELECT v FROM words WHERE words MATCH 'b'") == [("a b",)]
+    assert (await db.load_batches(make_rows(1, v="a b"))).error == ""
+    assert db.execute_script("SELECT v FROM words WHERE words MATCH 'b'") == [("a b",)]
 
 
 @pytest.mark.parametrize("mode", MODES)
 async def test_a_row_without_a_partition_becomes_a_dead_letter(postgresql: str, tmp_path: Path, mode: str) -> None:
     db = Warehouse(tmp_path, "postgresql", postgresql)
-    db.execute(
+    db.execute_script(
         "CREATE TABLE t (id int PRIMARY KEY) PARTITION BY RANGE (id); "
         "CREATE TABLE low PARTITION OF t FOR VALUES FROM (0) TO (3) PARTITION BY HASH (id); "
         "CREATE TABLE lowest PARTITION OF low FOR VALUES WITH (MODULUS 1, REMAINDER 0); "
         "CREATE TABLE high PARTITION OF t FOR VALUES FROM (5) TO (9) PARTITION BY LIST (id); "
         "CREATE TABLE five PARTITION OF high FOR VALUES IN (5)"
     )
-    assert (await db.load(rows(1, 3, 5, 6), **MODES[mode])).error == ""
-    assert (db.execute("SELECT * FROM t"), db.refused) == ([(1,), (5,)], [3, 6])
+    assert (await db.load_batches(make_rows(1, 3, 5, 6), **MODES[mode])).error == ""
+    assert (db.execute_script("SELECT * FROM t"), db.refused) == ([(1,), (5,)], [3, 6])
 
 
 @pytest.mark.parametrize("server", SERVERS[:3])
@@ -233,26 +233,32 @@ async def test_a_column_of_the_user_keeps_its_type(
 ) -> None:
     db = open_warehouse(request, tmp_path, server)
     binary = "bytea" if server == "postgresql" else "blob"
-    db.execute(f"CREATE TABLE t (id int PRIMARY KEY, n bigint, day date, raw {binary})")
-    wrong = rows(2, n=1.5) + rows(3, n="many") + rows(4, day="never") + rows(5, day=[1]) + rows(6, raw=7)
-    await db.load(rows(1, n=3.0, own=1), wrong + rows(7, own="x"), **MODES[mode])
-    assert db.execute("SELECT id, n, own FROM t") == [(1, 3, "1"), (7, None, "x")]
+    db.execute_script(f"CREATE TABLE t (id int PRIMARY KEY, n bigint, day date, raw {binary})")
+    wrong = (
+        make_rows(2, n=1.5)
+        + make_rows(3, n="many")
+        + make_rows(4, day="never")
+        + make_rows(5, day=[1])
+        + make_rows(6, raw=7)
+    )
+    await db.load_batches(make_rows(1, n=3.0, own=1), wrong + make_rows(7, own="x"), **MODES[mode])
+    assert db.execute_script("SELECT id, n, own FROM t") == [(1, 3, "1"), (7, None, "x")]
     assert db.refused == [2, 3, 4, 5, 6]
 
 
 @pytest.mark.parametrize("mode", MODES)
 async def test_generated_columns_identities_and_defaults(db: Warehouse, mode: str) -> None:
     serial = {"postgresql": "serial PRIMARY KEY", "sqlite": "INTEGER PRIMARY KEY"}
-    db.execute(
+    db.execute_script(
         f"CREATE TABLE t (k {serial.get(db.server, 'int AUTO_INCREMENT PRIMARY KEY')}, id int UNIQUE, "
         "twice int GENERATED ALWAYS AS (id * 2) STORED, state varchar(9) NOT NULL DEFAULT 'new', mine int DEFAULT 7)"
     )
-    await db.load(rows(1, twice=0, state="old"), **MODES[mode])
-    report = await db.load(rows(2, twice=0, state="paid") + rows(3), **MODES[mode])
+    await db.load_batches(make_rows(1, twice=0, state="old"), **MODES[mode])
+    report = await db.load_batches(make_rows(2, twice=0, state="paid") + make_rows(3), **MODES[mode])
     assert (report.error, db.refused) == ("", [])
     expected = [(1, 2, "old", 7), (2, 4, "paid", 7), (3, 6, "new", 7)]
-    assert db.execute("SELECT id, twice, state, mine FROM t") == expected[mode == "replace" :]
-    assert db.execute("SELECT id FROM t WHERE k > 3") == [], "staged rows used up numbers"
+    assert db.execute_script("SELECT id, twice, state, mine FROM t") == expected[mode == "replace" :]
+    assert db.execute_script("SELECT id FROM t WHERE k > 3") == [], "staged rows used up numbers"
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -260,7 +266,7 @@ async def test_postgresql_fills_a_table_with_the_definition_of_the_source(
     postgresql: str, tmp_path: Path, mode: str
 ) -> None:
     db = Warehouse(tmp_path, "postgresql", postgresql)
-    db.execute(
+    db.execute_script(
         "CREATE TYPE mood AS ENUM ('ok', 'so so'); CREATE DOMAIN code AS text CHECK (VALUE <> ''); "
         "CREATE TABLE source (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY, "
         "u uuid, m mood, c code, texts text[], grid int[], moods mood[], docs jsonb[], raws bytea[], "
@@ -271,100 +277,112 @@ async def test_postgresql_fills_a_table_with_the_definition_of_the_source(
         r"""ARRAY['{"a":[1]}'::jsonb, '[1]'], ARRAY['\x00ff'::bytea], ARRAY[now()], '{NaN,0.1}', '{}', '::1')"""
     )
     for _ in range(1 if mode == "append" else 2):
-        report = await db.load(source={"plugin": "sql", "url": db.url, "table": "source"}, **MODES[mode])
+        report = await db.load_batches(source={"plugin": "sql", "url": db.url, "table": "source"}, **MODES[mode])
         assert (report.error, db.refused) == ("", [])
-    assert db.execute("SELECT t::text FROM t") == db.execute("SELECT source::text FROM source")
+    assert db.execute_script("SELECT t::text FROM t") == db.execute_script("SELECT source::text FROM source")
 
 
 @pytest.mark.parametrize("action", ["CASCADE", "SET NULL"])
 @pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
 async def test_deletes_never_cascade(db: Warehouse, action: str, options: dict[str, Any]) -> None:
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, v int)")
-    await db.load(rows(1, 2, 3, v=1), **options)
-    db.execute(
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, v int)")
+    await db.load_batches(make_rows(1, 2, 3, v=1), **options)
+    db.execute_script(
         f"CREATE TABLE notes (t int, FOREIGN KEY (t) REFERENCES t (id) ON DELETE {action}); "
         "INSERT INTO notes VALUES (1)"
     )
-    assert (await db.load(rows(1, 2, 4, v=2), **options)).error == ""
-    assert db.execute("SELECT * FROM t") == [(1, 2), (2, 2), (4, 2)]
-    assert "notes" in (await db.load(rows(2, v=2), **options)).error
-    assert db.execute("SELECT * FROM t") == [(1, 2), (2, 2), (4, 2)]
-    assert db.execute("SELECT * FROM notes") == [(1,)]
+    assert (await db.load_batches(make_rows(1, 2, 4, v=2), **options)).error == ""
+    assert db.execute_script("SELECT * FROM t") == [(1, 2), (2, 2), (4, 2)]
+    assert "notes" in (await db.load_batches(make_rows(2, v=2), **options)).error
+    assert db.execute_script("SELECT * FROM t") == [(1, 2), (2, 2), (4, 2)]
+    assert db.execute_script("SELECT * FROM notes") == [(1,)]
 
 
 async def test_a_reported_delete_of_a_referenced_row_is_a_dead_letter(db: Warehouse) -> None:
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id) ON DELETE CASCADE)")
-    await db.load(rows(1, boss=4, _change="read") + rows(2, 4, _change="read"), on_delete="delete", **UPSERT)
-    await db.load(rows(2, 4, _change="delete"), on_delete="delete", **UPSERT)
-    assert (db.execute("SELECT id, boss FROM t"), db.refused) == ([(1, 4), (4, None)], [4])
+    db.execute_script(
+        "CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id) ON DELETE CASCADE)"
+    )
+    await db.load_batches(
+        make_rows(1, boss=4, _change="read") + make_rows(2, 4, _change="read"), on_delete="delete", **UPSERT
+    )
+    await db.load_batches(make_rows(2, 4, _change="delete"), on_delete="delete", **UPSERT)
+    assert (db.execute_script("SELECT id, boss FROM t"), db.refused) == ([(1, 4), (4, None)], [4])
 
 
 async def test_related_tables_are_replaced_together(db: Warehouse) -> None:
-    db.execute(
+    db.execute_script(
         "CREATE TABLE b (id int PRIMARY KEY); "
         "CREATE TABLE a (id int PRIMARY KEY, b int, FOREIGN KEY (b) REFERENCES b (id) ON DELETE CASCADE)"
     )
     for n in (1, 2):
-        assert (await db.load({"a": rows(n, b=n)}, {"b": rows(n)}, table="{stream}")).error == ""
-        assert db.execute("SELECT * FROM a") == [(n, n)]
+        assert (await db.load_batches({"a": make_rows(n, b=n)}, {"b": make_rows(n)}, table="{stream}")).error == ""
+        assert db.execute_script("SELECT * FROM a") == [(n, n)]
 
 
 @pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
 async def test_a_stream_without_records_empties_its_copy(db: Warehouse, options: dict[str, Any]) -> None:
-    await db.load({"a": rows(1), "b": rows(1)}, table="{stream}", **options)
-    await db.load({"a": rows(2)}, table="{stream}", **options)
-    assert (db.execute("SELECT * FROM a"), db.execute("SELECT * FROM b")) == ([(2,)], [])
-    await db.load({}, table="{stream}", **options)
-    assert db.execute("SELECT * FROM a") == []
+    await db.load_batches({"a": make_rows(1), "b": make_rows(1)}, table="{stream}", **options)
+    await db.load_batches({"a": make_rows(2)}, table="{stream}", **options)
+    assert (db.execute_script("SELECT * FROM a"), db.execute_script("SELECT * FROM b")) == ([(2,)], [])
+    await db.load_batches({}, table="{stream}", **options)
+    assert db.execute_script("SELECT * FROM a") == []
 
 
 @pytest.mark.parametrize("mode", MODES)
 async def test_an_empty_table_gets_an_empty_copy(db: Warehouse, mode: str) -> None:
-    db.execute("CREATE TABLE source (id int PRIMARY KEY, v text)")
-    await db.load(source={"plugin": "sql", "url": db.url, "table": "source"}, table="c_{stream}", **MODES[mode])
-    assert db.execute("SELECT id, v FROM c_source") == []
+    db.execute_script("CREATE TABLE source (id int PRIMARY KEY, v text)")
+    await db.load_batches(source={"plugin": "sql", "url": db.url, "table": "source"}, table="c_{stream}", **MODES[mode])
+    assert db.execute_script("SELECT id, v FROM c_source") == []
 
 
 async def test_a_later_stream_does_not_replace_a_table_of_the_user(db: Warehouse) -> None:
-    db.execute("CREATE TABLE b (id int); INSERT INTO b VALUES (9)")
-    for batch, code in (({"a": rows(1)}, ""), ({"b": rows(1)}, "table-taken"), *[({"a": rows(1)}, "")] * 2):
-        assert (await db.load(batch, table="{stream}")).code == code
-    assert db.execute("SELECT * FROM b") == [(9,)]
+    db.execute_script("CREATE TABLE b (id int); INSERT INTO b VALUES (9)")
+    for batch, code in (
+        ({"a": make_rows(1)}, ""),
+        ({"b": make_rows(1)}, "table-taken"),
+        *[({"a": make_rows(1)}, "")] * 2,
+    ):
+        assert (await db.load_batches(batch, table="{stream}")).code == code
+    assert db.execute_script("SELECT * FROM b") == [(9,)]
 
 
 @pytest.mark.parametrize("mode", ["upsert", "replace"])
 async def test_a_removed_field_becomes_null_and_a_column_of_the_user_stays(db: Warehouse, mode: str) -> None:
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, phone varchar(9) DEFAULT 'none', note text)")
-    await db.load(rows(1, phone="555", fax="556"), **MODES[mode])
-    db.execute("UPDATE t SET note = 'by hand'")
-    await db.load(rows(1), **MODES[mode])
-    assert db.execute("SELECT id, phone, fax, note FROM t") == [(1, None, None, "by hand")]
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, phone varchar(9) DEFAULT 'none', note text)")
+    await db.load_batches(make_rows(1, phone="555", fax="556"), **MODES[mode])
+    db.execute_script("UPDATE t SET note = 'by hand'")
+    await db.load_batches(make_rows(1), **MODES[mode])
+    assert db.execute_script("SELECT id, phone, fax, note FROM t") == [(1, None, None, "by hand")]
 
 
 @pytest.mark.parametrize("on_delete", ["keep", "soft_delete"])
 async def test_a_deleted_row_keeps_its_last_values(db: Warehouse, on_delete: str) -> None:
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, v int NOT NULL)")
-    await db.load(rows(1, 2, 3, v=1, _change="read"), on_delete=on_delete, **UPSERT)
-    changes = rows(2, v=2, _change="update") + rows(1, 2, 3, 9, _change="delete") + rows(3, v=3, _change="insert")
-    await db.load(changes, on_delete=on_delete, **UPSERT)
-    assert (db.execute("SELECT id, v FROM t"), db.refused) == ([(1, 1), (2, 2), (3, 3)], [])
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, v int NOT NULL)")
+    await db.load_batches(make_rows(1, 2, 3, v=1, _change="read"), on_delete=on_delete, **UPSERT)
+    changes = (
+        make_rows(2, v=2, _change="update")
+        + make_rows(1, 2, 3, 9, _change="delete")
+        + make_rows(3, v=3, _change="insert")
+    )
+    await db.load_batches(changes, on_delete=on_delete, **UPSERT)
+    assert (db.execute_script("SELECT id, v FROM t"), db.refused) == ([(1, 1), (2, 2), (3, 3)], [])
     deleted = "_change = 'delete'" if on_delete == "keep" else "_deleted_at IS NOT NULL"
-    assert db.execute(f"SELECT id FROM t WHERE {deleted}") == [(1,), (2,)]
+    assert db.execute_script(f"SELECT id FROM t WHERE {deleted}") == [(1,), (2,)]
 
 
 async def test_tables_of_version_1_are_adopted(db: Warehouse) -> None:
     """That version wrote the same tables, except for the one with the claims."""
-    await db.load({"a": rows(1, n=1), "b": rows(1)}, table="{stream}")
-    db.execute("DROP TABLE _collect_owned")
-    assert (await db.load({"a": rows(2, n="x")}, table="{stream}")).error == ""
-    assert (db.execute("SELECT * FROM a"), db.execute("SELECT * FROM b")) == ([(2, "x")], [])
+    await db.load_batches({"a": make_rows(1, n=1), "b": make_rows(1)}, table="{stream}")
+    db.execute_script("DROP TABLE _collect_owned")
+    assert (await db.load_batches({"a": make_rows(2, n="x")}, table="{stream}")).error == ""
+    assert (db.execute_script("SELECT * FROM a"), db.execute_script("SELECT * FROM b")) == ([(2, "x")], [])
 
 
 async def test_sqlite_never_replaces_another_row(tmp_path: Path) -> None:
     db = Warehouse(tmp_path, "sqlite")
-    db.execute("CREATE TABLE t (id int PRIMARY KEY, mail text UNIQUE ON CONFLICT REPLACE)")
-    await db.load(rows(1, 2, mail="a"), **UPSERT)
-    assert (db.execute("SELECT * FROM t"), db.refused) == ([(1, "a")], [2])
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, mail text UNIQUE ON CONFLICT REPLACE)")
+    await db.load_batches(make_rows(1, 2, mail="a"), **UPSERT)
+    assert (db.execute_script("SELECT * FROM t"), db.refused) == ([(1, "a")], [2])
 
 
 @pytest.mark.parametrize("server", ["mysql8", "mariadb"])
@@ -372,14 +390,14 @@ async def test_rows_are_sent_in_packets_that_the_server_takes(
     request: pytest.FixtureRequest, tmp_path: Path, server: str
 ) -> None:
     db = open_warehouse(request, tmp_path, server)
-    [(before,)] = db.execute("SELECT @@max_allowed_packet")
-    db.execute(f"SET GLOBAL max_allowed_packet = {1 << 20}")
+    [(before,)] = db.execute_script("SELECT @@max_allowed_packet")
+    db.execute_script(f"SET GLOBAL max_allowed_packet = {1 << 20}")
     texts = ["'" * 200_000, "é" * 200_000] * 3 + ["x" * 1_000_000, "x" * 1_100_000]
     try:
-        await db.load([{"id": n, "v": text} for n, text in enumerate(texts)], **UPSERT)
+        await db.load_batches([{"id": n, "v": text} for n, text in enumerate(texts)], **UPSERT)
     finally:
-        db.execute(f"SET GLOBAL max_allowed_packet = {before}")
-    assert (db.execute("SELECT * FROM t") == [*enumerate(texts[:-1])], db.refused) == (True, [7])
+        db.execute_script(f"SET GLOBAL max_allowed_packet = {before}")
+    assert (db.execute_script("SELECT * FROM t") == [*enumerate(texts[:-1])], db.refused) == (True, [7])
 
 
 async def test_dead_letters_are_stored_before_the_commit(tmp_path: Path) -> None:
@@ -387,15 +405,15 @@ async def test_dead_letters_are_stored_before_the_commit(tmp_path: Path) -> None
     seen = []
 
     async def ask(call: Any) -> Any:
-        seen.append(([letter.position for letter in call.letters], warehouse.execute("SELECT * FROM t")))
+        seen.append(([letter.position for letter in call.letters], warehouse.execute_script("SELECT * FROM t")))
         return True
 
     class WithLedger(Warehouse):
-        def host(self) -> PluginHost:
-            return dataclasses.replace(super().host(), ask=ask)
+        def make_host(self) -> PluginHost:
+            return dataclasses.replace(super().make_host(), ask=ask)
 
     warehouse: Warehouse = WithLedger(tmp_path, "sqlite")
-    warehouse.execute("CREATE TABLE t (id int CHECK (id <> 3))")
-    await warehouse.load([{"id": None}, *rows(1)], [{"id": None}, *rows(2, 3)], **UPSERT)
+    warehouse.execute_script("CREATE TABLE t (id int CHECK (id <> 3))")
+    await warehouse.load_batches([{"id": None}, *make_rows(1)], [{"id": None}, *make_rows(2, 3)], **UPSERT)
     assert seen == [([[1, 1, 0], [2, 1, 0]], []), ([[2, 1, 2]], [])]
-    assert warehouse.execute("SELECT * FROM t") == [(1,), (2,)]
+    assert warehouse.execute_script("SELECT * FROM t") == [(1,), (2,)]

@@ -16,7 +16,7 @@ from plugins.transforms.fields import FieldsOptions, FieldsTransform
 RECORD = {"id": "7", "town": "Ulm", "note": "x"}
 
 
-def applied(options: dict[str, Any], *records: dict[str, Any], **batch: Any) -> Batch:
+def apply_fields(options: dict[str, Any], *records: dict[str, Any], **batch: Any) -> Batch:
     """`mask_key` is the value of the secret, as a plugin gets it."""
     key = options.pop("mask_key", None)
     checked = decode_options(FieldsOptions, options | ({"mask_key": {"secret": key}} if key else {}))
@@ -25,9 +25,9 @@ def applied(options: dict[str, Any], *records: dict[str, Any], **batch: Any) -> 
     return transform.apply(Batch(**{"stream": "", "records": list(records), "start": None, "end": 1, **batch}))
 
 
-def changed(options: dict[str, Any], record: dict[str, Any]) -> dict[str, Any]:
-    (made,) = applied(options, record).records
-    return made
+def transform_record(options: dict[str, Any], record: dict[str, Any]) -> dict[str, Any]:
+    (result,) = apply_fields(options, record).records
+    return result
 
 
 @pytest.mark.parametrize(
@@ -46,9 +46,9 @@ def changed(options: dict[str, Any], record: dict[str, Any]) -> dict[str, Any]:
         ),
     ],
 )
-def test_names(options: dict[str, Any], result: dict[str, Any]) -> None:
+def test_fields_are_renamed_kept_and_dropped(options: dict[str, Any], result: dict[str, Any]) -> None:
     given = dict(RECORD)
-    assert changed(options, given) == result
+    assert transform_record(options, given) == result
     assert given == RECORD, "a dead letter needs the record as it was"
 
 
@@ -76,17 +76,17 @@ def test_names(options: dict[str, Any], result: dict[str, Any]) -> None:
         ("boolean", None, None, None),
     ],
 )
-def test_types(kind: str, layout: str | None, value: Any, result: Any) -> None:
+def test_values_are_converted_to_the_given_type(kind: str, layout: str | None, value: Any, result: Any) -> None:
     options = {"types": {"x": kind}, "null": ["NA"], "formats": {"x": layout} if layout else {}}
-    found = changed(options, {"x": value})["x"]
-    assert (found, type(found)) == (result, type(result))
+    converted = transform_record(options, {"x": value})["x"]
+    assert (converted, type(converted)) == (result, type(result))
 
 
 def test_a_value_that_does_not_fit_is_rejected_with_its_field() -> None:
     records: list[dict[str, Any]] = [{"n": "1"}, {"n": "one"}, {"n": 2.5}, {}, {"n": True}]
-    batch = applied({"types": {"n": "integer"}, "rename": {"n": "m"}}, *records)
+    batch = apply_fields({"types": {"n": "integer"}, "rename": {"n": "m"}}, *records)
     assert batch.records == [{"m": 1}, {}]
-    assert [(one.raw, one.reason) for one in batch.rejected] == [
+    assert [(letter.raw, letter.reason) for letter in batch.rejected] == [
         ({"n": "one"}, "n: 'one' is not a whole number"),
         ({"n": 2.5}, "n: '2.5' is not a whole number"),
         ({"n": True}, "n: 'true' is not a whole number"),
@@ -94,14 +94,14 @@ def test_a_value_that_does_not_fit_is_rejected_with_its_field() -> None:
 
 
 def test_a_new_name_that_a_record_has_already_is_no_loss() -> None:
-    batch = applied({"rename": {"a": "b"}}, {"a": 1}, {"a": 1, "b": 2})
+    batch = apply_fields({"rename": {"a": "b"}}, {"a": 1}, {"a": 1, "b": 2})
     assert batch.records == [{"b": 1}]
     (rejected,) = batch.rejected
     assert rejected.raw == {"a": 1, "b": 2}
     assert "cannot rename 'a': there is a field 'b' already" in rejected.reason
 
 
-def test_masks() -> None:
+def test_masks_hash_shorten_and_redact_values() -> None:
     options = {"mask": {"email": "hash", "card": "last4", "pin": "last4", "name": "redact", "gone": "redact"}}
     record = {
         "email": "a@b.c",
@@ -110,7 +110,7 @@ def test_masks() -> None:
         "name": {"first": "A"},
         "gone": None,
     }
-    assert changed({**options, "mask_key": "k"}, record) == {
+    assert transform_record({**options, "mask_key": "k"}, record) == {
         "email": hmac.new(b"k", b"a@b.c", hashlib.sha256).hexdigest(),
         "card": "***1234",
         "pin": "***",
@@ -132,9 +132,9 @@ def test_masks() -> None:
         ("inner.n = 1", []),
     ],
 )
-def test_conditions(where: Any, kept: list[Any]) -> None:
+def test_where_keeps_only_matching_records(where: Any, kept: list[Any]) -> None:
     records = [{"n": value} for value in (10, "10", 9.5, "NA", None, True)]
-    batch = applied({"where": where}, *records)
+    batch = apply_fields({"where": where}, *records)
     assert [record["n"] for record in batch.records] == kept
     assert not batch.rejected
 
@@ -143,28 +143,28 @@ def test_objects_become_fields() -> None:
     record = {"id": 1, "user": {"email": "a@b.c", "home": {"city": "Ulm"}, "tags": [{}]}, "none": {}}
     options = {"flatten": ".", "mask": {"user.email": "redact"}, "where": "user.home.city = Ulm"}
     expected = {"id": 1, "user.email": "***", "user.home.city": "Ulm", "user.tags": [{}], "none": {}}
-    assert changed(options, record) == expected
-    assert changed({"flatten": "_", "keep": ["user_home_city"]}, record) == {"user_home_city": "Ulm"}
+    assert transform_record(options, record) == expected
+    assert transform_record({"flatten": "_", "keep": ["user_home_city"]}, record) == {"user_home_city": "Ulm"}
     taken = {"a": {"b": 1}, "a.b": 2}
-    assert changed({"flatten": "."}, taken) == taken
+    assert transform_record({"flatten": "."}, taken) == taken
 
 
 def test_a_mask_that_misses_an_object_stops_the_run() -> None:
     options = {"mask": {"user.email": "redact"}}
     with pytest.raises(Permanent, match=r"'user.email' lies in the object 'user'; add flatten"):
-        applied(options, {"id": 1}, {"user": {"email": "a@b.c"}})
-    assert changed(options, {"user": 1, "user.email": "a@b.c"}) == {"user": 1, "user.email": "***"}
+        apply_fields(options, {"id": 1}, {"user": {"email": "a@b.c"}})
+    assert transform_record(options, {"user": 1, "user.email": "a@b.c"}) == {"user": 1, "user.email": "***"}
 
 
 def test_only_the_named_stream_is_changed() -> None:
-    assert applied({"drop": ["id"], "stream": "a"}, RECORD, stream="a").records == [{"town": "Ulm", "note": "x"}]
-    assert applied({"drop": ["id"], "stream": "a"}, RECORD, stream="b").records == [RECORD]
+    assert apply_fields({"drop": ["id"], "stream": "a"}, RECORD, stream="a").records == [{"town": "Ulm", "note": "x"}]
+    assert apply_fields({"drop": ["id"], "stream": "a"}, RECORD, stream="b").records == [RECORD]
 
 
 def test_sinks_learn_the_types_that_json_does_not_show() -> None:
     options = {"rename": {"at": "time"}, "types": {"day": "date", "n": "number"}, "mask": {"born": "redact"}}
     before = {"at": "timestamp", "born": "date", "n": "text", "other": "time"}
-    assert applied(options, fields=before).fields == {"time": "timestamp", "other": "time", "day": "date"}
+    assert apply_fields(options, fields=before).fields == {"time": "timestamp", "other": "time", "day": "date"}
 
 
 @pytest.mark.parametrize(
@@ -189,7 +189,7 @@ def test_sinks_learn_the_types_that_json_does_not_show() -> None:
         ({"where": 'a > ""'}, "/where", "empty value"),
     ],
 )
-def test_mistakes(options: dict[str, Any], pointer: str, words: str) -> None:
+def test_invalid_options_are_refused_with_a_pointer(options: dict[str, Any], pointer: str, words: str) -> None:
     with pytest.raises(OptionErrors) as refused:
         decode_options(FieldsOptions, options)
     (problem,) = refused.value.problems

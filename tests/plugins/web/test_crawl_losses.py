@@ -7,9 +7,9 @@ import pytest
 
 from collect_node.plugin import CollectError, Permanent
 from plugins.web.crawl import CrawlSource
-from plugins.web.frontier import RECORDED, Frontier, Result
-from plugins.web.page import read_html
-from tests.plugins.web.test_web import Site, links, site
+from plugins.web.frontier import RECORDED_KINDS, CrawlResult, Frontier
+from plugins.web.page import extract_html_page
+from tests.plugins.web.test_web import Site, make_links, site
 
 __all__ = ["site"]
 
@@ -17,17 +17,17 @@ FORM = '<title>Sign in</title><input type="Password">'
 CAPTCHA = "<title>Just a moment</title>"
 
 
-def page(title: str, *targets: str, canonical: str = "") -> str:
-    return f'<title>{title}</title><link rel="canonical" href="{canonical}">{links(*targets)}'
+def make_page(title: str, *targets: str, canonical: str = "") -> str:
+    return f'<title>{title}</title><link rel="canonical" href="{canonical}">{make_links(*targets)}'
 
 
-def redirect(target: str, status: int = 302) -> dict[str, Any]:
+def make_redirect(target: str, status: int = 302) -> dict[str, Any]:
     return {"status": status, "headers": {"Location": target}}
 
 
-def sitemap(site: Site, root: str, *paths: str) -> dict[str, Any]:
+def make_sitemap(site: Site, root: str, *paths: str) -> dict[str, Any]:
     tag = "url" if root == "urlset" else "sitemap"
-    items = "".join(f"<{tag}><loc>{site.api.url(path)}</loc></{tag}>" for path in paths)
+    items = "".join(f"<{tag}><loc>{site.api.build_url(path)}</loc></{tag}>" for path in paths)
     return {"text": f"<{root}>{items}</{root}>", "content_type": "text/xml"}
 
 
@@ -38,11 +38,11 @@ def forget_robots(site: Site) -> None:
 @pytest.fixture
 async def shop(site: Site) -> Site:
     """A site that was crawled once. Like most, it has links that never give a record."""
-    site.pages = {f"/{name}": page(name) for name in "abcde"} | {
-        "/": page("home", *"abcde", "dead", "admin", "account", "private", "broken", "login"),
+    site.pages = {f"/{name}": make_page(name) for name in "abcde"} | {
+        "/": make_page("home", *"abcde", "dead", "admin", "account", "private", "broken", "login"),
         "/robots.txt": "User-agent: *\nDisallow: /private",
         "/admin": {"status": 403},
-        "/account": redirect("/login?next=account"),
+        "/account": make_redirect("/login?next=account"),
         "/broken": {"status": 500},
         "/login": FORM,
     }
@@ -57,13 +57,13 @@ async def shop(site: Site) -> Site:
         *({"/b": {"status": status}} for status in (202, 400, 401, 403, 500, 503)),
         {"/b": FORM},
         {"/b": FORM + '<link rel="canonical" href="/login">'},
-        {"/b": redirect("/login?next=b")},
-        {"/b": redirect("/gate", 301), "/gate": FORM},
-        {"/b": redirect("/gate"), "/gate": CAPTCHA},
-        {"/b": redirect("https://idp.example/x")},
-        {"/b": redirect("/b")},
-        {"/b": redirect("/")},
-        {f"/{name}": redirect("/", 301) for name in "abcde"},
+        {"/b": make_redirect("/login?next=b")},
+        {"/b": make_redirect("/gate", 301), "/gate": FORM},
+        {"/b": make_redirect("/gate"), "/gate": CAPTCHA},
+        {"/b": make_redirect("https://idp.example/x")},
+        {"/b": make_redirect("/b")},
+        {"/b": make_redirect("/")},
+        {f"/{name}": make_redirect("/", 301) for name in "abcde"},
         {"/b": {"text": "{}", "content_type": "application/json"}},
         {"/b": '<meta name="robots" content="noindex">'},
         {"/b": CAPTCHA, "/c": CAPTCHA},
@@ -89,13 +89,13 @@ async def test_a_crawl_that_loses_pages_fails_until_that_is_accepted(shop: Site,
         ({"/b": {"status": 404}, "/c": {"status": 410}}, 5),
         ({f"/{name}": {"status": 404} for name in "abcde"}, 2),
         (
-            {"/": page("home"), "/login": {"status": 404}} | {f"/{name}": {"status": 404} for name in "abcde"},
+            {"/": make_page("home"), "/login": {"status": 404}} | {f"/{name}": {"status": 404} for name in "abcde"},
             1,
         ),
-        ({"/": page("home", *"abcd")}, 5),
-        ({"/b": redirect("/new"), "/new": page("b"), "/c": redirect("/", 301)}, 6),
-        ({"/a": page("a") + '<input type="password">'}, 7),
-        ({"/a": page("a2", "new"), "/b": page("b2"), "/new": {"status": 403}}, 7),
+        ({"/": make_page("home", *"abcd")}, 5),
+        ({"/b": make_redirect("/new"), "/new": make_page("b"), "/c": make_redirect("/", 301)}, 6),
+        ({"/a": make_page("a") + '<input type="password">'}, 7),
+        ({"/a": make_page("a2", "new"), "/b": make_page("b2"), "/new": {"status": 403}}, 7),
     ],
     ids=str,
 )
@@ -112,11 +112,11 @@ async def shop_without_notes(shop: Site, request: pytest.FixtureRequest) -> Site
         assert shop.replaced is not None
         ((key, position),) = shop.replaced.items()
         crawled, old = Frontier(shop.cache), Frontier(shop.cache)
-        await crawled.restore(position)
+        await crawled.restore_position(position)
         for url, result in crawled.results.items():
-            if result.kind in RECORDED:
-                old.set_result(url, Result("page"))
-        shop.replaced = {key: await old.save()}
+            if result.kind in RECORDED_KINDS:
+                old.set_result(url, CrawlResult("page"))
+        shop.replaced = {key: await old.save_position()}
     return shop
 
 
@@ -124,7 +124,7 @@ async def shop_without_notes(shop: Site, request: pytest.FixtureRequest) -> Site
     "change",
     [
         {"/b": {"status": 403}},
-        {"/b": redirect("/login?next=b")},
+        {"/b": make_redirect("/login?next=b")},
         {"/b": FORM, "/c": FORM},
         {"/": CAPTCHA},
         {"/": FORM},
@@ -137,29 +137,29 @@ async def test_losses_are_noticed_after_an_edit_or_an_upgrade(
 ) -> None:
     shop_without_notes.pages |= change
     with pytest.raises(Permanent, match="collect state reset"):
-        await shop_without_notes.crawl(**options)
+        await shop_without_notes.crawl_paths(**options)
 
 
 async def test_a_site_may_change_after_an_edit_or_an_upgrade(shop_without_notes: Site) -> None:
-    shop_without_notes.pages |= {"/b": {"status": 404}, "/c": page("c2")}
-    assert len(await shop_without_notes.crawl(fields={"link": "a"})) == 6
+    shop_without_notes.pages |= {"/b": {"status": 404}, "/c": make_page("c2")}
+    assert len(await shop_without_notes.crawl_paths(fields={"link": "a"})) == 6
 
 
 @pytest.mark.parametrize("options", [{"depth": 0}, {"max_pages": 1}, {"include": ["/"]}], ids=str)
 async def test_an_edit_may_narrow_a_crawl(shop: Site, options: dict[str, Any]) -> None:
     shop.notes = {}
-    assert await shop.crawl(**options) == ["/"]
+    assert await shop.crawl_paths(**options) == ["/"]
 
 
 async def test_refused_pages_are_dead_letters(shop: Site) -> None:
     codes = {letter.raw.rpartition("/")[2]: letter.code for batch in shop.batches for letter in batch.rejected}
     assert codes == {"admin": "refused", "account": "login", "broken": "http-500"}
     with pytest.raises(Permanent, match="redirects to the login page"):
-        await shop.crawl("/account")
+        await shop.crawl_paths("/account")
 
 
 async def test_pages_behind_a_lost_page_count_as_lost(shop: Site) -> None:
-    shop.pages |= {"/a": page("a", "x", "y"), "/x": page("x"), "/y": page("y")}
+    shop.pages |= {"/a": make_page("a", "x", "y"), "/x": make_page("x"), "/y": make_page("y")}
     await shop.crawl_and_publish()
     shop.pages["/a"] = {"status": 403}
     with pytest.raises(Permanent, match="could not read 3 pages"):
@@ -189,61 +189,61 @@ async def test_without_the_last_list_of_pages_every_failure_counts(shop: Site) -
         {"text": "<urlset><url><loc>http", "content_type": "text/xml"},
         {"text": "<urlset/>", "content_type": "text/xml"},
         {"text": "", "content_type": "text/xml"},
-        page("Not found"),
-        redirect("/nowhere.xml"),
-        redirect("/a"),
-        redirect("https://cdn.example/2.xml"),
+        make_page("Not found"),
+        make_redirect("/nowhere.xml"),
+        make_redirect("/a"),
+        make_redirect("https://cdn.example/2.xml"),
     ],
     ids=str,
 )
 async def test_a_sitemap_that_breaks_fails_the_crawl(site: Site, name: str, answer: Any) -> None:
-    site.pages = {f"/{name}": page(name) for name in "abcd"} | {
-        "/": sitemap(site, "sitemapindex", "/1.xml", "/2.xml", "/never.xml"),
-        "/1.xml": sitemap(site, "urlset", "/a", "/b", "/c", "/dead"),
-        "/2.xml": sitemap(site, "urlset", "/d"),
+    site.pages = {f"/{name}": make_page(name) for name in "abcd"} | {
+        "/": make_sitemap(site, "sitemapindex", "/1.xml", "/2.xml", "/never.xml"),
+        "/1.xml": make_sitemap(site, "urlset", "/a", "/b", "/c", "/dead"),
+        "/2.xml": make_sitemap(site, "urlset", "/d"),
     }
     await site.crawl_and_publish()
     assert [letter.code for batch in site.batches for letter in batch.rejected] == ["sitemap"]
-    site.pages["/1.xml"] = sitemap(site, "urlset", "/a", "/b")
+    site.pages["/1.xml"] = make_sitemap(site, "urlset", "/a", "/b")
     assert await site.crawl_and_publish() == ["/a", "/b", "/d"]
-    site.pages |= {"/": sitemap(site, "sitemapindex", "/1.xml", name, "/never.xml"), name: answer}
+    site.pages |= {"/": make_sitemap(site, "sitemapindex", "/1.xml", name, "/never.xml"), name: answer}
     with pytest.raises(CollectError, match="collect state reset"):
         await site.crawl_and_publish()
 
 
 async def test_a_compressed_sitemap_may_have_a_query_and_several_members(site: Site) -> None:
-    members = [gzip.compress(f"{site.api.url(path)}\n".encode()) for path in ("/c", "/d")]
+    members = [gzip.compress(f"{site.api.build_url(path)}\n".encode()) for path in ("/c", "/d")]
     site.pages |= {
-        "/": sitemap(site, "sitemapindex", "/1.txt.gz?v=7"),
+        "/": make_sitemap(site, "sitemapindex", "/1.txt.gz?v=7"),
         "/1.txt.gz?v=7": {"body": b"".join(members)},
     }
-    assert await site.crawl() == ["/c", "/d"]
+    assert await site.crawl_paths() == ["/c", "/d"]
 
 
 async def test_a_long_header_is_read(site: Site) -> None:
     site.pages["/"] = {"text": "", "content_type": "text/html", "headers": {"X-Policy": "x" * 20_000}}
-    assert await site.crawl() == ["/"]
+    assert await site.crawl_paths() == ["/"]
 
 
 @pytest.mark.parametrize("order", [1, -1])
 async def test_a_record_has_the_content_of_its_own_url(site: Site, order: int) -> None:
     pages = {
-        "/list?page=2": page("page 2", canonical="/list") + "<p>2</p>",
-        "/list?sort=up": page("sorted", canonical="/list") + "<p>1</p>",
-        "/list": page("page 1", canonical="/list") + "<p>1</p>",
-        "/copy": page("original", canonical="/unlinked"),
-        "/wrong": page("wrong", canonical="/"),
-        "/orphan": page("orphan", canonical="/dead"),
-        "/x": page("same", canonical="/y"),
-        "/y": page("same", canonical="/x"),
+        "/list?page=2": make_page("page 2", canonical="/list") + "<p>2</p>",
+        "/list?sort=up": make_page("sorted", canonical="/list") + "<p>1</p>",
+        "/list": make_page("page 1", canonical="/list") + "<p>1</p>",
+        "/copy": make_page("original", canonical="/unlinked"),
+        "/wrong": make_page("wrong", canonical="/"),
+        "/orphan": make_page("orphan", canonical="/dead"),
+        "/x": make_page("same", canonical="/y"),
+        "/y": make_page("same", canonical="/x"),
     }
-    site.pages = pages | {"/": page("home", *list(pages)[::order]), "/unlinked": page("original")}
-    records = await site.read(CrawlSource, urls=[site.api.url("/")], fields={"text": "p"})
+    site.pages = pages | {"/": make_page("home", *list(pages)[::order]), "/unlinked": make_page("original")}
+    records = await site.read(CrawlSource, urls=[site.api.build_url("/")], fields={"text": "p"})
     titles = sorted(record["title"] for record in records)
     assert titles == ["home", "original", "orphan", "page 1", "page 2", "same", "wrong"]
     for record in records:
-        assert f"<title>{record['title']}<" in site.pages[record["url"].removeprefix(site.api.url(""))]
-    assert site.asked.count("/list") == site.asked.count("/unlinked") == 1
+        assert f"<title>{record['title']}<" in site.pages[record["url"].removeprefix(site.api.build_url(""))]
+    assert site.requested_paths.count("/list") == site.requested_paths.count("/unlinked") == 1
 
 
 @pytest.mark.parametrize(
@@ -269,4 +269,4 @@ async def test_a_record_has_the_content_of_its_own_url(site: Site, order: int) -
 )  # fmt: skip
 def test_charsets_are_found_as_in_a_browser(header: str | None, head: str, encoding: str, title: str) -> None:
     body = f"{head}<title>{title}</title>".encode(encoding)
-    assert read_html("http://h/", body, header, {}).fields["title"] == title
+    assert extract_html_page("http://h/", body, header, {}).fields["title"] == title

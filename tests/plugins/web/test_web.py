@@ -15,20 +15,20 @@ from plugins.option_decoding import OptionErrors, decode_options
 from plugins.web.crawl import CrawlSource
 from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions
-from plugins.web.page import read_html
-from plugins.web.urls import absolute
-from tests.node.transport.kit import until
-from tests.plugins.http_server import Api, serving
+from plugins.web.page import extract_html_page
+from plugins.web.urls import resolve_links
+from tests.node.transport.kit import wait_until
+from tests.plugins.http_server import FakeApi, serve_api
 
 
-def links(*targets: str) -> str:
+def make_links(*targets: str) -> str:
     return "".join(f'<a href="{target}">link</a>' for target in targets)
 
 
 class Site:
     """`pages`: path -> HTML, or the arguments of a response, or a list of these for one request after another."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: FakeApi) -> None:
         self.api, self.cache = api, MemoryCache()
         self.pages: dict[str, Any] = {}
         self.batches: list[Batch] = []
@@ -37,9 +37,9 @@ class Site:
         """The notes of the last published run."""
         self.replaced: dict[str, Any] | None = None
         """The final positions of that run."""
-        api.handler = self._answer
+        api.handler = self._serve_page
 
-    async def _answer(self, request: web.Request) -> web.Response:
+    async def _serve_page(self, request: web.Request) -> web.Response:
         page = self.pages.get(request.path_qs, {"status": 404})
         if isinstance(page, list):
             page = page.pop(0) if len(page) > 1 else page[0]
@@ -52,11 +52,11 @@ class Site:
 
     async def read(self, kind: Any, *, resume: Any = None, since: Any = None, **options: Any) -> list[Any]:
         source, self.batches = kind(), []
-        context = make_context(decode_options(kind.Options, options), http=self.api.pool.session)
+        context = make_context(decode_options(kind.Options, options), http=self.api.pool.get_session)
         await source.initialize(msgspec.structs.replace(context, cache=self.cache))
         request = CollectRequest(
             task="t",
-            run=f"r{len(self.api.asked)}",
+            run=f"r{len(self.api.requests)}",
             since=since and Since("", since),
             source_state=self.notes,
             replaced_positions=self.replaced,
@@ -69,34 +69,34 @@ class Site:
         self._planned = dict(source.source_state)
         return [record for batch in self.batches for record in batch.records]
 
-    async def crawl(self, start: str = "/", **options: Any) -> list[str]:
-        records = await self.read(CrawlSource, urls=[self.api.url(start)], **options)
-        return [record["url"].removeprefix(self.api.url("")) for record in records]
+    async def crawl_paths(self, start: str = "/", **options: Any) -> list[str]:
+        records = await self.read(CrawlSource, urls=[self.api.build_url(start)], **options)
+        return [record["url"].removeprefix(self.api.build_url("")) for record in records]
 
     async def crawl_and_publish(self, **options: Any) -> list[str]:
-        paths = await self.crawl(**options)
+        paths = await self.crawl_paths(**options)
         self.notes, self.replaced = self._planned, self._positions
         return paths
 
     @property
-    def asked(self) -> list[str]:
-        return [request.path_qs for request in self.api.asked]
+    def requested_paths(self) -> list[str]:
+        return [request.path_qs for request in self.api.requests]
 
 
 @pytest.fixture
 async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr("plugins.web.crawl.PAUSE", 0)
-    monkeypatch.setattr("plugins.web.frontier.SEGMENT", 3)
-    async with serving() as api:
-        made = Site(api)
-        made.pages = {
-            "/": links("a", "b", "/a#top"),
-            "/a": links("c", "/"),
-            "/b": links("c", "d"),
+    monkeypatch.setattr("plugins.web.crawl.RETRY_DELAY", 0)
+    monkeypatch.setattr("plugins.web.frontier.SEGMENT_ENTRIES", 3)
+    async with serve_api() as api:
+        test_site = Site(api)
+        test_site.pages = {
+            "/": make_links("a", "b", "/a#top"),
+            "/a": make_links("c", "/"),
+            "/b": make_links("c", "d"),
             "/c": "",
             "/d": "",
         }
-        yield made
+        yield test_site
 
 
 @pytest.mark.parametrize(
@@ -114,7 +114,7 @@ async def site(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     ],
 )
 def test_a_url_has_one_spelling(link: str, url: str | None) -> None:
-    assert absolute([link], "http://h/a/b?q=/1") == ([url] if url else [])
+    assert resolve_links([link], "http://h/a/b?q=/1") == ([url] if url else [])
 
 
 def test_selectors_become_fields() -> None:
@@ -128,7 +128,7 @@ def test_selectors_become_fields() -> None:
         "b": "b@html",
         "no": "h1",
     }
-    assert read_html("http://h/", html.encode("koi8-r"), None, fields).fields == {
+    assert extract_html_page("http://h/", html.encode("koi8-r"), None, fields).fields == {
         "title": "Чай", "text": "12 3", "all": ["12", "3"], "image": "http://h/shop/t.png", "data": '{"a": 1}',
         "b": "<b>2</b>", "no": None,
     }  # fmt: skip
@@ -145,8 +145,10 @@ def test_wrong_options_are_named(wrong: dict[str, Any]) -> None:
 
 async def test_a_crawl_keeps_the_contract(site: Site) -> None:
     site.pages["/d"] = '<link rel="canonical" href="/a">'
-    found = await check_source(CrawlSource, CrawlOptions(urls=[site.api.url("/")]), http=site.api.pool.session)
-    assert [(record["url"][-1], record["depth"]) for record in found] == [
+    records = await check_source(
+        CrawlSource, CrawlOptions(urls=[site.api.build_url("/")]), http=site.api.pool.get_session
+    )
+    assert [(record["url"][-1], record["depth"]) for record in records] == [
         ("/", 0),
         ("a", 1),
         ("b", 1),
@@ -155,84 +157,84 @@ async def test_a_crawl_keeps_the_contract(site: Site) -> None:
 
 
 async def test_the_scope_limits_a_crawl(site: Site) -> None:
-    assert await site.crawl(depth=1) == await site.crawl(max_pages=3) == ["/", "/a", "/b"]
-    assert await site.crawl(exclude=["/b*"]) == await site.crawl(include=["/a", "*c"]) == ["/", "/a", "/c"]
-    site.pages["/"] = links(other := site.api.url("/c", "localhost"))
-    assert await site.crawl() == ["/"]
-    assert await site.crawl(hosts=["localhost"], headers={"X-Key": "k"}) == ["/", other]
-    assert {request.url.host for request in site.api.asked if "X-Key" in request.headers} == {"127.0.0.1"}
+    assert await site.crawl_paths(depth=1) == await site.crawl_paths(max_pages=3) == ["/", "/a", "/b"]
+    assert await site.crawl_paths(exclude=["/b*"]) == await site.crawl_paths(include=["/a", "*c"]) == ["/", "/a", "/c"]
+    site.pages["/"] = make_links(other := site.api.build_url("/c", "localhost"))
+    assert await site.crawl_paths() == ["/"]
+    assert await site.crawl_paths(hosts=["localhost"], headers={"X-Key": "k"}) == ["/", other]
+    assert {request.url.host for request in site.api.requests if "X-Key" in request.headers} == {"127.0.0.1"}
 
 
 async def test_what_is_left_out_is_counted(site: Site) -> None:
     site.pages |= {
         "/robots.txt": "User-agent: collect-node\nDisallow: /b",
-        "/": links("a", "b", "gone", "film", "old", "away"),
-        "/a": '<meta name="robots" content="noindex,nofollow">' + links("c"),
+        "/": make_links("a", "b", "gone", "film", "old", "away"),
+        "/a": '<meta name="robots" content="noindex,nofollow">' + make_links("c"),
         "/film": {"content_type": "video/mp4"},
         "/old": {"status": 301, "headers": {"Location": "/d"}},
         "/away": {"status": 302, "headers": {"Location": "http://169.254.169.254/"}},
     }
-    assert await site.crawl() == ["/", "/d"]
+    assert await site.crawl_paths() == ["/", "/d"]
     assert len({drop.reason for batch in site.batches for drop in batch.dropped}) == 5
-    assert not {"/b", "/c"} & set(site.asked)
+    assert not {"/b", "/c"} & set(site.requested_paths)
     with pytest.raises(Permanent, match=r"cannot start: robots\.txt forbids it"):
-        await site.crawl("/b")
+        await site.crawl_paths("/b")
 
 
 async def test_requests_keep_the_delay_of_robots_txt(site: Site) -> None:
     site.pages["/robots.txt"] = "User-agent: *\nCrawl-delay: 3600"
-    crawl = asyncio.create_task(site.crawl())
-    await until(lambda: "/" in site.asked, "the first page is requested")
+    crawl = asyncio.create_task(site.crawl_paths())
+    await wait_until(lambda: "/" in site.requested_paths, "the first page is requested")
     await asyncio.wait([crawl], timeout=0.3)
     crawl.cancel()
     await asyncio.wait([crawl])
-    assert site.asked == ["/robots.txt", "/"]
+    assert site.requested_paths == ["/robots.txt", "/"]
 
 
 async def test_sitemaps_lead_to_pages(site: Site) -> None:
-    index = f"<sitemapindex><sitemap><loc>{site.api.url('/1.xml.gz')}</loc></sitemap></sitemapindex>"
-    urls = "".join(f"<url><loc>{site.api.url(path)}</loc></url>" for path in ("/a", "/b", "/d"))
+    index = f"<sitemapindex><sitemap><loc>{site.api.build_url('/1.xml.gz')}</loc></sitemap></sitemapindex>"
+    urls = "".join(f"<url><loc>{site.api.build_url(path)}</loc></url>" for path in ("/a", "/b", "/d"))
     site.pages["/map"] = {"text": index, "content_type": "text/xml"}
     site.pages["/1.xml.gz"] = {"body": gzip.compress(f'<urlset xmlns="urn:map">{urls}</urlset>'.encode())}
-    assert await site.crawl("/map", depth=0, include=["/a", "/c", "/d"]) == ["/a", "/d"]
+    assert await site.crawl_paths("/map", depth=0, include=["/a", "/c", "/d"]) == ["/a", "/d"]
 
 
 async def test_a_second_crawl_downloads_only_what_has_changed(site: Site) -> None:
-    await site.crawl()
-    site.pages |= {"/d": links("e"), "/e": ""}
-    assert await site.crawl() == ["/", "/a", "/b", "/c", "/d", "/e"]
+    await site.crawl_paths()
+    site.pages |= {"/d": make_links("e"), "/e": ""}
+    assert await site.crawl_paths() == ["/", "/a", "/b", "/c", "/d", "/e"]
     assert sorted(site.unchanged) == ["/", "/a", "/b", "/c"]
-    assert site.asked.count("/robots.txt") == 1
+    assert site.requested_paths.count("/robots.txt") == 1
 
 
 async def test_only_a_page_that_keeps_failing_becomes_a_dead_letter(site: Site) -> None:
     busy = {"status": 429, "headers": {"Retry-After": "0"}}
     site.pages |= {"/a": {"status": 500}, "/c": [{"status": 502}, ""], "/d": [busy, busy, ""]}
-    assert await site.crawl() == ["/", "/b", "/c", "/d"]
-    assert [one.raw for batch in site.batches for one in batch.rejected] == [site.api.url("/a")]
+    assert await site.crawl_paths() == ["/", "/b", "/c", "/d"]
+    assert [letter.raw for batch in site.batches for letter in batch.rejected] == [site.api.build_url("/a")]
 
 
 async def test_a_crawl_continues_after_an_outage_although_the_site_has_changed(site: Site) -> None:
     site.pages |= {"/": [site.pages["/"], {"status": 503}], "/b": {"status": 503}}
     with pytest.raises(Retryable, match="503"):
-        await site.crawl()
+        await site.crawl_paths()
     position = site.batches[-1].end
-    site.pages |= {"/": "", "/a": "", "/b": links("a", "d")}
-    assert await site.crawl(resume=position) == ["/b", "/c", "/d"]
+    site.pages |= {"/": "", "/a": "", "/b": make_links("a", "d")}
+    assert await site.crawl_paths(resume=position) == ["/b", "/c", "/d"]
     site.cache.entries.clear()
     with pytest.raises(Retryable, match="no live node has the frontier"):
-        await site.crawl(resume=position)
+        await site.crawl_paths(resume=position)
 
 
 async def test_a_crawl_that_is_locked_out_does_not_succeed(site: Site) -> None:
     site.pages["/b"] = {"status": 403}
-    assert await site.crawl() == ["/", "/a", "/c"]
+    assert await site.crawl_paths() == ["/", "/a", "/c"]
     site.pages["/"] = [site.pages["/"], {"status": 403}]
     with pytest.raises(Retryable, match="raise delay"):
-        await site.crawl()
+        await site.crawl_paths()
 
 
-def atom(**days: int) -> str:
+def make_atom_feed(**days: int) -> str:
     entries = (
         f"<entry><id>{name}</id><updated>2024-01-0{day}T00:00:00Z</updated></entry>" for name, day in days.items()
     )
@@ -241,31 +243,31 @@ def atom(**days: int) -> str:
 
 async def test_a_feed_gives_new_and_changed_entries(site: Site) -> None:
     since = None
-    feeds = [atom(a=5, b=5), atom(a=5, b=5), atom(b=6, c=1), atom(a=5, b=5)]
+    feeds = [make_atom_feed(a=5, b=5), make_atom_feed(a=5, b=5), make_atom_feed(b=6, c=1), make_atom_feed(a=5, b=5)]
     for feed, new in zip(feeds, ["ab", "", "bc", ""], strict=True):
         site.pages["/"] = feed
-        records = await site.read(FeedSource, url=site.api.url("/"), since=since)
+        records = await site.read(FeedSource, url=site.api.build_url("/"), since=since)
         assert [record["id"] for record in records] == list(new)
         since = site.batches[-1].end
     assert site.unchanged == ["/"]
     with pytest.raises(Permanent, match="collect state set"):
-        await site.read(FeedSource, url=site.api.url("/"), since="2024-03-01")
+        await site.read(FeedSource, url=site.api.build_url("/"), since="2024-03-01")
 
 
 async def test_rss_keeps_the_contract(site: Site) -> None:
     site.pages["/"] = """<rss version="2.0"><channel><title>News</title><item><title>Tea & more</title><link>/tea</link>
     <pubDate>Mon, 01 Jan 2024 10:00:00 +0200</pubDate><enclosure url="http://h/t.mp3"/></item></channel></rss>"""
-    options = FeedSource.Options(url=site.api.url("/"))
-    (record,) = await check_source(FeedSource, options, http=site.api.pool.session, sizes=[1])
-    assert (record["feed"], record["title"], record["url"]) == ("News", "Tea & more", site.api.url("/tea"))
+    options = FeedSource.Options(url=site.api.build_url("/"))
+    (record,) = await check_source(FeedSource, options, http=site.api.pool.get_session, sizes=[1])
+    assert (record["feed"], record["title"], record["url"]) == ("News", "Tea & more", site.api.build_url("/tea"))
     assert (record["published"], record["enclosures"]) == ("2024-01-01T08:00:00Z", ["http://h/t.mp3"])
 
 
-@pytest.mark.parametrize("body", ["<html>Sign in</html>", "", atom(a=1, b=1)[:-30]])
+@pytest.mark.parametrize("body", ["<html>Sign in</html>", "", make_atom_feed(a=1, b=1)[:-30]])
 async def test_what_is_no_whole_feed_fails(site: Site, body: str) -> None:
     site.pages["/"] = body
     with pytest.raises(Retryable, match="feed"):
-        await site.read(FeedSource, url=site.api.url("/"))
+        await site.read(FeedSource, url=site.api.build_url("/"))
 
 
 @pytest.mark.parametrize(
@@ -277,20 +279,20 @@ async def test_what_is_no_whole_feed_fails(site: Site, body: str) -> None:
         ("utf-8", "Größe".encode("cp1252"), "Größe"),
     ],
 )
-def test_a_charset_that_is_not_quite_right(charset: str, data: bytes, title: str) -> None:
-    assert read_html("http://h/", b"<title>%s</title>" % data, charset, {}).fields["title"] == title
+def test_a_slightly_wrong_charset_is_tolerated(charset: str, data: bytes, title: str) -> None:
+    assert extract_html_page("http://h/", b"<title>%s</title>" % data, charset, {}).fields["title"] == title
 
 
 async def test_a_sitemap_of_text_and_a_refresh_lead_to_pages(site: Site) -> None:
-    site.pages["/map.txt"] = {"text": site.api.url("/c") + "\r\nhttps://other.example/\n"}
+    site.pages["/map.txt"] = {"text": site.api.build_url("/c") + "\r\nhttps://other.example/\n"}
     site.pages["/c"] = """<meta http-equiv="Refresh" content="0; URL='d'">"""
-    assert await site.crawl("/map.txt") == ["/c", "/d"]
+    assert await site.crawl_paths("/map.txt") == ["/c", "/d"]
     assert [drop.example for batch in site.batches for drop in batch.dropped] == ["https://other.example/"]
 
 
 async def test_a_loop_of_redirects_is_counted(site: Site) -> None:
-    site.pages = {one: {"status": 302, "headers": {"Location": to}} for one, to in (("/", "/a"), ("/a", "/"))}
-    assert await site.crawl() == []
+    site.pages = {path: {"status": 302, "headers": {"Location": to}} for path, to in (("/", "/a"), ("/a", "/"))}
+    assert await site.crawl_paths() == []
     assert [drop.reason for batch in site.batches for drop in batch.dropped] == ["redirect to itself"]
 
 
@@ -300,13 +302,13 @@ async def test_a_loop_of_redirects_is_counted(site: Site) -> None:
 )
 async def test_rules_for_another_crawler_do_not_count(site: Site, rules: str, pages: int) -> None:
     site.pages["/"] = {"text": "", "content_type": "text/html", "headers": {"X-Robots-Tag": rules}}
-    assert len(await site.crawl()) == pages
+    assert len(await site.crawl_paths()) == pages
 
 
 async def test_entries_with_one_id_and_halves_of_characters(site: Site) -> None:
     titles = ["&#55357;&#xDE00;", "a&#xD800;", "b&#99999999;", "twice", "twice"]
     items = "".join(f"<item><guid>1</guid><title>{title}</title></item>" for title in titles)
     site.pages["/"] = f'<rss version="2.0"><channel>{items}</channel></rss>'
-    entries = await site.read(FeedSource, url=site.api.url("/"))
+    entries = await site.read(FeedSource, url=site.api.build_url("/"))
     assert [entry["title"] for entry in entries] == ["😀", "a\ufffd", "b\ufffd", "twice"]
-    assert await site.read(FeedSource, url=site.api.url("/"), since=site.batches[-1].end) == []
+    assert await site.read(FeedSource, url=site.api.build_url("/"), since=site.batches[-1].end) == []

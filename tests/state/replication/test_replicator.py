@@ -5,228 +5,234 @@ import itertools
 import pytest
 
 from gossip.identity import NodeId
-from gossip.member import State
+from gossip.member import MemberState
 from node.core.protocol import messages
-from sharding.ids import parse
+from sharding.ids import parse_task_id
 from state import facts
 from state.envelope import Writer
-from state.facts import FIRST_RUN, Part, RunFact
-from state.ledger import Change, Ledger
+from state.facts import FIRST_RUN, RunFact, SubmitPart
+from state.ledger import FactChange, Ledger
 from state.replication.messages import Send
-from state.replication.replicator import ACK_TIMEOUT, DISK_TIMEOUT, EVERY, MAX_OPEN, AckLatency
-from tests.node.core.harness import Desk, member, run_all, settle, spec
+from state.replication.replicator import (
+    ACK_TIMEOUT,
+    DISK_TIMEOUT,
+    LATENCY_SAMPLE_INTERVAL,
+    MAX_UNACKED_SAMPLES,
+    AckLatency,
+)
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 
 
-def mesh(*names: str) -> list[Desk]:
-    desks = [Desk(name) for name in names]
+def make_mesh(*names: str) -> list[CoreHarness]:
+    desks = [CoreHarness(name) for name in names]
     for desk in desks:
-        desk.join(*(member(name) for name in names))
-    settle(*desks)
+        desk.set_members(*(make_member(name) for name in names))
+    deliver_messages(*desks)
     for desk in desks:
         desk.levels.clear()
     return desks
 
 
-def write(desk: Desk, key: str = "k") -> int:
+def write_task(desk: CoreHarness, key: str = "k") -> int:
     """Submit one task; the id of the write."""
     before = desk.core.replicator._last_write_id
-    desk.submit(spec(), key=key)
+    desk.submit(make_spec(), key=key)
     return before + 1
 
 
-def equal(*desks: Desk) -> bool:
-    found = [
-        {s: ledger.content_hash() for s, ledger in d.core.replicator.ledgers.items() if ledger.heads} for d in desks
+def are_equal(*desks: CoreHarness) -> bool:
+    hashes = [
+        {s: ledger.hash_content() for s, ledger in d.core.replicator.ledgers.items() if ledger.heads} for d in desks
     ]
-    return all(one == found[0] for one in found)
+    return all(desk_hashes == hashes[0] for desk_hashes in hashes)
 
 
-def sent(desk: Desk, kind: type[messages.Message]) -> list[messages.Message]:
+def list_sent(desk: CoreHarness, kind: type[messages.ReplicaMessage]) -> list[messages.ReplicaMessage]:
     return [message for _, message in desk.outbox if isinstance(message, kind)]
 
 
 def test_the_write_of_a_lone_node_settles_with_its_own_disk() -> None:
-    (desk,) = mesh("a")
+    (desk,) = make_mesh("a")
     assert desk.levels == {}
-    assert desk.levels.get(write(desk)) == 1
+    assert desk.levels.get(write_task(desk)) == 1
 
 
 def test_no_write_settles_before_it_is_on_the_disk_of_its_node() -> None:
-    (desk,) = mesh("a")
+    (desk,) = make_mesh("a")
     desk.durable = False
-    write_id = write(desk)
+    write_id = write_task(desk)
     assert write_id not in desk.levels
-    desk.synced()
+    desk.sync_disk()
     desk.flush()
     assert desk.levels[write_id] == 1
 
 
 def test_with_a_peer_it_takes_two_disks() -> None:
-    a, b = mesh("a", "b")
+    a, b = make_mesh("a", "b")
     b.durable = False
-    write_id = write(a)
-    settle(a, b)
+    write_id = write_task(a)
+    deliver_messages(a, b)
     assert write_id not in a.levels
-    assert not sent(b, messages.Stored)
-    b.synced()
+    assert not list_sent(b, messages.StoredAck)
+    b.sync_disk()
     b.flush()
-    settle(a, b)
+    deliver_messages(a, b)
     assert a.levels[write_id] == 2
 
 
 def test_the_other_disk_alone_is_not_enough() -> None:
-    a, b = mesh("a", "b")
+    a, b = make_mesh("a", "b")
     a.durable = False
-    write_id = write(a)
-    settle(a, b)
+    write_id = write_task(a)
+    deliver_messages(a, b)
     assert write_id not in a.levels
-    a.synced()
+    a.sync_disk()
     a.flush()
     assert a.levels[write_id] == 2
 
 
 def test_of_three_the_faster_peer_is_enough() -> None:
-    a, b, c = mesh("a", "b", "c")
+    a, b, c = make_mesh("a", "b", "c")
     c.durable = False
-    write_id = write(a)
-    settle(a, b, c)
+    write_id = write_task(a)
+    deliver_messages(a, b, c)
     assert a.levels[write_id] == 2
 
 
 @pytest.mark.parametrize(("stalled", "level"), [(False, 1), (True, 0)])
 def test_a_write_does_not_wait_forever_for_a_slow_peer(stalled: bool, level: int) -> None:
-    a, _ = mesh("a", "b")
+    a, _ = make_mesh("a", "b")
     a.durable = not stalled
     a.core.replicator.stalled = stalled
-    write_id = write(a)
-    a.step(ACK_TIMEOUT - 0.1)
+    write_id = write_task(a)
+    a.advance(ACK_TIMEOUT - 0.1)
     assert write_id not in a.levels
-    a.step(0.2)
+    a.advance(0.2)
     assert a.levels[write_id] == level
 
 
 def test_a_write_waits_longer_for_the_disk_of_its_node() -> None:
-    a, _ = mesh("a", "b")
+    a, _ = make_mesh("a", "b")
     a.durable = False
-    write_id = write(a)
-    a.step(ACK_TIMEOUT + DISK_TIMEOUT - 0.1)
+    write_id = write_task(a)
+    a.advance(ACK_TIMEOUT + DISK_TIMEOUT - 0.1)
     assert write_id not in a.levels
-    a.synced()
-    a.step(0.1)
+    a.sync_disk()
+    a.advance(0.1)
     assert a.levels[write_id] == 1
 
 
 def test_a_write_does_not_wait_forever_for_the_disk_of_its_node() -> None:
-    (a,) = mesh("a")
+    (a,) = make_mesh("a")
     a.durable = False
-    write_id = write(a)
-    a.step(ACK_TIMEOUT + DISK_TIMEOUT + 0.1)
+    write_id = write_task(a)
+    a.advance(ACK_TIMEOUT + DISK_TIMEOUT + 0.1)
     assert a.levels[write_id] == 0
 
 
 def test_a_write_does_not_wait_for_a_peer_that_dies() -> None:
-    a, _ = mesh("a", "b")
-    write_id = write(a)
-    a.join(member("a"), member("b", state=State.DEAD, since=a.now))
+    a, _ = make_mesh("a", "b")
+    write_id = write_task(a)
+    a.set_members(make_member("a"), make_member("b", state=MemberState.DEAD, since=a.now))
     assert a.levels[write_id] == 1
 
 
 @pytest.mark.parametrize(
-    "lost", [messages.Envelopes, messages.Stored, messages.Digest, messages.Heads, messages.SlotDigests]
+    "lost", [messages.Envelopes, messages.StoredAck, messages.Digest, messages.Heads, messages.SlotDigests]
 )
-def test_replicas_become_equal_after_messages_were_lost(lost: type[messages.Message]) -> None:
-    desks = mesh("a", "b", "c")
+def test_replicas_become_equal_after_messages_were_lost(lost: type[messages.ReplicaMessage]) -> None:
+    desks = make_mesh("a", "b", "c")
     for n in range(6):
         for desk in desks:
-            write(desk, f"{desk.name}{n}")
-        run_all(desks, 0.2, lose=lost)
-    run_all(desks, 2.5)
-    assert equal(*desks)
+            write_task(desk, f"{desk.name}{n}")
+        advance_all(desks, 0.2, lose=lost)
+    advance_all(desks, 2.5)
+    assert are_equal(*desks)
     assert all(len(ledger.heads) for ledger in desks[0].core.replicator.ledgers.values())
 
 
 def test_heads_that_waited_for_the_end_of_a_cut_are_asked_about_once() -> None:
     """They arrive all at once, before gossip reports their sender alive. Each question has all missing data sent."""
-    a, b = mesh("a", "b")
-    write(a)
+    a, b = make_mesh("a", "b")
+    write_task(a)
     a.outbox.clear()
     ((slot, ledger),) = a.core.replicator.ledgers.items()
-    b.join(member("b"), member("a", state=State.DEAD, since=b.now))
+    b.set_members(make_member("b"), make_member("a", state=MemberState.DEAD, since=b.now))
     b.outbox.clear()
     heads = messages.Heads({slot: {str(author): head for author, head in ledger.heads.items()}})
     for _ in range(20):
-        b.core.receive(a.name, heads, b.now, b.wall)
+        b.core.handle_message(a.name, heads, b.now, b.wall)
     b.flush()
-    assert len(sent(b, messages.Heads)) == 1
-    settle(a, b)
+    assert len(list_sent(b, messages.Heads)) == 1
+    deliver_messages(a, b)
     assert b.core.replicator.ledgers[slot].heads == ledger.heads
 
 
 def test_a_gap_is_asked_for_at_once() -> None:
-    a, b = mesh("a", "b")
-    write(a, "one")
-    settle(a, b, lose=messages.Envelopes)
+    a, b = make_mesh("a", "b")
+    write_task(a, "one")
+    deliver_messages(a, b, lose=messages.Envelopes)
     first_slot = next(iter(a.core.replicator.ledgers))
     for n in range(20):  # another write to the same slot
-        write(a, f"more{n}")
-        settle(a, b)
+        write_task(a, f"more{n}")
+        deliver_messages(a, b)
     assert b.core.replicator.ledgers[first_slot].heads == a.core.replicator.ledgers[first_slot].heads
 
 
 def test_a_repeated_envelope_is_acknowledged_again_and_stored_once() -> None:
-    a, b = mesh("a", "b")
-    write(a)
-    envelopes, *_ = sent(a, messages.Envelopes)
+    a, b = make_mesh("a", "b")
+    write_task(a)
+    envelopes, *_ = list_sent(a, messages.Envelopes)
     assert isinstance(envelopes, messages.Envelopes)
     for _ in range(2):
-        b.core.receive(a.name, envelopes, b.now, b.wall)
+        b.core.handle_message(a.name, envelopes, b.now, b.wall)
         b.flush()
     assert sorted(b.log.values()) == sorted(envelopes.items)
-    assert len(sent(b, messages.Stored)) == 2
+    assert len(list_sent(b, messages.StoredAck)) == 2
 
 
 def test_a_malformed_envelope_is_dropped_and_not_acknowledged() -> None:
-    a, b = mesh("a", "b")
-    write(a)
-    good, *_ = sent(a, messages.Envelopes)
+    a, b = make_mesh("a", "b")
+    write_task(a)
+    good, *_ = list_sent(a, messages.Envelopes)
     assert isinstance(good, messages.Envelopes)
     for bad in (b"", b"nonsense", good.items[0][:-1], good.items[0][:-2] + b"\xff\xff"):
-        b.core.receive(a.name, messages.Envelopes([bad]), b.now, b.wall)
+        b.core.handle_message(a.name, messages.Envelopes([bad]), b.now, b.wall)
         b.flush()
     assert b.core.replicator.rejected == 4
-    assert not sent(b, messages.Stored)
-    settle(a, b)
-    assert equal(a, b)
+    assert not list_sent(b, messages.StoredAck)
+    deliver_messages(a, b)
+    assert are_equal(a, b)
 
 
 def test_a_restarted_replica_reads_its_log_and_fetches_the_rest() -> None:
-    a, b = mesh("a", "b")
+    a, b = make_mesh("a", "b")
     for n in range(4):
-        write(a, f"k{n}")
-        settle(a, b)
-    again = Desk("b", boot=2, now=b.now)
+        write_task(a, f"k{n}")
+        deliver_messages(a, b)
+    again = CoreHarness("b", boot=2, now=b.now)
     for data in b.log.values():
-        assert again.core.load(data) is not None
+        assert again.core.load_envelope(data) is not None
     again.log.update(b.log)
     for n in range(4, 8):
-        write(a, f"k{n}")
-    settle(a)
+        write_task(a, f"k{n}")
+    deliver_messages(a)
     for desk in (a, again):
-        desk.join(member("a"), member("b", boot=2))
-    run_all([a, again], 3.0)
-    assert equal(a, again)
+        desk.set_members(make_member("a"), make_member("b", boot=2))
+    advance_all([a, again], 3.0)
+    assert are_equal(a, again)
     assert not again.core.replicator.boot_reused
 
 
 def test_a_reused_boot_is_noticed() -> None:
     """An old disk under the boot that it had before: what it writes would be taken for what the others have."""
-    a, b = mesh("a", "b")
-    write(b, "k")
-    settle(a, b)
-    again = Desk("b", boot=1, now=b.now)
+    a, b = make_mesh("a", "b")
+    write_task(b, "k")
+    deliver_messages(a, b)
+    again = CoreHarness("b", boot=1, now=b.now)
     for desk in (a, again):
-        desk.join(member("a"), member("b"))
-    run_all([a, again], 3.0)
+        desk.set_members(make_member("a"), make_member("b"))
+    advance_all([a, again], 3.0)
     assert again.core.replicator.boot_reused
     assert not a.core.replicator.boot_reused
 
@@ -234,39 +240,39 @@ def test_a_reused_boot_is_noticed() -> None:
 @pytest.mark.parametrize("lost", [1, 4])
 def test_a_node_restored_from_a_backup_learns_that_its_boot_is_used(lost: int) -> None:
     """Its clock is behind. Replicas with its former writes would never accept its new ones."""
-    a, b = mesh("a", "b")
-    write(a, "before")
-    settle(a, b)
+    a, b = make_mesh("a", "b")
+    write_task(a, "before")
+    deliver_messages(a, b)
     backup = dict(a.log)
     for n in range(lost):
-        write(a, f"after {n}")
-        settle(a, b)
+        write_task(a, f"after {n}")
+        deliver_messages(a, b)
     assert not a.core.replicator.boot_reused
-    again = Desk("a", boot=1, now=a.now)
+    again = CoreHarness("a", boot=1, now=a.now)
     for data in backup.values():
-        again.core.load(data)
+        again.core.load_envelope(data)
     for desk in (again, b):
-        desk.join(member("a"), member("b"))
-    run_all([again, b], 1.0)
+        desk.set_members(make_member("a"), make_member("b"))
+    advance_all([again, b], 1.0)
     assert again.core.replicator.boot_reused
     assert not b.core.replicator.boot_reused
 
 
 def test_a_former_replica_sends_on_data_that_only_it_has() -> None:
     """A slot that was written where only one node was; then three others join, and it is not among its replicas."""
-    (alone,) = mesh("a")
-    ids = alone.submit(*[spec()] * 3) + [alone.submit(spec())[0] for _ in range(20)]
+    (alone,) = make_mesh("a")
+    ids = alone.submit(*[make_spec()] * 3) + [alone.submit(make_spec())[0] for _ in range(20)]
     names = ["a", "b", "c", "d", "e"]
-    others = [Desk(name) for name in names[1:]]
+    others = [CoreHarness(name) for name in names[1:]]
     desks = [alone, *others]
     for desk in desks:
-        desk.join(*(member(name) for name in names))
-    run_all(desks, 3.0)
+        desk.set_members(*(make_member(name) for name in names))
+    advance_all(desks, 3.0)
     stray = 0
     for task in ids:
-        at = parse(task)
+        at = parse_task_id(task)
         assert at is not None
-        owners = alone.core.ownership.placement.owners(at.slot)
+        owners = alone.core.ownership.placement.get_replicas(at.slot)
         stray += alone.name not in owners
         for desk in desks:
             if desk.name in owners:
@@ -275,19 +281,19 @@ def test_a_former_replica_sends_on_data_that_only_it_has() -> None:
 
 
 def test_a_full_message_is_cut() -> None:
-    a, b = mesh("a", "b")
+    a, b = make_mesh("a", "b")
     a.core.replicator._outbox[b.name] = [bytes(1 << 20)] * 10
     chunks = [e.message for e in a.core.replicator.flush() if isinstance(e, Send)]
     assert [len(chunk.items) for chunk in chunks if isinstance(chunk, messages.Envelopes)] == [4, 4, 2]
 
 
 def test_slots_out_of_range_are_not_taken_up() -> None:
-    (a,) = mesh("a")
+    (a,) = make_mesh("a")
     for message in (
         messages.SlotDigests({9: b"x", -1: b"y", 5000: b"z"}),
         messages.Heads({9: {"b.1": 4}, -1: {"b.1": 4}}),
     ):
-        a.core.receive(NodeId("b"), message, a.now, a.wall)
+        a.core.handle_message(NodeId("b"), message, a.now, a.wall)
         a.flush()
     assert set(a.core.replicator.ledgers) <= set(range(8))
 
@@ -295,23 +301,23 @@ def test_slots_out_of_range_are_not_taken_up() -> None:
 def test_an_older_snapshot_does_not_report_changes_that_the_archive_replaced() -> None:
     """The batch is over and archived here; then the base of a replica comes that knows one author's end and not the
     other's."""
-    (desk,) = mesh("a")
+    (desk,) = make_mesh("a")
     client, writer, steward = itertools.count(1), Writer("b.1"), Writer("c.1")
     older, newer = (Ledger(0, lambda: next(client)) for _ in range(2))
-    part = Part("t", "key", 1, 0, 1, [spec()], "b")
-    for item in older.write(writer, [("p", facts.key_of("b", "p", 0, writer), part)])[0]:
-        newer.apply(item)
-    key = facts.key_of("r", "p", 0, FIRST_RUN, steward)
+    part = SubmitPart("t", "key", 1, 0, 1, [make_spec()], "b")
+    for item in older.write(writer, [("p", facts.make_key("b", "p", 0, writer), part)])[0]:
+        newer.apply_envelope(item)
+    key = facts.make_key("r", "p", 0, FIRST_RUN, steward)
     for item in newer.write(steward, [("p", key, RunFact((1, "c", 1), "running", 1, 1))])[0]:
-        older.apply(item)
+        older.apply_envelope(item)
     newer.write(steward, [("p", key, RunFact((1, "c", 1), "succeeded", 1, 1, 2))])
     archived = newer.compact(["p"])["p"]
     older.compact()
-    told: list[Change] = []
-    desk.core._archived = lambda _slot, _batch: archived
-    desk.core.listeners.append(lambda _slot, changes, _author: told.extend(changes))
-    desk.core.replicator.adopt(older.base(), {})
-    assert [fact.state for at, fact in told if at == key and isinstance(fact, RunFact)] == ["succeeded"]
+    reported: list[FactChange] = []
+    desk.core._read_archived = lambda _slot, _batch: archived
+    desk.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
+    desk.core.replicator.merge_snapshot(older.build_snapshot(), {})
+    assert [fact.state for at, fact in reported if at == key and isinstance(fact, RunFact)] == ["succeeded"]
 
 
 B, C = NodeId("b"), NodeId("c")
@@ -319,39 +325,39 @@ B, C = NodeId("b"), NodeId("c")
 
 def test_the_lag_is_the_time_until_the_other_disk_has_it() -> None:
     lag = AckLatency()
-    assert lag.p99() == 0.0
+    assert lag.compute_p99() == 0.0
     for seq in range(100):
-        lag.sent(B, (7, seq), seq * EVERY)
-        lag.stored(B, [(7, seq), (8, seq)], seq * EVERY + (0.5 if seq in (3, 4) else 0.001))
-    assert lag.p99() == 0.5
+        lag.record_send(B, (7, seq), seq * LATENCY_SAMPLE_INTERVAL)
+        lag.record_ack(B, [(7, seq), (8, seq)], seq * LATENCY_SAMPLE_INTERVAL + (0.5 if seq in (3, 4) else 0.001))
+    assert lag.compute_p99() == 0.5
 
 
 def test_one_late_of_a_hundred_is_beyond_the_percentile() -> None:
     lag = AckLatency()
     for seq in range(100):
-        lag.sent(B, (7, seq), float(seq))
-        lag.stored(B, [(7, seq)], seq + (0.5 if seq == 3 else 0.25))
-    assert lag.p99() == 0.25
+        lag.record_send(B, (7, seq), float(seq))
+        lag.record_ack(B, [(7, seq)], seq + (0.5 if seq == 3 else 0.25))
+    assert lag.compute_p99() == 0.25
 
 
 def test_peers_count_apart_and_writes_close_together_once() -> None:
     lag = AckLatency()
-    lag.sent(B, (7, 1), 0.0)
-    lag.sent(B, (7, 2), EVERY / 2)
-    lag.sent(C, (7, 1), 0.0)
-    lag.stored(B, [(7, 2)], 9.0)  # not taken
-    lag.stored(B, [(7, 1)], 1.0)
-    lag.stored(B, [(7, 1)], 9.0)  # said twice
-    assert lag.p99() == 1.0
-    lag.stored(C, [(7, 1)], 2.0)
-    assert lag.p99() == 2.0
+    lag.record_send(B, (7, 1), 0.0)
+    lag.record_send(B, (7, 2), LATENCY_SAMPLE_INTERVAL / 2)
+    lag.record_send(C, (7, 1), 0.0)
+    lag.record_ack(B, [(7, 2)], 9.0)  # not taken
+    lag.record_ack(B, [(7, 1)], 1.0)
+    lag.record_ack(B, [(7, 1)], 9.0)  # said twice
+    assert lag.compute_p99() == 1.0
+    lag.record_ack(C, [(7, 1)], 2.0)
+    assert lag.compute_p99() == 2.0
 
 
 def test_measurements_of_silent_and_former_peers_are_bounded() -> None:
     lag = AckLatency()
-    for seq in range(2 * MAX_OPEN):
-        lag.sent(B, (7, seq), float(seq))
-    assert len(lag._open[B]) == MAX_OPEN
-    lag.members([C])
-    lag.stored(B, [(7, 1)], 9000.0)
-    assert lag.p99() == 0.0
+    for seq in range(2 * MAX_UNACKED_SAMPLES):
+        lag.record_send(B, (7, seq), float(seq))
+    assert len(lag._unacked[B]) == MAX_UNACKED_SAMPLES
+    lag.update_members([C])
+    lag.record_ack(B, [(7, 1)], 9000.0)
+    assert lag.compute_p99() == 0.0

@@ -3,7 +3,7 @@
 import struct
 from pathlib import Path
 
-from state.storage.log import Location, Log
+from state.storage.log import Log, LogLocation
 
 HEADER = 24
 RECORD = struct.calcsize("<IBQ")
@@ -11,15 +11,15 @@ RECORD = struct.calcsize("<IBQ")
 
 def read_all(folder: Path, *, salvage: bool = False) -> tuple[Log, list[bytes]]:
     """Open the log; it, and its payloads in order."""
-    found: list[bytes] = []
+    payloads: list[bytes] = []
 
-    def keep(payload: bytes, _: Location) -> None:
-        found.append(payload)
+    def keep(payload: bytes, _: LogLocation) -> None:
+        payloads.append(payload)
 
-    return Log.open(folder, keep, salvage=salvage), found
+    return Log.open(folder, keep, salvage=salvage), payloads
 
 
-def written(folder: Path, payloads: list[bytes], *, closed: bool = False) -> Path:
+def write_log(folder: Path, payloads: list[bytes], *, closed: bool = False) -> Path:
     """A log of one file with these records; unless `closed` as a crash after the last sync leaves it."""
     log, _ = read_all(folder)
     log.append(payloads)
@@ -32,7 +32,7 @@ def written(folder: Path, payloads: list[bytes], *, closed: bool = False) -> Pat
     return path
 
 
-def starts(payloads: list[bytes]) -> list[int]:
+def list_offsets(payloads: list[bytes]) -> list[int]:
     """The offset of each record, and of the end."""
     at = [HEADER]
     for payload in payloads:

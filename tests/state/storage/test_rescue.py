@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from state.snapshot import VERSION, Base, encode
+from state.snapshot import VERSION, Snapshot, encode_snapshot
 from state.storage.archive import Archive
-from state.storage.check import rescue
-from state.storage.log import Unreadable
-from tests.state.storage.test_archive import row
+from state.storage.check import salvage_archive
+from state.storage.log import UnreadableStorage
+from tests.state.storage.test_archive import make_row
 
 
 @pytest.fixture
@@ -17,51 +17,51 @@ def path(tmp_path: Path) -> Path:
     """Slots 3 and 4 with a base each, slot 3 with two batches, slot 4 with one."""
     archive = Archive(tmp_path / "a.sqlite")
     for slot, batch in ((3, "one"), (3, "two"), (4, "one")):
-        archive.stage(slot, row(batch))
-        archive.stage_base(slot, encode(Base(VERSION, slot, {}, {}, {}, [])))
+        archive.stage_row(slot, make_row(batch))
+        archive.stage_snapshot(slot, encode_snapshot(Snapshot(VERSION, slot, {}, {}, {}, [])))
     archive.commit()
     archive.close()
     return archive.path
 
 
-def rot(path: Path, table: str, slot: int) -> None:
+def corrupt_slot(path: Path, table: str, slot: int) -> None:
     db = sqlite3.connect(path)
     db.execute(f"update {table} set data = x'00' where slot = ?", (slot,))
     db.commit()
     db.close()
 
 
-def held(path: Path) -> tuple[int, list[str], list[str]]:
+def read_contents(path: Path) -> tuple[int, list[str], list[str]]:
     archive = Archive(path)
-    found = archive.names(3), archive.names(4)
+    batches = archive.list_batch_names(3), archive.list_batch_names(4)
     archive.close()
     db = sqlite3.connect(path)
     (bases,) = db.execute("select count(*) from base").fetchone()
     db.close()
-    return bases, *found
+    return bases, *batches
 
 
 def test_intact_data_stays_unchanged(path: Path) -> None:
-    assert rescue(path) == []
-    assert held(path) == (2, ["one", "two"], ["one"])
-    assert rescue(path.with_name("absent")) == []
-    assert [found.name for found in path.parent.iterdir() if "damaged" in found.name] == []
+    assert salvage_archive(path) == []
+    assert read_contents(path) == (2, ["one", "two"], ["one"])
+    assert salvage_archive(path.with_name("absent")) == []
+    assert [file.name for file in path.parent.iterdir() if "damaged" in file.name] == []
 
 
 @pytest.mark.parametrize("table", ["base", "archived"])
 def test_a_slot_with_damage_is_dropped_as_a_whole(path: Path, table: str) -> None:
-    rot(path, table, 3)
-    assert rescue(path) == [3]
-    assert held(path) == (1, [], ["one"])
-    assert held(path.with_name("a.sqlite.damaged")) == (2, ["one", "two"], ["one"])
+    corrupt_slot(path, table, 3)
+    assert salvage_archive(path) == [3]
+    assert read_contents(path) == (1, [], ["one"])
+    assert read_contents(path.with_name("a.sqlite.damaged")) == (2, ["one", "two"], ["one"])
 
 
 @pytest.mark.parametrize("content", [b"no archive at all" * 500, None])
 def test_a_file_that_is_no_archive_is_put_aside(path: Path, content: bytes | None) -> None:
     damaged = content or path.read_bytes()[: path.stat().st_size // 2]
     path.write_bytes(damaged)
-    with pytest.raises(Unreadable, match="--salvage"):
+    with pytest.raises(UnreadableStorage, match="--salvage"):
         Archive(path)
-    assert rescue(path) is None
+    assert salvage_archive(path) is None
     assert path.with_name("a.sqlite.damaged").read_bytes() == damaged
-    assert held(path) == (0, [], [])
+    assert read_contents(path) == (0, [], [])

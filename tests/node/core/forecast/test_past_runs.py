@@ -5,38 +5,38 @@ from typing import Any
 import pytest
 
 from collect_node.schema.tasks import ForecastRange
-from node.core.protocol.jobs import Counts
+from node.core.protocol.jobs import JobCounts
 from node.core.task_view import TaskReader
-from sharding.ids import parse
+from sharding.ids import parse_task_id
 from state.facts import StreamProfile
-from tests.node.core.harness import Desk, spec
+from tests.node.core.harness import CoreHarness, make_spec
 
 
-class Feed:
+class ScheduledTask:
     """Fifteen runs have read 1000 records in 2 seconds each."""
 
     def __init__(self, **fields: Any) -> None:
-        self.desk = Desk()
-        self.desk.join()
-        (self.id,) = self.desk.submit(spec(schedule="every 30s", **fields), name="feed")
+        self.desk = CoreHarness()
+        self.desk.set_members()
+        (self.id,) = self.desk.submit(make_spec(schedule="every 30s", **fields), name="feed")
         for _ in range(15):
-            self.run(Counts(1000, 1000), orders=950, refunds=50)
+            self.run(JobCounts(1000, 1000), orders=950, refunds=50)
 
-    def begin(self, seconds: float) -> None:
+    def start_run(self, seconds: float) -> None:
         while not self.desk.jobs:
-            self.desk.step(1, pace=1)
-        self.desk.step(seconds, pace=1)
+            self.desk.advance(1, pace=1)
+        self.desk.advance(seconds, pace=1)
 
-    def run(self, counts: Counts, seconds: float = 2, **streams: int) -> list[str]:
-        self.begin(seconds)
+    def run(self, counts: JobCounts, seconds: float = 2, **streams: int) -> list[str]:
+        self.start_run(seconds)
         (job,) = self.desk.jobs.values()
-        self.desk.end(job, counts=counts, streams={name: StreamProfile(n) for name, n in streams.items()})
-        run = self.reader().task().run
+        self.desk.end_job(job, counts=counts, streams={name: StreamProfile(n) for name, n in streams.items()})
+        run = self.get_reader().describe_task().run
         assert run is not None
         return [f"{anomaly.cause}: {anomaly.text}" for anomaly in run.anomalies]
 
-    def reader(self) -> TaskReader:
-        task = parse(self.id)
+    def get_reader(self) -> TaskReader:
+        task = parse_task_id(self.id)
         assert task is not None
         return TaskReader(self.desk.core, task, self.desk.wall)
 
@@ -44,64 +44,64 @@ class Feed:
 @pytest.mark.parametrize(
     ("counts", "seconds", "found"),
     [
-        (Counts(950, 950), 1, []),
-        (Counts(400, 400), 2, ["records below normal: 400 records instead of about 1,000 records"]),
-        (Counts(1000, 1000), 20, ["duration above normal: 20 s instead of about 2 s"]),
-        (Counts(1000, 1000, bytes=9000), 2, ["bytes above normal: 9,000 bytes instead of about 0 bytes"]),
-        (Counts(1000, 1000, fields={"orders": ["tax"]}), 2, ["fields changed: orders has new fields: tax"]),
+        (JobCounts(950, 950), 1, []),
+        (JobCounts(400, 400), 2, ["records below normal: 400 records instead of about 1,000 records"]),
+        (JobCounts(1000, 1000), 20, ["duration above normal: 20 s instead of about 2 s"]),
+        (JobCounts(1000, 1000, bytes=9000), 2, ["bytes above normal: 9,000 bytes instead of about 0 bytes"]),
+        (JobCounts(1000, 1000, fields={"orders": ["tax"]}), 2, ["fields changed: orders has new fields: tax"]),
     ],
 )
-def test_a_run_is_compared_with_those_before(counts: Counts, seconds: float, found: list[str]) -> None:
-    assert Feed().run(counts, seconds) == found
+def test_a_run_is_compared_with_those_before(counts: JobCounts, seconds: float, found: list[str]) -> None:
+    assert ScheduledTask().run(counts, seconds) == found
 
 
 def test_runs_like_a_normal_run_are_normal_until_that_is_undone() -> None:
-    feed = Feed()
-    assert feed.run(Counts(400, 400))
-    run = feed.reader().runs()[-1].id
-    feed.desk.wish(feed.id, "normal", run=run)
-    assert feed.reader().work.past.recent[run].anomalies == []
-    assert [bool(feed.run(Counts(n, n))) for n in (420, 1000, 100)] == [False, False, True]
-    feed.desk.wish(feed.id, "unusual", run=run)
-    assert feed.run(Counts(420, 420))
+    feed = ScheduledTask()
+    assert feed.run(JobCounts(400, 400))
+    run = feed.get_reader().list_runs()[-1].id
+    feed.desk.send_command(feed.id, "normal", run=run)
+    assert feed.get_reader().live_task.past.recent[run].anomalies == []
+    assert [bool(feed.run(JobCounts(n, n))) for n in (420, 1000, 100)] == [False, False, True]
+    feed.desk.send_command(feed.id, "unusual", run=run)
+    assert feed.run(JobCounts(420, 420))
 
 
-def test_a_small_stream_that_dries_up_is_found() -> None:
-    (found,) = Feed().run(Counts(950, 950), orders=950)
-    assert found == "records below normal: refunds: 0 records instead of about 50 records"
+def test_a_small_stream_without_records_is_an_anomaly() -> None:
+    (anomaly,) = ScheduledTask().run(JobCounts(950, 950), orders=950)
+    assert anomaly == "records below normal: refunds: 0 records instead of about 50 records"
 
 
 def test_fixed_bounds_hold_without_comparing() -> None:
-    feed = Feed(expect={"anomalies": False, "max_records": 2000, "deadline": 10})
-    assert [text.split(":")[0] for text in feed.run(Counts(3000, 3000), 15)] == [
+    feed = ScheduledTask(expect={"anomalies": False, "max_records": 2000, "deadline": 10})
+    assert [text.split(":")[0] for text in feed.run(JobCounts(3000, 3000), 15)] == [
         "too many records",
         "deadline missed",
     ]
 
 
 def test_a_run_has_a_predicted_end_and_then_is_late() -> None:
-    feed = Feed()
-    feed.begin(1)
-    task = feed.reader().task()
+    feed = ScheduledTask()
+    feed.start_run(1)
+    task = feed.get_reader().describe_task()
     assert task.forecast is not None
     assert (task.forecast.records, task.forecast.ends_in) == (
         ForecastRange(1000, 1000, 1000),
         ForecastRange(1, 1, 1),
     )
     assert (task.run and task.run.eta_s, task.lag_s, task.late_s) == (1, 31, None)
-    feed.desk.step(100, pace=1)
-    assert feed.reader().task().late_s
+    feed.desk.advance(100, pace=1)
+    assert feed.get_reader().describe_task().late_s
 
 
 def test_the_task_that_must_start_first_goes_first() -> None:
     """The feed has the later deadline, but is known to take 2 seconds."""
-    feed = Feed(expect={"deadline": 21})
+    feed = ScheduledTask(expect={"deadline": 21})
     desk = feed.desk
-    desk.core.executor.pause(paused=True)
-    (relaxed,) = desk.submit(spec(expect={"records": 0}))
-    (urgent,) = desk.submit(spec(schedule="every 30s", expect={"deadline": 20}))
-    desk.step(35, pace=1)
+    desk.core.executor.set_paused(paused=True)
+    (relaxed,) = desk.submit(make_spec(expect={"records": 0}))
+    (urgent,) = desk.submit(make_spec(schedule="every 30s", expect={"deadline": 20}))
+    desk.advance(35, pace=1)
     desk.started.clear()
-    desk.core.executor.pause(paused=False)
-    desk.step(3)
+    desk.core.executor.set_paused(paused=False)
+    desk.advance(3)
     assert [job.key.task for job in desk.started] == [feed.id, urgent, relaxed]

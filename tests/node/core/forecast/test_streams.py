@@ -1,12 +1,12 @@
-"""Which changes of fields are news."""
+"""Which schema changes are reported."""
 
 from typing import Any
 
 import pytest
 
-from node.core.forecast.streams import Schemas, counted, storable
+from node.core.forecast.streams import SchemaTracker, trim_profiles, update_profile
 
-USUAL = [{"id": 1, "total": 2.5}, {"id": 2, "total": 3, "note": "x"}] * 10
+USUAL_RECORDS = [{"id": 1, "total": 2.5}, {"id": 2, "total": 3, "note": "x"}] * 10
 
 
 @pytest.mark.parametrize(
@@ -19,12 +19,15 @@ USUAL = [{"id": 1, "total": 2.5}, {"id": 2, "total": 3, "note": "x"}] * 10
         ([{str(n): n for n in range(1000)}], []),
     ],
 )
-def test_a_change_is_told_once(records: list[Any], news: list[str]) -> None:
-    schemas = Schemas()
-    told = [[one.text for one in schemas.changes({"": counted(None, run, 0)})] for run in (USUAL, records, records)]
-    assert told == [[], news, []]
+def test_a_schema_change_is_reported_once(records: list[Any], news: list[str]) -> None:
+    schemas = SchemaTracker()
+    texts = [
+        [change.text for change in schemas.detect_changes({"": update_profile(None, run, 0)})]
+        for run in (USUAL_RECORDS, records, records)
+    ]
+    assert texts == [[], news, []]
 
 
 def test_profiles_that_lack_records_are_not_stored() -> None:
-    streams = {"orders": counted(counted(None, USUAL, 1), USUAL, 0)}
-    assert (storable(streams, 41), storable(streams, 50)) == (streams, {})
+    streams = {"orders": update_profile(update_profile(None, USUAL_RECORDS, 1), USUAL_RECORDS, 0)}
+    assert (trim_profiles(streams, 41), trim_profiles(streams, 50)) == (streams, {})

@@ -5,17 +5,17 @@ from collections import Counter
 
 import pytest
 
-from tests.node.core.quorum.explorer import World
+from tests.node.core.quorum.explorer import LeaseSimulation
 
 SEEDS = int(os.environ.get("LEASE_SEEDS", "25"))
-FIRST = int(os.environ.get("LEASE_SEED", "1"))
+FIRST_SEED = int(os.environ.get("LEASE_SEED", "1"))
 
 
 @pytest.mark.parametrize("size", [3, 4])
-def test_i3_no_two_hold_one_lease(size: int) -> None:
+def test_i3_no_two_nodes_hold_the_same_lease(size: int) -> None:
     seen: Counter[str] = Counter()
-    for seed in range(FIRST, FIRST + SEEDS):
-        world = World(seed, size)
+    for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):
+        world = LeaseSimulation(seed, size)
         try:
             world.run()
         except AssertionError:

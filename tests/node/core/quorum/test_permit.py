@@ -13,7 +13,7 @@ TASK = "local-a10-6222l2gvbeql7000"
 ONE, OTHER = NodeId("one"), NodeId("other")
 
 
-def jobs(*shards: str) -> list[Job]:
+def make_jobs(*shards: str) -> list[Job]:
     """Jobs of one task."""
     return [
         Job(key=JobKey(TASK, "run", "shard", shard), tenant="t", spec=b"{}", token=(1, "one", 1), pause=True)
@@ -21,57 +21,57 @@ def jobs(*shards: str) -> list[Job]:
     ]
 
 
-def asked(gate: RunPermits, now: float) -> dict[NodeId, messages.PauseAsk]:
-    found = {}
+def collect_requests(gate: RunPermits, now: float) -> dict[NodeId, messages.PermitRequest]:
+    requests = {}
     for effect in gate.tick(now):
         assert isinstance(effect, Send)
-        assert isinstance(effect.message, messages.PauseAsk)
-        found[effect.to] = effect.message
-    return found
+        assert isinstance(effect.message, messages.PermitRequest)
+        requests[effect.to] = effect.message
+    return requests
 
 
-def answer(ask: messages.PauseAsk, *not_leased: Job) -> messages.PauseTold:
-    return messages.PauseTold(ask.stamp, dict.fromkeys(ask.slots, TTL), [job.key for job in not_leased])
+def make_reply(ask: messages.PermitRequest, *not_leased: Job) -> messages.PermitReply:
+    return messages.PermitReply(ask.stamp, dict.fromkeys(ask.slots, TTL), [job.key for job in not_leased])
 
 
-def test_a_job_that_went_to_another_does_not_begin_with_the_others() -> None:
-    kept, stray = jobs("p", "q")
+def test_a_job_that_was_leased_elsewhere_does_not_start() -> None:
+    kept, stray = make_jobs("p", "q")
     gate = RunPermits(TTL)
     gate.add(kept, ONE, 0.0)
     gate.add(stray, ONE, 0.0)
-    ask = asked(gate, 0.1)[ONE]
+    ask = collect_requests(gate, 0.1)[ONE]
     assert ask.jobs == sorted((kept.key, stray.key))
-    gate.told(ONE, answer(ask, stray), 0.2)
+    gate.handle_reply(ONE, make_reply(ask, stray), 0.2)
     assert gate.ready == [kept]
-    assert gate.waits(stray.key)
+    assert gate.is_waiting(stray.key)
 
 
 def test_a_permit_of_one_steward_does_not_cover_jobs_of_another() -> None:
-    mine, old = jobs("p", "q")
+    current, old = make_jobs("p", "q")
     gate = RunPermits(TTL)
-    gate.add(mine, ONE, 0.0)
+    gate.add(current, ONE, 0.0)
     gate.add(old, OTHER, 0.0)
-    gate.told(ONE, answer(asked(gate, 0.1)[ONE]), 0.2)
-    assert gate.ready == [mine]
+    gate.handle_reply(ONE, make_reply(collect_requests(gate, 0.1)[ONE]), 0.2)
+    assert gate.ready == [current]
 
 
-def test_an_answer_to_a_question_from_before_a_job_came_is_not_for_it() -> None:
-    first, late = jobs("p", "q")
+def test_a_reply_does_not_cover_jobs_added_after_the_request() -> None:
+    first, late = make_jobs("p", "q")
     gate = RunPermits(TTL)
     gate.add(first, ONE, 0.0)
-    ask = asked(gate, 0.1)[ONE]
+    ask = collect_requests(gate, 0.1)[ONE]
     gate.add(late, ONE, 0.2)
-    gate.told(ONE, answer(ask), 0.3)
+    gate.handle_reply(ONE, make_reply(ask), 0.3)
     assert gate.ready == [first]
 
 
-def plain(*fields: object) -> object:
+def decode_fields(*fields: object) -> object:
     """The message with these fields, as it is decoded."""
-    return messages.decode(bytes((messages.VERSION,)) + msgspec.msgpack.encode(fields))
+    return messages.decode_message(bytes((messages.VERSION,)) + msgspec.msgpack.encode(fields))
 
 
 def test_versions_that_do_not_name_jobs_are_understood() -> None:
-    ask = plain("PauseAsk", 1.5, [7])
-    assert ask == messages.PauseAsk(1.5, [7], [])
-    told = plain("PauseTold", 1.5, {7: 2.0})
-    assert told == messages.PauseTold(1.5, {7: 2.0}, [])
+    ask = decode_fields("PauseAsk", 1.5, [7])
+    assert ask == messages.PermitRequest(1.5, [7], [])
+    reply = decode_fields("PauseTold", 1.5, {7: 2.0})
+    assert reply == messages.PermitReply(1.5, {7: 2.0}, [])

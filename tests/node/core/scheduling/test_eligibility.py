@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from gossip.identity import NodeId
-from node.core.scheduling.eligibility import Needs
-from tests.node.core.harness import Desk, facts_of, member
+from node.core.scheduling.eligibility import TaskRequirements
+from tests.node.core.harness import CoreHarness, make_member, make_node_facts
 
 B = NodeId("b")
 
@@ -19,9 +19,9 @@ B = NodeId("b")
     ],
 )
 def test_a_drained_node_has_another_reason_than_a_paused_node(weight: float, paused: bool, told: list[str]) -> None:
-    desk = Desk("a")
-    seen = member("b")
+    desk = CoreHarness("a")
+    seen = make_member("b")
     seen = msgspec.structs.replace(seen, meta=msgspec.structs.replace(seen.meta, weight=weight))
-    desk.join(member("a"), seen)
-    desk.core.receive(B, facts_of("b", paused=paused), desk.now, desk.wall)
-    assert desk.core.steward.leasing.refusals(Needs())[B] == told
+    desk.set_members(make_member("a"), seen)
+    desk.core.handle_message(B, make_node_facts("b", paused=paused), desk.now, desk.wall)
+    assert desk.core.steward.leasing.explain_nodes(TaskRequirements())[B] == told

@@ -1,37 +1,37 @@
-"""A run that found less than there was does not say that it succeeded, and replaces nothing."""
+"""A run that is unexpectedly empty fails, and replaces nothing."""
 
 import pytest
 
-from node.core.protocol.jobs import Counts
+from node.core.protocol.jobs import JobCounts
 from state.facts import Drops
-from tests.node.core.harness import Desk, spec
+from tests.node.core.harness import CoreHarness, make_spec
 
-LOCAL_DATES: Drops = {"no value in 'day' that can be compared with the range": (3, "31.01.2024", False)}
-AGAIN = "20991231T000000Z-000001-submit-x"
-OUTSIDE: Drops = {"outside of the range": (3, "", True)}
+UNUSABLE_DATE_DROPS: Drops = {"no value in 'day' that can be compared with the range": (3, "31.01.2024", False)}
+SECOND_RUN = "20991231T000000Z-000001-submit-x"
+OUTSIDE_RANGE_DROPS: Drops = {"outside of the range": (3, "", True)}
 
 
-def one_node() -> Desk:
-    desk = Desk()
-    desk.join()
+def start_single_node() -> CoreHarness:
+    desk = CoreHarness()
+    desk.set_members()
     return desk
 
 
-def again(desk: Desk, task: str) -> None:
-    desk.wish(task, "run", run=AGAIN)
+def request_second_run(desk: CoreHarness, task: str) -> None:
+    desk.send_command(task, "run", run=SECOND_RUN)
 
 
-@pytest.mark.parametrize(("drops", "state"), [(LOCAL_DATES, "failed"), (OUTSIDE, "succeeded")])
+@pytest.mark.parametrize(("drops", "state"), [(UNUSABLE_DATE_DROPS, "failed"), (OUTSIDE_RANGE_DROPS, "succeeded")])
 def test_a_run_whose_records_were_all_unusable_fails(drops: Drops, state: str) -> None:
-    desk = one_node()
-    (task,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), "x", "y")
-    for job in desk.waiting("shard"):
-        desk.end(job, counts=Counts(drops=drops))
-    desk.step()
+    desk = start_single_node()
+    (task,) = desk.submit(make_spec("many"))
+    desk.end_plan(desk.only_job("plan"), "x", "y")
+    for job in desk.find_jobs("shard"):
+        desk.end_job(job, counts=JobCounts(drops=drops))
+    desk.advance()
     if state == "succeeded":
-        desk.end(desk.one("publish"))
-    fact = desk.run_fact(task)
+        desk.end_job(desk.only_job("publish"))
+    fact = desk.get_run_fact(task)
     assert fact is not None
     assert fact.state == state
     if state == "failed":
@@ -40,67 +40,67 @@ def test_a_run_whose_records_were_all_unusable_fails(drops: Drops, state: str) -
 
 
 def test_an_empty_full_run_does_not_replace_what_is_published() -> None:
-    desk = one_node()
-    (task,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), "x")
-    desk.end(desk.one("shard"), written=5)
-    desk.step()
-    desk.end(desk.one("publish"))
-    again(desk, task)
-    desk.plan(desk.one("plan"), "x")
-    desk.end(desk.one("shard"), written=0)
-    desk.step()
-    assert not desk.waiting("publish")
-    fact = desk.run_fact(task, AGAIN)
+    desk = start_single_node()
+    (task,) = desk.submit(make_spec("many"))
+    desk.end_plan(desk.only_job("plan"), "x")
+    desk.end_job(desk.only_job("shard"), written=5)
+    desk.advance()
+    desk.end_job(desk.only_job("publish"))
+    request_second_run(desk, task)
+    desk.end_plan(desk.only_job("plan"), "x")
+    desk.end_job(desk.only_job("shard"), written=0)
+    desk.advance()
+    assert not desk.find_jobs("publish")
+    fact = desk.get_run_fact(task, SECOND_RUN)
     assert fact is not None
     assert (fact.state, "at least 1 are expected" in fact.error) == ("failed", True)
 
 
-def test_unless_the_user_says_that_it_may_be_empty() -> None:
-    desk = one_node()
-    (task,) = desk.submit(spec("many", expect={"records": 0}))
+def test_an_empty_full_run_is_published_if_zero_records_are_expected() -> None:
+    desk = start_single_node()
+    (task,) = desk.submit(make_spec("many", expect={"records": 0}))
     for written in (5, 0):
-        desk.plan(desk.one("plan"), "x")
-        desk.end(desk.one("shard"), written=written)
-        desk.step()
-        desk.end(desk.one("publish"))
+        desk.end_plan(desk.only_job("plan"), "x")
+        desk.end_job(desk.only_job("shard"), written=written)
+        desk.advance()
+        desk.end_job(desk.only_job("publish"))
         if written:
-            again(desk, task)
-    fact = desk.run_fact(task, AGAIN)
+            request_second_run(desk, task)
+    fact = desk.get_run_fact(task, SECOND_RUN)
     assert fact is not None
     assert fact.state == "succeeded"
 
 
-def test_a_job_that_does_everything_is_told_what_it_must_bring() -> None:
-    desk = one_node()
-    (task,) = desk.submit(spec())
-    assert desk.one("solo").least == 0
-    desk.end(desk.one("solo"), written=5)
-    again(desk, task)
-    assert desk.one("solo").least == 1
+def test_a_solo_job_gets_the_minimum_number_of_records() -> None:
+    desk = start_single_node()
+    (task,) = desk.submit(make_spec())
+    assert desk.only_job("solo").least == 0
+    desk.end_job(desk.only_job("solo"), written=5)
+    request_second_run(desk, task)
+    assert desk.only_job("solo").least == 1
 
 
-def test_a_small_first_run_must_bring_what_is_expected() -> None:
-    desk = one_node()
-    desk.submit(spec(expect={"records": 1000}))
-    assert desk.one("solo").least == 1000
+def test_a_small_first_run_gets_the_expected_records_as_its_minimum() -> None:
+    desk = start_single_node()
+    desk.submit(make_spec(expect={"records": 1000}))
+    assert desk.only_job("solo").least == 1000
 
 
-def test_a_small_run_tells_what_its_source_left_out() -> None:
-    desk = one_node()
-    (task,) = desk.submit(spec())
-    desk.end(desk.one("solo"), counts=Counts(5, 5, drops=OUTSIDE))
-    desk.step()
-    fact = desk.run_fact(task)
+def test_a_small_run_reports_the_records_that_its_source_dropped() -> None:
+    desk = start_single_node()
+    (task,) = desk.submit(make_spec())
+    desk.end_job(desk.only_job("solo"), counts=JobCounts(5, 5, drops=OUTSIDE_RANGE_DROPS))
+    desk.advance()
+    fact = desk.get_run_fact(task)
     assert fact is not None
-    assert (fact.state, fact.totals.drops) == ("succeeded", OUTSIDE)
+    assert (fact.state, fact.totals.drops) == ("succeeded", OUTSIDE_RANGE_DROPS)
 
 
 @pytest.mark.parametrize(("gone", "least"), [("keep", 0), ("delete", 1), ("mark", 1)])
 def test_an_empty_run_does_not_delete_the_rows_of_an_upsert(gone: str, least: int) -> None:
-    desk = one_node()
+    desk = start_single_node()
     sink = {"plugin": "s", "mode": "upsert", "key": ["id"], "gone": gone}
-    (task,) = desk.submit(spec(sink=[sink]))
-    desk.end(desk.one("solo"), written=5)
-    again(desk, task)
-    assert desk.one("solo").least == least
+    (task,) = desk.submit(make_spec(sink=[sink]))
+    desk.end_job(desk.only_job("solo"), written=5)
+    request_second_run(desk, task)
+    assert desk.only_job("solo").least == least

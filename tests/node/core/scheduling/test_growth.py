@@ -9,99 +9,99 @@ import pytest
 from msgspec.structs import replace
 
 from node.core.scheduling import steward
-from tests.node.core.harness import Desk, facts_of, member, spec
+from tests.node.core.harness import CoreHarness, make_member, make_node_facts, make_spec
 
 
-def lines_a_shard(count: int) -> float:
+def count_lines_per_shard(count: int) -> float:
     """Lines of code that one shard of a run with `count` shards takes, rounds of loops included."""
-    desk = Desk()
-    desk.join()
-    task = desk.submit(spec("many"))[0]
+    desk = CoreHarness()
+    desk.set_members()
+    task = desk.submit(make_spec("many"))[0]
     lines = 0
 
-    def seen(_: FrameType, event: str, __: Any) -> Any:
+    def count_line(_: FrameType, event: str, __: Any) -> Any:
         nonlocal lines
         lines += event == "line"
-        return seen
+        return count_line
 
     before = sys.gettrace()
-    sys.settrace(seen)
+    sys.settrace(count_line)
     try:
-        desk.plan(desk.one("plan", task), *(f"{number:06}" for number in range(count)))
+        desk.end_plan(desk.only_job("plan", task), *(f"{number:06}" for number in range(count)))
         for number in range(count):
-            desk.end(next(iter(desk.jobs.values())), written=1)
+            desk.end_job(next(iter(desk.jobs.values())), written=1)
             if number % 10 == 0:
-                desk.step()
-                desk.reader(task).task()
+                desk.advance()
+                desk.get_reader(task).describe_task()
     finally:
         sys.settrace(before)
-    desk.step()
-    assert desk.one("publish", task).shards == tuple(f"{number:06}" for number in range(count))
+    desk.advance()
+    assert desk.only_job("publish", task).shards == tuple(f"{number:06}" for number in range(count))
     return lines / count
 
 
-def test_a_shard_of_many_costs_what_a_shard_of_few_does() -> None:
-    assert lines_a_shard(1000) < 1.2 * lines_a_shard(100)
+def test_the_cost_per_shard_does_not_grow_with_the_shard_count() -> None:
+    assert count_lines_per_shard(1000) < 1.2 * count_lines_per_shard(100)
 
 
 def test_a_restarted_node_takes_up_its_tasks_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(steward, "ADOPT_AT_ONCE", 1)
-    before, desk = Desk(), Desk(boot=2)
-    before.join()
-    tasks = {task for _ in range(12) for task in before.submit(spec(), spec(), spec("many"))}
+    monkeypatch.setattr(steward, "MAX_ADOPTED_PER_TICK", 1)
+    before, desk = CoreHarness(), CoreHarness(boot=2)
+    before.set_members()
+    tasks = {task for _ in range(12) for task in before.submit(make_spec(), make_spec(), make_spec("many"))}
     for data in before.log.values():
-        desk.core.load(data)
-    desk.join(member("a", boot=2))
+        desk.core.load_envelope(data)
+    desk.set_members(make_member("a", boot=2))
     assert len(desk.started) == 3
     cancelled = min(tasks - {job.key.task for job in desk.started})
-    desk.wish(cancelled, "cancel")
+    desk.send_command(cancelled, "cancel")
     for _ in range(12):
-        for job in desk.waiting("plan"):
-            desk.end(job, "failed", retryable=False)
-        desk.step()
+        for job in desk.find_jobs("plan"):
+            desk.end_job(job, "failed", retryable=False)
+        desk.advance()
     assert sorted(job.key.task for job in desk.started) == sorted(tasks - {cancelled})
 
 
-KEYS = [hashlib.sha256(b"%d" % number).hexdigest() for number in range(14_000)]
+SHARD_KEYS = [hashlib.sha256(b"%d" % number).hexdigest() for number in range(14_000)]
 """Neither their plan nor their ends fit into one envelope."""
 
 
-def restarted(*before: Desk) -> Desk:
-    desk = Desk(boot=len(before) + 1)
+def restart_node(*before: CoreHarness) -> CoreHarness:
+    desk = CoreHarness(boot=len(before) + 1)
     for life in before:
-        assert all(map(desk.core.load, life.log.values()))
-    desk.join(member("a", boot=len(before) + 1))
+        assert all(map(desk.core.load_envelope, life.log.values()))
+    desk.set_members(make_member("a", boot=len(before) + 1))
     return desk
 
 
 def test_a_large_run_is_cancelled_retried_and_taken_over() -> None:
-    first = restarted()
-    (task,) = first.submit(spec("many"))
-    first.plan(first.one("plan"), *KEYS)
-    first.end(first.waiting("shard")[0], written=7)
-    first.wish(task, "cancel")
-    first.wish(task, "retry", run="1-retry", origin="0-submit")
-    desk = restarted(first)
-    assert [job.key.shard for job in desk.started] == KEYS[1:9]
-    reader = desk.reader(task)
-    assert [(run.shards, run.records.written) for run in reader.runs()] == [
+    first = restart_node()
+    (task,) = first.submit(make_spec("many"))
+    first.end_plan(first.only_job("plan"), *SHARD_KEYS)
+    first.end_job(first.find_jobs("shard")[0], written=7)
+    first.send_command(task, "cancel")
+    first.send_command(task, "retry", run="1-retry", origin="0-submit")
+    desk = restart_node(first)
+    assert [job.key.shard for job in desk.started] == SHARD_KEYS[1:9]
+    reader = desk.get_reader(task)
+    assert [(run.shards, run.records.written) for run in reader.list_runs()] == [
         ({"succeeded": 1, "cancelled": 13_999}, 7),
         ({"succeeded": 1, "leased": 8, "pending": 13_991}, 7),
     ]
     for run in ("0-submit", "1-retry"):
-        assert [shard.id for shard in reader.shards(run, slice(13_998, 15_000))] == KEYS[-2:]
-        assert [shard.id for shard in reader.shards(run, slice(2), by_state=True)] == KEYS[1:3]
+        assert [shard.id for shard in reader.list_shards(run, slice(13_998, 15_000))] == SHARD_KEYS[-2:]
+        assert [shard.id for shard in reader.list_shards(run, slice(2), by_state=True)] == SHARD_KEYS[1:3]
 
 
 @pytest.mark.parametrize("tenant", ["t", "other"])
 def test_thousands_of_tasks_that_no_node_can_run_hold_up_no_others(tenant: str) -> None:
-    desk = Desk()
-    desk.join()
-    stuck = desk.submit(*[spec("many", priority=9, placement={"labels": {"disk": "ssd"}})] * 4000)
-    desk.step(1)
-    small, large = desk.submit(spec(), spec("many"), tenant=tenant)
-    desk.step(3)
+    desk = CoreHarness()
+    desk.set_members()
+    stuck = desk.submit(*[make_spec("many", priority=9, placement={"labels": {"disk": "ssd"}})] * 4000)
+    desk.advance(1)
+    small, large = desk.submit(make_spec(), make_spec("many"), tenant=tenant)
+    desk.advance(3)
     assert {job.key.task for job in desk.started} == {small, large}
-    desk.core.receive(desk.name, replace(facts_of("a"), labels={"disk": "ssd"}), desk.now, desk.wall)
-    desk.step(1)
+    desk.core.handle_message(desk.name, replace(make_node_facts("a"), labels={"disk": "ssd"}), desk.now, desk.wall)
+    desk.advance(1)
     assert desk.started[-1].key.task in stuck

@@ -3,86 +3,86 @@
 from typing import Any
 
 from node.core.protocol.jobs import WORKER_DIED
-from tests.node.core.harness import Desk, run_all, spec
-from tests.node.core.scheduling.test_run_takeover import dead
-from tests.node.core.scheduling.test_takeover import mesh, steward_of
+from tests.node.core.harness import CoreHarness, advance_all, make_spec
+from tests.node.core.scheduling.test_run_takeover import fail_over
+from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
 
 
-def crash(desks: list[Desk], task: str, state: str = "failed", **fields: Any) -> None:
+def crash_next_job(desks: list[CoreHarness], task: str, state: str = "failed", **fields: Any) -> None:
     """Wait for the task's next job, and end it as its executor does when the worker has died."""
     for _ in range(200):
-        run_all(desks, 0.5, pace=0.5)
+        advance_all(desks, 0.5, pace=0.5)
         for desk in desks:
-            for job in desk.waiting("solo", task):
-                desk.end(job, state, code=WORKER_DIED, error="SIGSEGV", blamed=state == "failed", **fields)
-                run_all(desks, 0.5)
+            for job in desk.find_jobs("solo", task):
+                desk.end_job(job, state, code=WORKER_DIED, error="SIGSEGV", blamed=state == "failed", **fields)
+                advance_all(desks, 0.5)
                 return
     raise AssertionError("the task does not run")
 
 
-def quarantined(desk: Desk, task: str) -> bool:
-    state, reason = desk.reader(task).state()
+def is_quarantined(desk: CoreHarness, task: str) -> bool:
+    state, reason = desk.get_reader(task).get_state()
     return state == "paused" and (reason or "").startswith("quarantined: ") and "SIGSEGV" in (reason or "")
 
 
-def single(**fields: Any) -> tuple[Desk, str]:
-    desk = Desk()
-    desk.join()
-    return desk, desk.submit(spec(**fields))[0]
+def submit_on_single_node(**fields: Any) -> tuple[CoreHarness, str]:
+    desk = CoreHarness()
+    desk.set_members()
+    return desk, desk.submit(make_spec(**fields))[0]
 
 
 def test_three_crashes_quarantine_a_task_until_it_is_resumed() -> None:
-    desk, task = single(retry={"attempts": 3})
+    desk, task = submit_on_single_node(retry={"attempts": 3})
     for _ in range(2):
         for _ in range(3):
-            assert not quarantined(desk, task)
-            crash([desk], task)
-        desk.step(600, pace=10)
-        assert quarantined(desk, task)
+            assert not is_quarantined(desk, task)
+            crash_next_job([desk], task)
+        desk.advance(600, pace=10)
+        assert is_quarantined(desk, task)
         assert not desk.jobs
-        desk.wish(task, "resume")
-    desk.step(5)
-    desk.end(desk.one("solo"))
-    assert desk.state(task) == "succeeded"
+        desk.send_command(task, "resume")
+    desk.advance(5)
+    desk.end_job(desk.only_job("solo"))
+    assert desk.run_state(task) == "succeeded"
 
 
 def test_progress_resets_the_count() -> None:
-    desk, task = single()
+    desk, task = submit_on_single_node()
     for position in (None, None, 1, 1, 2, 2):
-        crash([desk], task, position=position)
-        assert not quarantined(desk, task)
-    crash([desk], task, position=2)
-    assert quarantined(desk, task)
+        crash_next_job([desk], task, position=position)
+        assert not is_quarantined(desk, task)
+    crash_next_job([desk], task, position=2)
+    assert is_quarantined(desk, task)
 
 
 def test_a_shared_worker_costs_no_attempt() -> None:
-    desk, task = single(retry={"attempts": 1})
+    desk, task = submit_on_single_node(retry={"attempts": 1})
     for _ in range(5):
-        crash([desk], task, "stopped")
-    assert desk.one("solo").attempt == 1
+        crash_next_job([desk], task, "stopped")
+    assert desk.only_job("solo").attempt == 1
 
 
 def test_the_runs_of_a_schedule_count_together_until_one_succeeds() -> None:
-    desk, task = single(schedule="every 1m", retry={"attempts": 1})
-    crash([desk], task)
-    crash([desk], task)
-    desk.step(60, pace=1)
-    desk.end(desk.one("solo"))
+    desk, task = submit_on_single_node(schedule="every 1m", retry={"attempts": 1})
+    crash_next_job([desk], task)
+    crash_next_job([desk], task)
+    desk.advance(60, pace=1)
+    desk.end_job(desk.only_job("solo"))
     for _ in range(3):
-        assert not quarantined(desk, task)
-        crash([desk], task)
-    desk.step(600, pace=10)
-    assert quarantined(desk, task)
+        assert not is_quarantined(desk, task)
+        crash_next_job([desk], task)
+    desk.advance(600, pace=10)
+    assert is_quarantined(desk, task)
     assert not desk.jobs
 
 
 def test_the_count_survives_the_steward_and_a_dead_node_does_not_count() -> None:
-    desks = mesh("a", "b", "c")
-    (task,) = desks[0].submit(spec())
-    crash(desks, task)
-    crash(desks, task)
-    run_all(desks, 5)
-    rest = dead(desks, steward_of(desks, task))
-    assert not any(quarantined(desk, task) for desk in rest)
-    crash(rest, task)
-    assert all(quarantined(desk, task) for desk in rest)
+    desks = make_mesh("a", "b", "c")
+    (task,) = desks[0].submit(make_spec())
+    crash_next_job(desks, task)
+    crash_next_job(desks, task)
+    advance_all(desks, 5)
+    rest = fail_over(desks, find_steward(desks, task))
+    assert not any(is_quarantined(desk, task) for desk in rest)
+    crash_next_job(rest, task)
+    assert all(is_quarantined(desk, task) for desk in rest)

@@ -7,235 +7,235 @@ import pytest
 
 from collect_node.schema.spec import Limits, Retry
 from node.core.scheduling.queue import Backlog
-from node.core.scheduling.timing import concurrent, rate_share, retry_delay
-from tests.node.core.harness import Desk, spec
+from node.core.scheduling.timing import compute_concurrency, compute_rate_share, compute_retry_delay
+from tests.node.core.harness import CoreHarness, make_spec
 
 
-class Thing:
+class FakeWorkItem:
     start_by = float("inf")
 
     def __init__(self, tenant: str, priority: int = 5, units: int = 1, *, short: bool = False) -> None:
-        self.tenant, self.priority, self.units, self.short = tenant, priority, units, short
-        self.queued = self.first = False
-        self.jobs = 0
+        self.tenant, self.priority, self.units, self.is_short = tenant, priority, units, short
+        self.queued = self.is_urgent = False
+        self.leased_count = 0
 
 
-def serve(backlog: Backlog, most: int = 10_000) -> list[Thing]:
+def drain_backlog(backlog: Backlog, max_units: int = 10_000) -> list[FakeWorkItem]:
     """One unit at a time, until nothing is left."""
-    served: list[Thing] = []
-    while len(served) < most and (item := backlog.next()) is not None:
-        assert isinstance(item, Thing)
+    served: list[FakeWorkItem] = []
+    while len(served) < max_units and (item := backlog.peek_next()) is not None:
+        assert isinstance(item, FakeWorkItem)
         served.append(item)
         item.units -= 1
-        item.jobs += 1
-        backlog.charge(item, 1)
+        item.leased_count += 1
+        backlog.charge_tenant(item, 1)
         if item.units == 0:
-            backlog.done(item)
+            backlog.dequeue_item(item)
     return served
 
 
 def test_higher_priorities_run_first_then_older_tasks() -> None:
     backlog = Backlog()
-    things = [Thing("t", priority) for priority in (5, 0, 9, 5, 7)]
-    for thing in things:
-        backlog.push(thing)
-    assert [things.index(thing) for thing in serve(backlog)] == [2, 4, 0, 3, 1]
-    assert backlog.next() is None
+    items = [FakeWorkItem("t", priority) for priority in (5, 0, 9, 5, 7)]
+    for item in items:
+        backlog.push(item)
+    assert [items.index(item) for item in drain_backlog(backlog)] == [2, 4, 0, 3, 1]
+    assert backlog.peek_next() is None
 
 
 def test_tenants_share_evenly() -> None:
     backlog = Backlog()
     for _ in range(1000):
-        backlog.push(Thing("many"))
+        backlog.push(FakeWorkItem("many"))
     for _ in range(3):
-        backlog.push(Thing("few", units=50))
-    count = Counter(thing.tenant for thing in serve(backlog, 200))
+        backlog.push(FakeWorkItem("few", units=50))
+    count = Counter(item.tenant for item in drain_backlog(backlog, 200))
     assert abs(count["many"] - count["few"]) <= 1
 
 
 def test_weights_decide_the_shares_and_change_on_a_live_backlog() -> None:
     backlog = Backlog()
-    backlog.push(Thing("a", units=5000))
-    backlog.push(Thing("b", units=5000))
+    backlog.push(FakeWorkItem("a", units=5000))
+    backlog.push(FakeWorkItem("b", units=5000))
     for heavy in "ab":
         backlog.weights = {heavy: 3}
-        assert abs(Counter(thing.tenant for thing in serve(backlog, 400))[heavy] - 300) <= 2
+        assert abs(Counter(item.tenant for item in drain_backlog(backlog, 400))[heavy] - 300) <= 2
 
 
 def test_no_priority_keeps_another_tenant_waiting() -> None:
-    backlog, modest = Backlog(), Thing("modest", 0)
-    backlog.push(Thing("hostile", 9, units=500_000))
-    serve(backlog, 100)
+    backlog, modest = Backlog(), FakeWorkItem("modest", 0)
+    backlog.push(FakeWorkItem("hostile", 9, units=500_000))
+    drain_backlog(backlog, 100)
     backlog.push(modest)
-    assert backlog.next() is modest
+    assert backlog.peek_next() is modest
 
 
 def test_a_tenant_at_its_limit_only_publishes_until_a_job_ends() -> None:
     backlog = Backlog()
-    limited, free, result = Thing("a", units=10), Thing("b", units=10), Thing("a", short=True)
-    limited.jobs, result.first = 1, True
-    backlog.limit({"a": 3}, [limited])
+    limited, free, result = FakeWorkItem("a", units=10), FakeWorkItem("b", units=10), FakeWorkItem("a", short=True)
+    limited.leased_count, result.is_urgent = 1, True
+    backlog.set_limits({"a": 3}, [limited])
     backlog.push(limited)
     backlog.push(free)
-    assert Counter(serve(backlog)) == {limited: 2, free: 10}
-    limited.jobs -= 1
-    assert serve(backlog) == [limited]
+    assert Counter(drain_backlog(backlog)) == {limited: 2, free: 10}
+    limited.leased_count -= 1
+    assert drain_backlog(backlog) == [limited]
     backlog.push(result)
-    assert serve(backlog) == [result]
+    assert drain_backlog(backlog) == [result]
 
 
-def test_idleness_saves_nothing_up() -> None:
+def test_an_idle_tenant_accumulates_no_credit() -> None:
     backlog = Backlog()
-    backlog.push(Thing("busy", units=500))
-    serve(backlog, 300)
-    backlog.push(Thing("late", units=500))
-    count = Counter(thing.tenant for thing in serve(backlog, 100))
+    backlog.push(FakeWorkItem("busy", units=500))
+    drain_backlog(backlog, 300)
+    backlog.push(FakeWorkItem("late", units=500))
+    count = Counter(item.tenant for item in drain_backlog(backlog, 100))
     assert abs(count["busy"] - count["late"]) <= 1
 
 
-def test_a_thing_is_queued_once() -> None:
+def test_an_item_is_queued_once() -> None:
     backlog = Backlog()
-    thing = Thing("t", units=2)
-    backlog.push(thing)
-    backlog.push(thing)
-    assert len(serve(backlog)) == 2
-    assert not thing.queued
+    item = FakeWorkItem("t", units=2)
+    backlog.push(item)
+    backlog.push(item)
+    assert len(drain_backlog(backlog)) == 2
+    assert not item.queued
 
 
 def test_a_changed_priority_counts_at_the_next_turn() -> None:
     backlog = Backlog()
-    first, second = Thing("t"), Thing("t")
-    for thing in (first, second):
-        backlog.push(thing)
+    first, second = FakeWorkItem("t"), FakeWorkItem("t")
+    for item in (first, second):
+        backlog.push(item)
     first.priority = 2
-    assert serve(backlog) == [second, first]
-    for thing in (first, second):
-        thing.units = 1
-        backlog.push(thing)
+    assert drain_backlog(backlog) == [second, first]
+    for item in (first, second):
+        item.units = 1
+        backlog.push(item)
     backlog.remove(first)
     first.priority = 9
     backlog.push(first)
-    assert serve(backlog) == [first, second]
+    assert drain_backlog(backlog) == [first, second]
 
 
 def test_a_task_with_a_raised_priority_overtakes_the_priorities_between() -> None:
     backlog = Backlog()
-    low, middle = Thing("t", 1), Thing("t", 5)
+    low, middle = FakeWorkItem("t", 1), FakeWorkItem("t", 5)
     backlog.push(low)
     low.priority = 9
-    assert backlog.next() is low
+    assert backlog.peek_next() is low
     backlog.push(middle)
-    assert serve(backlog) == [low, middle]
+    assert drain_backlog(backlog) == [low, middle]
 
 
 def test_a_parked_item_returns_to_the_queue() -> None:
     backlog = Backlog()
-    first, second = Thing("t"), Thing("t")
+    first, second = FakeWorkItem("t"), FakeWorkItem("t")
     backlog.push(first)
     backlog.push(second)
-    assert backlog.next() is first
-    backlog.park(first)
+    assert backlog.peek_next() is first
+    backlog.park_item(first)
     backlog.push(first)
-    assert serve(backlog) == [second]
-    backlog.unpark()
-    backlog.unpark()
-    assert serve(backlog) == [first]
+    assert drain_backlog(backlog) == [second]
+    backlog.unpark_all()
+    backlog.unpark_all()
+    assert drain_backlog(backlog) == [first]
 
 
 def test_a_removed_item_leaves_every_part_of_the_queue() -> None:
     backlog = Backlog()
-    queued, parked = Thing("t"), Thing("t")
+    queued, parked = FakeWorkItem("t"), FakeWorkItem("t")
     backlog.push(parked)
-    backlog.next()
-    backlog.park(parked)
+    backlog.peek_next()
+    backlog.park_item(parked)
     backlog.push(queued)
     backlog.remove(parked)
     backlog.remove(queued)
     backlog.remove(queued)
-    backlog.unpark()
-    assert backlog.next() is None
+    backlog.unpark_all()
+    assert backlog.peek_next() is None
     assert (queued.queued, parked.queued) == (False, False)
 
 
-def delays(strategy: str, **fields: float) -> list[float]:
+def compute_delays(strategy: str, **fields: float) -> list[float]:
     retry = Retry(strategy=strategy, delay=2.0, max_delay=20.0, **fields)  # type: ignore[arg-type]
-    return [retry_delay(retry, attempt, random.Random(attempt)) for attempt in range(1, 7)]
+    return [compute_retry_delay(retry, attempt, random.Random(attempt)) for attempt in range(1, 7)]
 
 
-def test_the_delays_of_each_strategy() -> None:
-    assert delays("fixed") == [2.0] * 6
-    assert delays("linear") == [2.0, 4.0, 6.0, 8.0, 10.0, 12.0]
-    for attempt, delay in enumerate(delays("exponential"), 1):
+def test_retry_delays_follow_their_strategy() -> None:
+    assert compute_delays("fixed") == [2.0] * 6
+    assert compute_delays("linear") == [2.0, 4.0, 6.0, 8.0, 10.0, 12.0]
+    for attempt, delay in enumerate(compute_delays("exponential"), 1):
         whole = 2.0 * 2 ** (attempt - 1)
         assert min(whole / 2, 20.0) <= delay <= min(whole, 20.0)
 
 
-def test_a_source_may_ask_for_more_patience_than_the_policy() -> None:
+def test_a_source_may_ask_for_a_longer_delay_than_the_policy() -> None:
     rng = random.Random(1)
     retry = Retry(strategy="fixed", delay=2.0, max_delay=20.0)
-    assert retry_delay(retry, 1, rng, after=60.0) == 60.0
-    assert retry_delay(retry, 1, rng, after=0.5) == 2.0
-    assert retry_delay(retry, 1, rng, after=0.5, exact=True) == 0.5
-    assert retry_delay(retry, 1, rng, exact=True) == 2.0
-    assert retry_delay(Retry(), 5000, rng) <= 300.0
+    assert compute_retry_delay(retry, 1, rng, after=60.0) == 60.0
+    assert compute_retry_delay(retry, 1, rng, after=0.5) == 2.0
+    assert compute_retry_delay(retry, 1, rng, after=0.5, exact=True) == 0.5
+    assert compute_retry_delay(retry, 1, rng, exact=True) == 2.0
+    assert compute_retry_delay(Retry(), 5000, rng) <= 300.0
 
 
-def test_shards_at_once_share_the_rate() -> None:
+def test_concurrent_shards_share_the_rate() -> None:
     for shards in (1, 3, 100):
         for limits in (
             Limits(rate=10.0),
             Limits(rate=10.0, concurrency=4),
             Limits(rate=10.0, concurrency=200),
         ):
-            share = rate_share(limits, shards)
+            share = compute_rate_share(limits, shards)
             assert share is not None
-            assert share * min(shards, concurrent(limits, shards)) <= 10.0 + 1e-9
-    assert rate_share(Limits(), 5) is None
-    assert concurrent(Limits(), 5) == 5
+            assert share * min(shards, compute_concurrency(limits, shards)) <= 10.0 + 1e-9
+    assert compute_rate_share(Limits(), 5) is None
+    assert compute_concurrency(Limits(), 5) == 5
 
 
 def test_an_item_without_credit_of_its_kind_keeps_its_place_and_blocks_no_other_kind() -> None:
     backlog = Backlog()
-    small, long, low = Thing("t", short=True), Thing("t"), Thing("t", 3, short=True)
-    for thing in (small, long, low):
-        backlog.push(thing)
-    assert backlog.next(short=False) is long
-    assert backlog.next(long=False) is small
-    assert backlog.next(short=False, long=False) is None
-    backlog.done(long)
-    assert backlog.next(short=False) is None
-    assert serve(backlog) == [small, low]
+    small, long, low = FakeWorkItem("t", short=True), FakeWorkItem("t"), FakeWorkItem("t", 3, short=True)
+    for item in (small, long, low):
+        backlog.push(item)
+    assert backlog.peek_next(short=False) is long
+    assert backlog.peek_next(long=False) is small
+    assert backlog.peek_next(short=False, long=False) is None
+    backlog.dequeue_item(long)
+    assert backlog.peek_next(short=False) is None
+    assert drain_backlog(backlog) == [small, low]
 
 
 def test_an_item_whose_kind_changed_is_moved() -> None:
     backlog = Backlog()
-    thing = Thing("t", short=True)
-    backlog.push(thing)
-    thing.short = False
-    assert backlog.next(short=False) is None  # it still waits among the small ones
-    assert backlog.next() is thing
-    assert backlog.next(short=False) is thing
-    backlog.remove(thing)
-    assert backlog.next() is None
-    assert not thing.queued
+    item = FakeWorkItem("t", short=True)
+    backlog.push(item)
+    item.is_short = False
+    assert backlog.peek_next(short=False) is None  # it still waits among the small ones
+    assert backlog.peek_next() is item
+    assert backlog.peek_next(short=False) is item
+    backlog.remove(item)
+    assert backlog.peek_next() is None
+    assert not item.queued
 
 
-def test_what_only_has_to_be_published_goes_before_a_million_small_tasks() -> None:
+def test_a_publish_goes_before_many_small_tasks() -> None:
     backlog = Backlog()
-    small, done = Thing("t", units=1000, short=True), Thing("t", short=True)
-    done.first = True
+    small, done = FakeWorkItem("t", units=1000, short=True), FakeWorkItem("t", short=True)
+    done.is_urgent = True
     backlog.push(small)
     backlog.push(done)
-    assert backlog.next() is done
+    assert backlog.peek_next() is done
 
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])
 def test_a_tenant_whose_jobs_never_end_does_not_keep_others_out(plugin: str) -> None:
-    desk = Desk(concurrency=2)
-    desk.join()
-    desk.submit(*[spec(plugin)] * 5, tenant="greedy")
+    desk = CoreHarness(concurrency=2)
+    desk.set_members()
+    desk.submit(*[make_spec(plugin)] * 5, tenant="greedy")
     full = len(desk.jobs)
     assert full < 5
-    desk.submit(*[spec(plugin)] * 5, tenant="late")
-    desk.step(120, pace=1)
+    desk.submit(*[make_spec(plugin)] * 5, tenant="late")
+    desk.advance(120, pace=1)
     assert Counter(job.tenant for job in desk.jobs.values()) == {"greedy": full, "late": 1}

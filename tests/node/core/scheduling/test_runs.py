@@ -4,410 +4,410 @@ from typing import Any
 
 import pytest
 
-from node.core.protocol.jobs import Counts, DeadLetter, Job, Report
+from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobReport
 from node.core.task_view import TaskReader
-from sharding.ids import parse
+from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
-from tests.node.core.harness import Desk, spec
+from tests.node.core.harness import CoreHarness, make_spec
 
 RANGE = {"field": "day", "from": 0, "to": 30}
 
 
 @pytest.fixture
-def desk() -> Desk:
-    desk = Desk()
-    desk.join()
+def desk() -> CoreHarness:
+    desk = CoreHarness()
+    desk.set_members()
     return desk
 
 
-def finish(desk: Desk, task: str, *, written: int = 1) -> None:
+def finish_run(desk: CoreHarness, task: str, *, written: int = 1) -> None:
     """Let every shard and the publish of the task's run succeed."""
-    for job in desk.waiting("shard", task):
-        desk.end(job, written=written)
-    desk.step()
-    desk.end(desk.one("publish", task))
-    desk.step()
+    for job in desk.find_jobs("shard", task):
+        desk.end_job(job, written=written)
+    desk.advance()
+    desk.end_job(desk.only_job("publish", task))
+    desk.advance()
 
 
-def test_a_run_plans_collects_shards_and_publishes(desk: Desk) -> None:
-    (task,) = desk.submit(spec("many"))
+def test_a_run_plans_collects_shards_and_publishes(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many"))
     assert [job.key.kind for job in desk.started] == ["plan"]
-    desk.plan(desk.one("plan"), "x", "y")
-    desk.step()
-    assert [job.key.shard for job in desk.waiting("shard")] == ["x", "y"]
-    desk.end(desk.waiting("shard")[0], written=3)
-    assert desk.waiting("publish") == []
-    finish(desk, task, written=4)
-    assert desk.state(task) == "succeeded"
-    fact = desk.run_fact(task)
+    desk.end_plan(desk.only_job("plan"), "x", "y")
+    desk.advance()
+    assert [job.key.shard for job in desk.find_jobs("shard")] == ["x", "y"]
+    desk.end_job(desk.find_jobs("shard")[0], written=3)
+    assert desk.find_jobs("publish") == []
+    finish_run(desk, task, written=4)
+    assert desk.run_state(task) == "succeeded"
+    fact = desk.get_run_fact(task)
     assert fact is not None
     assert (fact.totals.written, fact.shards) == (7, {"succeeded": 2})
     assert desk.jobs == {}
 
 
-def test_a_run_whose_end_is_not_written_yet_still_runs(desk: Desk) -> None:
+def test_a_run_whose_end_is_not_written_yet_still_runs(desk: CoreHarness) -> None:
     """It must not be shown as cancelled, or in the state of the run before it."""
-    (task,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), "x")
-    desk.step()
-    desk.end(desk.one("shard"))
-    desk.step()
-    job = desk.one("publish")
-    end = Report(key=job.key, state="done", token=job.token, counts=Counts(1, 1))
-    desk.core.steward.reports(desk.name, [end])
-    at = parse(task)
+    (task,) = desk.submit(make_spec("many"))
+    desk.end_plan(desk.only_job("plan"), "x")
+    desk.advance()
+    desk.end_job(desk.only_job("shard"))
+    desk.advance()
+    job = desk.only_job("publish")
+    end = JobReport(key=job.key, state="done", token=job.token, counts=JobCounts(1, 1))
+    desk.core.steward.handle_reports(desk.name, [end])
+    at = parse_task_id(task)
     assert at is not None
-    assert TaskReader(desk.core, at, desk.wall).state()[0] == "running"
+    assert TaskReader(desk.core, at, desk.wall).get_state()[0] == "running"
     desk.flush()
-    assert TaskReader(desk.core, at, desk.wall).state()[0] == "succeeded"
+    assert TaskReader(desk.core, at, desk.wall).get_state()[0] == "succeeded"
 
 
-def test_no_shard_is_leased_before_the_plan_is_durable(desk: Desk) -> None:
-    desk.submit(spec("many"))
+def test_no_shard_is_leased_before_the_plan_is_durable(desk: CoreHarness) -> None:
+    desk.submit(make_spec("many"))
     desk.durable = False
-    desk.plan(desk.one("plan"), "x")
-    desk.step(3.0)
-    assert desk.waiting("shard") == [], "the disk has not answered, though the write was given up waiting for"
+    desk.end_plan(desk.only_job("plan"), "x")
+    desk.advance(3.0)
+    assert desk.find_jobs("shard") == [], "the disk has not answered, though the write was given up waiting for"
     desk.durable = True
-    desk.synced()
+    desk.sync_disk()
     desk.flush()
-    desk.step()
-    assert [job.key.shard for job in desk.waiting("shard")] == ["x"]
+    desk.advance()
+    assert [job.key.shard for job in desk.find_jobs("shard")] == ["x"]
 
 
-def test_bulk_tasks_end_as_bits(desk: Desk) -> None:
-    ids = desk.submit(*[spec()] * 20)
+def test_finished_bulk_tasks_leave_no_per_task_facts(desk: CoreHarness) -> None:
+    ids = desk.submit(*[make_spec()] * 20)
     while desk.jobs:
-        desk.end(next(iter(desk.jobs.values())), written=5)
-        desk.step()
-    assert [desk.state(task) for task in ids] == ["succeeded"] * 20
-    batch, _ = desk.batch(ids[0])
+        desk.end_job(next(iter(desk.jobs.values())), written=5)
+        desk.advance()
+    assert [desk.run_state(task) for task in ids] == ["succeeded"] * 20
+    batch, _ = desk.locate_task(ids[0])
     assert batch.tasks == {}
     assert len(desk.started) == 20
-    assert desk.core.table.bulk == {}
+    assert desk.core.scheduler.bulk == {}
 
 
-def test_a_bulk_task_that_fails_turns_single_and_is_retried(desk: Desk) -> None:
-    ids = desk.submit(spec(), spec(retry={"strategy": "fixed", "delay": 2.0, "attempts": 2}))
-    desk.end(desk.one("solo", ids[0]))
-    desk.end(desk.one("solo", ids[1]), "failed", error="down", code="io")
-    desk.step(1.8)
-    assert desk.waiting("solo") == []
-    desk.step(0.5)
-    again = desk.one("solo", ids[1])
+def test_a_bulk_task_that_fails_turns_single_and_is_retried(desk: CoreHarness) -> None:
+    ids = desk.submit(make_spec(), make_spec(retry={"strategy": "fixed", "delay": 2.0, "attempts": 2}))
+    desk.end_job(desk.only_job("solo", ids[0]))
+    desk.end_job(desk.only_job("solo", ids[1]), "failed", error="down", code="io")
+    desk.advance(1.8)
+    assert desk.find_jobs("solo") == []
+    desk.advance(0.5)
+    again = desk.only_job("solo", ids[1])
     assert again.attempt == 2
-    desk.end(again, written=2)
-    desk.step()
-    assert [desk.state(task) for task in ids] == ["succeeded", "succeeded"]
-    batch, _ = desk.batch(ids[0])
+    desk.end_job(again, written=2)
+    desk.advance()
+    assert [desk.run_state(task) for task in ids] == ["succeeded", "succeeded"]
+    batch, _ = desk.locate_task(ids[0])
     assert list(batch.tasks) == [1]
 
 
-def test_a_task_out_of_attempts_fails_with_its_error(desk: Desk) -> None:
-    (task,) = desk.submit(spec(retry={"strategy": "fixed", "delay": 0.1, "attempts": 3}))
+def test_a_task_out_of_attempts_fails_with_its_error(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec(retry={"strategy": "fixed", "delay": 0.1, "attempts": 3}))
     for attempt in (1, 2, 3):
-        job = desk.one("solo")
+        job = desk.only_job("solo")
         assert job.attempt == attempt
-        desk.end(job, "failed", error=f"no {attempt}", code="io")
-        desk.step(0.5)
+        desk.end_job(job, "failed", error=f"no {attempt}", code="io")
+        desk.advance(0.5)
     assert desk.jobs == {}
-    fact = desk.run_fact(task)
+    fact = desk.get_run_fact(task)
     assert fact is not None
     assert (fact.state, fact.shards) == ("failed", {"failed": 1})
     assert "no 3" in fact.error
 
 
-def test_attempts_that_get_further_do_not_count(desk: Desk) -> None:
+def test_attempts_that_make_progress_do_not_count(desk: CoreHarness) -> None:
     """An API that makes the task wait again and again is read to its end. A task that makes no progress fails."""
-    (task,) = desk.submit(spec("many", retry={"strategy": "exponential", "delay": 0.1, "attempts": 2}))
-    desk.plan(desk.one("plan"), "x")
+    (task,) = desk.submit(make_spec("many", retry={"strategy": "exponential", "delay": 0.1, "attempts": 2}))
+    desk.end_plan(desk.only_job("plan"), "x")
     for attempt, position in enumerate((10, 20, 30, 40, 40), 1):
-        assert desk.one("shard").attempt == attempt
-        desk.end(desk.one("shard"), "failed", error="429", code="io", position=position)
-        desk.step(0.2)
-    assert desk.state(task) == "failed"
+        assert desk.only_job("shard").attempt == attempt
+        desk.end_job(desk.only_job("shard"), "failed", error="429", code="io", position=position)
+        desk.advance(0.2)
+    assert desk.run_state(task) == "failed"
 
 
-def test_a_source_that_asks_to_wait_is_asked_again_for_as_long_as_it_says(desk: Desk) -> None:
+def test_a_source_that_asks_to_wait_is_asked_again_for_as_long_as_it_says(desk: CoreHarness) -> None:
     """The waits are no failed attempts, so a failure after them is retried as ever."""
-    (task,) = desk.submit(spec(retry={"strategy": "fixed", "delay": 0.1, "attempts": 2}))
+    (task,) = desk.submit(make_spec(retry={"strategy": "fixed", "delay": 0.1, "attempts": 2}))
     limit: dict[str, Any] = {"error": "429", "code": "http-429", "patience": 60.0}
     for _ in range(5):
-        desk.end(desk.one("solo"), "failed", **limit, after=10.0)
-        desk.step(9.5, pace=0.5)
+        desk.end_job(desk.only_job("solo"), "failed", **limit, after=10.0)
+        desk.advance(9.5, pace=0.5)
         assert desk.jobs == {}
-        desk.step(1.0)
-    desk.end(desk.one("solo"), "failed", error="502", code="http-502")
-    desk.step(10.0, pace=0.5)
-    desk.end(desk.one("solo"), "failed", **limit)
-    assert desk.state(task) == "failed"
+        desk.advance(1.0)
+    desk.end_job(desk.only_job("solo"), "failed", error="502", code="http-502")
+    desk.advance(10.0, pace=0.5)
+    desk.end_job(desk.only_job("solo"), "failed", **limit)
+    assert desk.run_state(task) == "failed"
 
 
-def test_a_repeated_failure_report_counts_once(desk: Desk) -> None:
-    desk.submit(spec("many", retry={"strategy": "fixed", "delay": 0.1, "attempts": 3}))
-    desk.plan(desk.one("plan"), "x")
-    desk.step()
-    desk.end(desk.one("shard"), "failed", error="down", code="io")
-    desk.step(0.5)
-    again = desk.one("shard")
-    stale = Report(key=again.key, state="failed", token=again.token, error="down", code="io", attempt=1)
-    desk.core.steward.reports(desk.name, [stale])
+def test_a_repeated_failure_report_counts_once(desk: CoreHarness) -> None:
+    desk.submit(make_spec("many", retry={"strategy": "fixed", "delay": 0.1, "attempts": 3}))
+    desk.end_plan(desk.only_job("plan"), "x")
+    desk.advance()
+    desk.end_job(desk.only_job("shard"), "failed", error="down", code="io")
+    desk.advance(0.5)
+    again = desk.only_job("shard")
+    stale = JobReport(key=again.key, state="failed", token=again.token, error="down", code="io", attempt=1)
+    desk.core.steward.handle_reports(desk.name, [stale])
     desk.flush()
-    desk.end(again, "failed", error="down", code="io")
-    desk.step(0.5)
-    assert desk.one("shard").attempt == 3
+    desk.end_job(again, "failed", error="down", code="io")
+    desk.advance(0.5)
+    assert desk.only_job("shard").attempt == 3
 
 
-def test_progress_that_a_later_report_overtook_takes_nothing_back(desk: Desk) -> None:
-    (task,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), "x")
-    job = desk.one("shard")
+def test_an_out_of_order_progress_report_is_ignored(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many"))
+    desk.end_plan(desk.only_job("plan"), "x")
+    job = desk.only_job("shard")
     for position, written in ((10, 10), (30, 30), (20, 20)):
-        desk.end(job, "progress", position=position, written=written)
-    (work,) = desk.core.table.tasks.values()
-    assert work.run is not None
-    (shard,) = work.run.shards.values()
-    assert (str(work.id), shard.position, shard.totals.written) == (task, 30, 30)
+        desk.end_job(job, "progress", position=position, written=written)
+    (live_task,) = desk.core.scheduler.tasks.values()
+    assert live_task.run is not None
+    (shard,) = live_task.run.shards.values()
+    assert (str(live_task.id), shard.position, shard.totals.written) == (task, 30, 30)
 
 
-def test_a_permanent_failure_is_not_retried(desk: Desk) -> None:
-    (task,) = desk.submit(spec())
-    desk.end(desk.one("solo"), "failed", error="bad option", code="config", retryable=False)
-    desk.step(5.0)
-    assert (desk.state(task), desk.jobs) == ("failed", {})
+def test_a_permanent_failure_is_not_retried(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec())
+    desk.end_job(desk.only_job("solo"), "failed", error="bad option", code="config", retryable=False)
+    desk.advance(5.0)
+    assert (desk.run_state(task), desk.jobs) == ("failed", {})
 
 
-def test_a_failed_shard_lets_the_others_end_first(desk: Desk) -> None:
-    (task,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), "x", "y")
-    desk.step()
-    x, y = desk.waiting("shard")
-    desk.end(x, "failed", error="gone", code="io", retryable=False)
-    desk.step()
-    assert desk.state(task) == "running"
-    desk.end(y)
-    desk.step()
-    assert desk.state(task) == "failed"
-    assert "1 of 2 shards failed: gone" in desk.run_fact(task).error  # type: ignore[union-attr]
+def test_a_failed_shard_lets_the_others_end_first(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many"))
+    desk.end_plan(desk.only_job("plan"), "x", "y")
+    desk.advance()
+    x, y = desk.find_jobs("shard")
+    desk.end_job(x, "failed", error="gone", code="io", retryable=False)
+    desk.advance()
+    assert desk.run_state(task) == "running"
+    desk.end_job(y)
+    desk.advance()
+    assert desk.run_state(task) == "failed"
+    assert "1 of 2 shards failed: gone" in desk.get_run_fact(task).error  # type: ignore[union-attr]
 
 
-def test_a_record_set_aside_makes_the_run_partial(desk: Desk) -> None:
-    (task,) = desk.submit(spec())
+def test_a_record_set_aside_makes_the_run_partial(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec())
     letter = DeadLetter(shard="0", stream="s", position=[1, "x", 0], step="x", code="bad", reason="why", record={})
-    desk.end(desk.one("solo"), counts=Counts(2, 1, 0, 1), letters=(letter,))
-    desk.step()
-    assert desk.state(task) == "partial"
-    batch, place = desk.batch(task)
+    desk.end_job(desk.only_job("solo"), counts=JobCounts(2, 1, 0, 1), letters=(letter,))
+    desk.advance()
+    assert desk.run_state(task) == "partial"
+    batch, place = desk.locate_task(task)
     assert len(batch.tasks[place].runs[FIRST_RUN].letters) == 1
 
 
-# ---- wishes
+# ---- commands
 
 
-def test_a_pending_task_that_is_cancelled_never_runs(desk: Desk) -> None:
-    desk.core.executor.pause(paused=True)
-    ids = desk.submit(*[spec()] * 2, key="k")
-    desk.wish(ids[1], "cancel")
-    desk.core.executor.pause(paused=False)
-    desk.step(1.0)
+def test_a_pending_task_that_is_cancelled_never_runs(desk: CoreHarness) -> None:
+    desk.core.executor.set_paused(paused=True)
+    ids = desk.submit(*[make_spec()] * 2, key="k")
+    desk.send_command(ids[1], "cancel")
+    desk.core.executor.set_paused(paused=False)
+    desk.advance(1.0)
     assert [job.key.task for job in desk.started] == [ids[0]]
 
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])
-def test_a_running_task_that_is_cancelled_is_stopped(desk: Desk, plugin: str) -> None:
-    (task,) = desk.submit(spec(plugin))
+def test_a_running_task_that_is_cancelled_is_stopped(desk: CoreHarness, plugin: str) -> None:
+    (task,) = desk.submit(make_spec(plugin))
     (job,) = desk.started
-    desk.wish(task, "cancel")
+    desk.send_command(task, "cancel")
     assert desk.stops == [(job.key, False)]
-    assert desk.state(task) == "cancelled"
-    desk.end(job, "stopped")
-    desk.step(3.0)
+    assert desk.run_state(task) == "cancelled"
+    desk.end_job(job, "stopped")
+    desk.advance(3.0)
     assert desk.started == [job]
-    assert desk.core.table.tasks == {}
+    assert desk.core.scheduler.tasks == {}
 
 
-def test_a_final_report_after_the_cancel_changes_nothing(desk: Desk) -> None:
-    (task,) = desk.submit(spec())
-    job = desk.one("solo")
-    desk.wish(task, "cancel")
-    desk.end(job, written=1)
-    desk.step(3.0)
-    assert desk.state(task) == "cancelled"
+def test_a_final_report_after_the_cancel_changes_nothing(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec())
+    job = desk.only_job("solo")
+    desk.send_command(task, "cancel")
+    desk.end_job(job, written=1)
+    desk.advance(3.0)
+    assert desk.run_state(task) == "cancelled"
 
 
-def test_a_pause_drains_and_a_resume_starts_at_the_position_of_the_sink(desk: Desk) -> None:
-    (task,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), "x")
-    desk.step()
-    job = desk.one("shard")
-    desk.wish(task, "pause")
+def test_a_pause_drains_and_a_resume_starts_at_the_position_of_the_sink(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many"))
+    desk.end_plan(desk.only_job("plan"), "x")
+    desk.advance()
+    job = desk.only_job("shard")
+    desk.send_command(task, "pause")
     assert desk.stops == [(job.key, True)]
-    desk.end(job, "stopped", written=4, position=4, held=0)
-    desk.step(3.0)
+    desk.end_job(job, "stopped", written=4, position=4, held=0)
+    desk.advance(3.0)
     assert desk.jobs == {}
-    desk.wish(task, "resume")
-    desk.step()
-    again = desk.one("shard")
+    desk.send_command(task, "resume")
+    desk.advance()
+    again = desk.only_job("shard")
     assert again.resume == 4
-    desk.end(again, written=6, position=10, held=4)
-    finish(desk, task)
-    assert desk.run_fact(task).totals.written == 10  # type: ignore[union-attr]
+    desk.end_job(again, written=6, position=10, held=4)
+    finish_run(desk, task)
+    assert desk.get_run_fact(task).totals.written == 10  # type: ignore[union-attr]
 
 
-def test_pause_and_resume_before_the_stop_arrives(desk: Desk) -> None:
-    (task,) = desk.submit(spec())
-    job = desk.one("solo")
-    desk.wish(task, "pause")
-    desk.wish(task, "resume")
-    desk.end(job, "stopped", written=1, position=1)
-    desk.step(1.0)
-    desk.end(desk.one("solo"), written=1)
-    desk.step()
-    assert desk.state(task) == "succeeded"
+def test_a_task_resumed_before_its_job_stops_continues(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec())
+    job = desk.only_job("solo")
+    desk.send_command(task, "pause")
+    desk.send_command(task, "resume")
+    desk.end_job(job, "stopped", written=1, position=1)
+    desk.advance(1.0)
+    desk.end_job(desk.only_job("solo"), written=1)
+    desk.advance()
+    assert desk.run_state(task) == "succeeded"
 
 
-def test_a_retry_starts_where_the_failed_run_stopped(desk: Desk) -> None:
-    (task,) = desk.submit(spec("many", retry={"attempts": 1}))
-    desk.plan(desk.one("plan"), "x", "y")
-    desk.step()
-    x, y = desk.waiting("shard")
-    desk.end(x, written=5, position=10)
-    desk.end(y, "failed", written=2, position=2, error="down", code="io")
-    desk.step()
-    assert desk.state(task) == "failed"
-    desk.wish(task, "retry", run="retry-1", origin=FIRST_RUN)
-    desk.step()
-    again = desk.one("shard")
+def test_a_retry_starts_where_the_failed_run_stopped(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many", retry={"attempts": 1}))
+    desk.end_plan(desk.only_job("plan"), "x", "y")
+    desk.advance()
+    x, y = desk.find_jobs("shard")
+    desk.end_job(x, written=5, position=10)
+    desk.end_job(y, "failed", written=2, position=2, error="down", code="io")
+    desk.advance()
+    assert desk.run_state(task) == "failed"
+    desk.send_command(task, "retry", run="retry-1", origin=FIRST_RUN)
+    desk.advance()
+    again = desk.only_job("shard")
     assert (again.key.run, again.key.shard, again.resume, again.origin) == ("retry-1", "y", 2, FIRST_RUN)
     assert again.sink_run == FIRST_RUN
-    desk.end(again, written=8, position=10, held=2)
-    desk.step()
-    desk.end(desk.one("publish"))
-    desk.step()
-    assert desk.state(task, "retry-1") == "succeeded"
-    assert desk.run_fact(task, "retry-1").totals.written == 15  # type: ignore[union-attr]
-    assert desk.state(task) == "failed"
+    desk.end_job(again, written=8, position=10, held=2)
+    desk.advance()
+    desk.end_job(desk.only_job("publish"))
+    desk.advance()
+    assert desk.run_state(task, "retry-1") == "succeeded"
+    assert desk.get_run_fact(task, "retry-1").totals.written == 15  # type: ignore[union-attr]
+    assert desk.run_state(task) == "failed"
 
 
-def test_a_retry_of_a_retry_writes_as_the_first_run(desk: Desk) -> None:
-    (task,) = desk.submit(spec(retry={"attempts": 1}))
-    desk.end(desk.one("solo"), "failed", error="1", code="io")
-    desk.step()
-    desk.wish(task, "retry", run="r1", origin=FIRST_RUN)
-    desk.end(desk.one("solo"), "failed", error="2", code="io")
-    desk.step()
-    desk.wish(task, "retry", run="r2", origin="r1")
-    job = desk.one("solo")
+def test_a_retry_of_a_retry_writes_as_the_first_run(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec(retry={"attempts": 1}))
+    desk.end_job(desk.only_job("solo"), "failed", error="1", code="io")
+    desk.advance()
+    desk.send_command(task, "retry", run="r1", origin=FIRST_RUN)
+    desk.end_job(desk.only_job("solo"), "failed", error="2", code="io")
+    desk.advance()
+    desk.send_command(task, "retry", run="r2", origin="r1")
+    job = desk.only_job("solo")
     assert (job.key.run, job.sink_run) == ("r2", FIRST_RUN)
 
 
-def test_a_new_run_may_be_asked_for_after_a_cancel(desk: Desk) -> None:
-    (task,) = desk.submit(spec())
-    desk.wish(task, "cancel")
-    desk.end(desk.started[0], "stopped")
-    desk.step()
-    desk.wish(task, "run", run="again")
-    desk.step()
-    desk.end(desk.one("solo"))
-    desk.step()
-    assert (desk.state(task), desk.state(task, "again")) == ("cancelled", "succeeded")
+def test_a_new_run_may_be_asked_for_after_a_cancel(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec())
+    desk.send_command(task, "cancel")
+    desk.end_job(desk.started[0], "stopped")
+    desk.advance()
+    desk.send_command(task, "run", run="again")
+    desk.advance()
+    desk.end_job(desk.only_job("solo"))
+    desk.advance()
+    assert (desk.run_state(task), desk.run_state(task, "again")) == ("cancelled", "succeeded")
 
 
 def test_priority_is_obeyed_while_work_waits() -> None:
-    desk = Desk(concurrency=1)
-    desk.join()
-    busy = desk.submit(spec("many"))[0]
-    low = desk.submit(spec("many"))[0]
-    high = desk.submit(spec("many"))[0]
+    desk = CoreHarness(concurrency=1)
+    desk.set_members()
+    busy = desk.submit(make_spec("many"))[0]
+    low = desk.submit(make_spec("many"))[0]
+    high = desk.submit(make_spec("many"))[0]
     assert [job.key.task for job in desk.started] == [busy]
-    desk.wish(high, "priority", priority=9)
-    desk.wish(busy, "cancel")
-    desk.end(desk.started[0], "stopped")
-    desk.step(1.0)
+    desk.send_command(high, "priority", priority=9)
+    desk.send_command(busy, "cancel")
+    desk.end_job(desk.started[0], "stopped")
+    desk.advance(1.0)
     assert [job.key.task for job in desk.started] == [busy, high]
-    desk.wish(high, "cancel")
-    desk.end(desk.started[1], "stopped")
-    desk.step(1.0)
+    desk.send_command(high, "cancel")
+    desk.end_job(desk.started[1], "stopped")
+    desk.advance(1.0)
     assert [job.key.task for job in desk.started] == [busy, high, low]
 
 
-def test_a_tasks_concurrency_limit_holds(desk: Desk) -> None:
-    (task,) = desk.submit(spec("many", limits={"concurrency": 2, "rate": 10.0}))
-    desk.plan(desk.one("plan"), *"vwxyz")
-    desk.step()
-    assert len(desk.waiting("shard")) == 2
-    assert [job.rate for job in desk.waiting("shard")] == [5.0, 5.0]
-    desk.wish(task, "limits", limits={"concurrency": 4})
-    desk.step()
-    assert len(desk.waiting("shard")) == 4
+def test_a_tasks_concurrency_limit_holds(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many", limits={"concurrency": 2, "rate": 10.0}))
+    desk.end_plan(desk.only_job("plan"), *"vwxyz")
+    desk.advance()
+    assert len(desk.find_jobs("shard")) == 2
+    assert [job.rate for job in desk.find_jobs("shard")] == [5.0, 5.0]
+    desk.send_command(task, "limits", limits={"concurrency": 4})
+    desk.advance()
+    assert len(desk.find_jobs("shard")) == 4
 
 
 # ---- ranges
 
 
-def range_run(desk: Desk, task: str, **covers: tuple[int, int]) -> Job:
+def plan_range_run(desk: CoreHarness, task: str, **covers: tuple[int, int]) -> Job:
     """Plan the waiting run with these shards; its plan job."""
-    plan = desk.one("plan", task)
-    desk.plan(plan, *covers, **covers)
-    desk.step()
+    plan = desk.only_job("plan", task)
+    desk.end_plan(plan, *covers, **covers)
+    desk.advance()
     return plan
 
 
-def test_a_second_run_collects_only_the_gaps(desk: Desk) -> None:
-    (task,) = desk.submit(spec("many", mode="range", range=RANGE))
-    first = range_run(desk, task, x=(0, 10), y=(10, 20), z=(20, 30))
+def test_a_second_run_collects_only_the_gaps(desk: CoreHarness) -> None:
+    (task,) = desk.submit(make_spec("many", mode="range", range=RANGE))
+    first = plan_range_run(desk, task, x=(0, 10), y=(10, 20), z=(20, 30))
     assert first.ranges == ((0, 30),)
-    for job in desk.waiting("shard"):
+    for job in desk.find_jobs("shard"):
         if job.key.shard == "y":
-            desk.end(job, "failed", error="hole", code="io", retryable=False)
+            desk.end_job(job, "failed", error="hole", code="io", retryable=False)
         else:
-            desk.end(job)
-    desk.step()
-    desk.end(desk.one("publish"))  # what was collected is shown, though the run as a whole failed
-    desk.step()
-    assert desk.state(task) == "failed"
-    desk.wish(task, "run", run="second")
-    second = range_run(desk, task, g=(10, 20))
+            desk.end_job(job)
+    desk.advance()
+    desk.end_job(desk.only_job("publish"))  # what was collected is shown, though the run as a whole failed
+    desk.advance()
+    assert desk.run_state(task) == "failed"
+    desk.send_command(task, "run", run="second")
+    second = plan_range_run(desk, task, g=(10, 20))
     assert second.ranges == ((10, 20),)
-    finish(desk, task)
-    desk.wish(task, "run", run="third")
-    desk.step()
-    assert desk.waiting("plan") == []
-    desk.end(desk.one("publish"))
-    desk.step()
-    assert desk.state(task, "third") == "succeeded"
-    desk.wish(task, "run", run="fourth", force=True)
-    assert desk.one("plan").ranges == ((0, 30),)
+    finish_run(desk, task)
+    desk.send_command(task, "run", run="third")
+    desk.advance()
+    assert desk.find_jobs("plan") == []
+    desk.end_job(desk.only_job("publish"))
+    desk.advance()
+    assert desk.run_state(task, "third") == "succeeded"
+    desk.send_command(task, "run", run="fourth", force=True)
+    assert desk.only_job("plan").ranges == ((0, 30),)
 
 
 # ---- incremental
 
 
-def test_the_cursor_moves_when_a_run_succeeded_and_not_before(desk: Desk) -> None:
+def test_the_cursor_moves_when_a_run_succeeded_and_not_before(desk: CoreHarness) -> None:
     (task,) = desk.submit(
-        spec("many", mode="incremental", incremental={"field": "id", "start": 0}, retry={"attempts": 1})
+        make_spec("many", mode="incremental", incremental={"field": "id", "start": 0}, retry={"attempts": 1})
     )
-    plan = desk.one("plan")
+    plan = desk.only_job("plan")
     assert plan.since is not None
     assert (plan.since.value, plan.since.inclusive) == (0, True)
-    desk.plan(plan, "x", "y")
-    desk.step()
-    x, y = desk.waiting("shard")
-    desk.end(x, high=50, written=1)
-    desk.end(y, "failed", error="down", code="io")
-    desk.step()
-    desk.wish(task, "run", run="second")
-    plan = desk.one("plan")
+    desk.end_plan(plan, "x", "y")
+    desk.advance()
+    x, y = desk.find_jobs("shard")
+    desk.end_job(x, high=50, written=1)
+    desk.end_job(y, "failed", error="down", code="io")
+    desk.advance()
+    desk.send_command(task, "run", run="second")
+    plan = desk.only_job("plan")
     assert plan.since is not None
     assert plan.since.value == 0
-    desk.plan(plan, "x")
-    desk.step()
-    desk.end(desk.one("shard"), high=70, written=1)
-    desk.step()
-    desk.end(desk.one("publish"))
-    desk.step()
-    desk.wish(task, "run", run="third")
-    plan = desk.one("plan")
+    desk.end_plan(plan, "x")
+    desk.advance()
+    desk.end_job(desk.only_job("shard"), high=70, written=1)
+    desk.advance()
+    desk.end_job(desk.only_job("publish"))
+    desk.advance()
+    desk.send_command(task, "run", run="third")
+    plan = desk.only_job("plan")
     assert plan.since is not None
     assert plan.since.value == 70
 
@@ -415,15 +415,15 @@ def test_the_cursor_moves_when_a_run_succeeded_and_not_before(desk: Desk) -> Non
 # ---- schedules
 
 
-def test_a_run_is_published_while_other_tasks_hold_all_places() -> None:
-    desk = Desk(concurrency=1)
-    desk.join()
-    (first,) = desk.submit(spec("many"))
-    desk.plan(desk.one("plan"), "x")
-    shard = desk.one("shard")
-    (second,) = desk.submit(spec("many"))
-    desk.end(shard, written=1)
-    assert desk.waiting("plan", second)
-    desk.step()
-    desk.end(desk.one("publish", first))
-    assert desk.state(first) == "succeeded"
+def test_a_run_is_published_while_other_tasks_use_all_concurrency() -> None:
+    desk = CoreHarness(concurrency=1)
+    desk.set_members()
+    (first,) = desk.submit(make_spec("many"))
+    desk.end_plan(desk.only_job("plan"), "x")
+    shard = desk.only_job("shard")
+    (second,) = desk.submit(make_spec("many"))
+    desk.end_job(shard, written=1)
+    assert desk.find_jobs("plan", second)
+    desk.advance()
+    desk.end_job(desk.only_job("publish", first))
+    assert desk.run_state(first) == "succeeded"

@@ -16,29 +16,29 @@ from msgspec.json import encode
 from collect_node import Client, ProblemError
 from collect_node.plugin import PluginContext
 from collect_node.schema.alerts import Alert, AlertSetup, Silence
-from node.cli.app import run
+from node.cli.app import run_command
 from node.execution.secrets import Secrets
 from node.service import Service
 from node.services import SERVICES
-from node.services.alerts.delivery import Courier, Undelivered
-from node.services.alerts.messages import Message
+from node.services.alerts.delivery import AlertSender, DeliveryError
+from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from plugins.bench import BenchSource
 from plugins.net import NetworkRules
 from plugins.registry import Registry
-from tests.node.running import RunningNode, over, ready
-from tests.node.services.alerts.inbox import Inbox, configure, firing, listening
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert
 from tests.reference import ROOT
 
 WARNINGS: list[str] = []
 
 
-class Worried(Service):
-    def warnings(self) -> Iterable[str]:
+class WarningService(Service):
+    def list_warnings(self) -> Iterable[str]:
         return list(WARNINGS)
 
 
-class Grumbler(BenchSource):
+class AlertingSource(BenchSource):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         await context.alert(f"the key expires in {context.options.records} days", critical=True)
@@ -46,45 +46,47 @@ class Grumbler(BenchSource):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    registry = Registry.installed()
-    registry.add("collector", "grumbler", Grumbler)
+    registry = Registry.from_entry_points()
+    registry.add("collector", "grumbler", AlertingSource)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Registry, "installed", lambda: registry)
-        made = RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, Worried))
-    with closing(made):
-        made.run(ready(made.app))
-        yield made
+        patch.setattr(Registry, "from_entry_points", lambda: registry)
+        new_node = RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, WarningService))
+    with closing(new_node):
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node
 
 
 @pytest.fixture
 async def client(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
     monkeypatch.setenv("COLLECT_URL", node.url)
-    async with Client([node.url]) as made:
-        yield made
+    async with Client([node.url]) as api_client:
+        yield api_client
 
 
 @pytest.fixture
-async def inbox(client: Client) -> AsyncIterator[Inbox]:
+async def inbox(client: Client) -> AsyncIterator[WebhookInbox]:
     """The receiver `ops`."""
-    async with listening() as made:
-        await configure(client, {"wait": 0, "resolve_after": 0, "repeat": 0, "receivers.ops": {"url": made.url}})
-        yield made
+    async with serve_inbox() as webhook:
+        await configure_alerts(
+            client, {"wait": 0, "resolve_after": 0, "repeat": 0, "receivers.ops": {"url": webhook.url}}
+        )
+        yield webhook
         setup = await client.request("GET", "/v1/alerts/setup", AlertSetup)
-        await configure(client, {f"receivers.{name}": None for name in setup.receivers})
+        await configure_alerts(client, {f"receivers.{name}": None for name in setup.receivers})
 
 
-async def collect(line: str) -> int:
-    return await asyncio.to_thread(run, shlex.split(line))
+async def run_cli(line: str) -> int:
+    return await asyncio.to_thread(run_command, shlex.split(line))
 
 
-async def rounds_pass(inbox: Inbox, name: str) -> None:
+async def flush_alerts(inbox: WebhookInbox, name: str) -> None:
     """Afterwards, all that was due before has been sent."""
     for text in (f"{name} once", f"{name} twice"):
-        assert await collect(f"alert send '{text}' --for 1d") == 0
-        await inbox.gets(text)
+        assert await run_cli(f"alert send '{text}' --for 1d") == 0
+        await inbox.wait_for_message(text)
 
 
-def task(name: str, records: int, **more: Any) -> dict[str, Any]:
+def make_task(name: str, records: int, **more: Any) -> dict[str, Any]:
     return {
         "name": name,
         "source": {"plugin": "bench", "records": records},
@@ -93,66 +95,68 @@ def task(name: str, records: int, **more: Any) -> dict[str, Any]:
     }
 
 
-async def test_a_failure_is_held_back_while_silenced_then_told_and_resolved(client: Client, inbox: Inbox) -> None:
-    assert await collect("alert silence --tasks 'shop-*' --for 1h") == 0
-    await over(client, (await client.submit_task(task("shop-a", 1, expect={"records": 5}))).id)
-    assert (await firing(client, "shop-a failed")).silenced
-    await rounds_pass(inbox, "silenced")
-    assert inbox.bodies("shop-a") == []
+async def test_a_silenced_failure_is_sent_after_the_silence_and_resolved(client: Client, inbox: WebhookInbox) -> None:
+    assert await run_cli("alert silence --tasks 'shop-*' --for 1h") == 0
+    await wait_for_task(client, (await client.submit_task(make_task("shop-a", 1, expect={"records": 5}))).id)
+    assert (await wait_for_alert(client, "shop-a failed")).silenced
+    await flush_alerts(inbox, "silenced")
+    assert inbox.find_bodies("shop-a") == []
     (silence,) = await client.request("GET", "/v1/silences", list[Silence])
-    assert await collect(f"alert unsilence {silence.id}") == 0
-    first = await inbox.gets("shop-a")
+    assert await run_cli(f"alert unsilence {silence.id}") == 0
+    first = await inbox.wait_for_message("shop-a")
     assert (first["version"], first["status"], first["commonLabels"]["severity"]) == (
         "4",
         "firing",
         "critical",
     )
-    assert await collect("delete shop-a --yes") == 0
-    second = await inbox.gets("shop-a", count=2)
+    assert await run_cli("delete shop-a --yes") == 0
+    second = await inbox.wait_for_message("shop-a", count=2)
     assert (second["status"], second["groupKey"]) == ("resolved", first["groupKey"])
 
 
-async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(client: Client, inbox: Inbox) -> None:
-    await configure(client, {"repeat": 0.1})
+async def test_the_warning_of_a_service_is_repeated_until_it_is_acknowledged(
+    client: Client, inbox: WebhookInbox
+) -> None:
+    await configure_alerts(client, {"repeat": 0.1})
     WARNINGS[:] = ["the tape is 9 minutes old"]
-    alert = await firing(client, "the tape")
+    alert = await wait_for_alert(client, "the tape")
     WARNINGS[:] = ["the tape is 10 minutes old"]
-    await inbox.gets("the tape", count=2)
-    assert await collect(f"alert ack {alert.id}") == 0
-    await rounds_pass(inbox, "under way")
-    told = len(inbox.bodies("the tape"))
-    await rounds_pass(inbox, "acknowledged")
+    await inbox.wait_for_message("the tape", count=2)
+    assert await run_cli(f"alert ack {alert.id}") == 0
+    await flush_alerts(inbox, "under way")
+    sent_before = len(inbox.find_bodies("the tape"))
+    await flush_alerts(inbox, "acknowledged")
     WARNINGS.clear()
-    assert (await inbox.gets("the tape", count=told + 1))["status"] == "resolved"
+    assert (await inbox.wait_for_message("the tape", count=sent_before + 1))["status"] == "resolved"
 
 
-async def test_a_rule_a_fixed_bound_and_a_run_that_was_normal(client: Client, inbox: Inbox) -> None:
-    await configure(client, {"rules.few": {"metric": "records", "below": 10, "tasks": "feed"}})
-    await client.submit_task(task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
+async def test_rules_and_bounds_fire_until_a_run_is_marked_normal(client: Client, inbox: WebhookInbox) -> None:
+    await configure_alerts(client, {"rules.few": {"metric": "records", "below": 10, "tasks": "feed"}})
+    await client.submit_task(make_task("feed", 7, schedule="0 0 1 1 *", expect={"max_records": 5}))
     await client.control_task("feed", "run")
-    await inbox.gets("feed: records is below 10")
-    await inbox.gets("7 records, but expect.max_records is 5")
-    assert await collect("alert normal feed") == 0
-    assert (await inbox.gets("too many records", count=2))["status"] == "resolved"
-    assert await collect("alert normal feed") != 0
-    assert await collect("alert normal feed --undo") == 0
-    assert (await inbox.gets("too many records", count=3))["status"] == "firing"
+    await inbox.wait_for_message("feed: records is below 10")
+    await inbox.wait_for_message("7 records, but expect.max_records is 5")
+    assert await run_cli("alert normal feed") == 0
+    assert (await inbox.wait_for_message("too many records", count=2))["status"] == "resolved"
+    assert await run_cli("alert normal feed") != 0
+    assert await run_cli("alert normal feed --undo") == 0
+    assert (await inbox.wait_for_message("too many records", count=3))["status"] == "firing"
 
 
 async def test_a_broken_receiver_has_a_fallback_and_is_an_alert(
-    client: Client, inbox: Inbox, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    client: Client, inbox: WebhookInbox, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("node.services.alerts.lifecycle.LONGEST_DELAY", 0)
+    monkeypatch.setattr("node.services.alerts.lifecycle.MAX_RETRY_DELAY", 0)
     spares = {
         f"receivers.for-{name}": {"url": f"{inbox.url}/{name}", "fallback_for": name} for name in ("pager", "ops")
     }
-    await configure(client, {"receivers.pager": {"url": f"{inbox.url}/broken", "tenant": "sales"}, **spares})
-    assert await collect("alert send 'wrong prices' --tenant sales") == 0
-    await inbox.gets("wrong prices", "/pager")
-    await inbox.gets("alerts do not reach the receiver pager")
-    assert inbox.bodies(path="/ops") == []
-    alert = await firing(client, "wrong prices")
-    assert [await collect(f"alert {words}") for words in ("list", f"show {alert.id}", "test pager")] == [
+    await configure_alerts(client, {"receivers.pager": {"url": f"{inbox.url}/broken", "tenant": "sales"}, **spares})
+    assert await run_cli("alert send 'wrong prices' --tenant sales") == 0
+    await inbox.wait_for_message("wrong prices", "/pager")
+    await inbox.wait_for_message("alerts do not reach the receiver pager")
+    assert inbox.find_bodies(path="/ops") == []
+    alert = await wait_for_alert(client, "wrong prices")
+    assert [await run_cli(f"alert {words}") for words in ("list", f"show {alert.id}", "test pager")] == [
         0,
         0,
         1,
@@ -160,21 +164,21 @@ async def test_a_broken_receiver_has_a_fallback_and_is_an_alert(
     assert all("the status 500" in text for text in capsys.readouterr())
 
 
-async def test_heartbeat_alertmanager_and_secrets(
-    client: Client, inbox: Inbox, monkeypatch: pytest.MonkeyPatch
+async def test_heartbeat_and_alertmanager_receivers_work_and_obey_secrets(
+    client: Client, inbox: WebhookInbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLLECT_SECRET_KEY", "sesame")
     manager = {"kind": "alertmanager", "url": inbox.url, "password": {"secret": "KEY"}}
-    await configure(
+    await configure_alerts(
         client,
         {"receivers.am": manager, "receivers.alive": {"kind": "heartbeat", "url": f"{inbox.url}/ping"}},
     )
-    assert await collect("alert test am") == 0
-    assert (await inbox.gets("This is a test", "/api/v2/alerts"))[0]["labels"]["alertname"] == "test"
+    assert await run_cli("alert test am") == 0
+    assert (await inbox.wait_for_message("This is a test", "/api/v2/alerts"))[0]["labels"]["alertname"] == "test"
     assert "Bearer sesame" in {request.headers.get("Authorization") for request, _ in inbox.requests}
-    await inbox.gets(path="/ping")
+    await inbox.wait_for_message(path="/ping")
     monkeypatch.setenv("COLLECT_SECRET_KEY__HOSTS", "example.org")
-    assert await collect("alert test am") == 1
+    assert await run_cli("alert test am") == 1
 
 
 @pytest.mark.usefixtures("inbox")
@@ -198,41 +202,41 @@ async def test_mail_arrives_but_no_password_travels_without_tls(
         url = f"smtp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         mail = {"kind": "email", "url": url, "from": "a@x.test", "to": ["b@x.test"], "tenant": "post"}
         login = {**mail, "user": "me", "password": {"secret": "KEY"}, "tenant": "nobody"}
-        await configure(client, {"receivers.mail": mail, "receivers.login": login})
-        assert await collect("alert send 'Zürich\nBcc: c@x.test' --tenant post") == 0
+        await configure_alerts(client, {"receivers.mail": mail, "receivers.login": login})
+        assert await run_cli("alert send 'Zürich\nBcc: c@x.test' --tenant post") == 0
         got = email.message_from_bytes(await asyncio.wait_for(mails.get(), 60), policy=email.policy.default)
         assert (got["Subject"], got["Bcc"]) == ("[firing] post: Zürich Bcc: c@x.test", None)
-        assert await collect("alert test login") == 1
+        assert await run_cli("alert test login") == 1
 
 
 async def test_a_tenant_sees_and_silences_only_its_own(node: RunningNode, client: Client) -> None:
-    assert await collect("tenant create north") == 0
-    assert await collect("alert send 'of the mesh'") == 0
-    foreign = await firing(client, "of the mesh")
+    assert await run_cli("tenant create north") == 0
+    assert await run_cli("alert send 'of the mesh'") == 0
+    foreign = await wait_for_alert(client, "of the mesh")
     token = await client.create_access_token("north", role="operator", tenant="north")
     async with Client([node.url], token.token) as north:
         assert await north.request("GET", "/v1/alerts", list) == []
         with pytest.raises(ProblemError, match="there is no alert"):
             await north.request("POST", f"/v1/alerts/{foreign.id}/resolve", dict)
         silence = await north.request("POST", "/v1/silences", Silence, body=encode({"expires": "1h"}))
-    assert not (await firing(client, "of the mesh")).silenced
-    assert await collect(f"alert unsilence {silence.id}") == 0
-    assert await collect(f"alert resolve {foreign.id}") == 0
+    assert not (await wait_for_alert(client, "of the mesh")).silenced
+    assert await run_cli(f"alert unsilence {silence.id}") == 0
+    assert await run_cli(f"alert resolve {foreign.id}") == 0
 
 
-async def test_a_renamed_column(node: RunningNode, client: Client, inbox: Inbox) -> None:
+async def test_a_renamed_column_raises_an_alert(node: RunningNode, client: Client, inbox: WebhookInbox) -> None:
     (node.root / "prices.csv").write_text("id,net price\n" + "1,2\n" * 30)
     source, sink = {"plugin": "csv", "path": "prices.csv"}, {"plugin": "jsonl", "path": "prices"}
-    await over(client, (await client.submit_task({"name": "prices", "source": source, "sink": sink})).id)
+    await wait_for_task(client, (await client.submit_task({"name": "prices", "source": source, "sink": sink})).id)
     (node.root / "prices.csv").write_text("id,cost\n" + "1,2\n" * 30)
     await client.control_task("prices", "run")
-    await inbox.gets("prices: net price is gone, cost is new")
+    await inbox.wait_for_message("prices: net price is gone, cost is new")
 
 
 @pytest.mark.usefixtures("client")
 async def test_the_settings_of_the_guide_are_accepted() -> None:
     lines = re.findall(r"^collect (config set .*)", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
-    assert {await collect(f"{line} --plan") for line in lines} == {0}
+    assert {await run_cli(f"{line} --plan") for line in lines} == {0}
 
 
 @pytest.mark.parametrize(
@@ -248,26 +252,28 @@ async def test_the_settings_of_the_guide_are_accepted() -> None:
 )
 async def test_a_wrong_setting_is_refused(client: Client, key: str, value: Any, error: str) -> None:
     with pytest.raises(ProblemError, match=error):
-        await configure(client, {key: value})
+        await configure_alerts(client, {key: value})
 
 
-async def test_the_alerts_of_a_plugin_are_grouped(client: Client, inbox: Inbox) -> None:
+async def test_the_alerts_of_a_plugin_are_grouped(client: Client, inbox: WebhookInbox) -> None:
     for days in (3, 4):
-        made = await client.submit_task(task(f"key-{days}", 0, source={"plugin": "grumbler", "records": days}))
-        assert (await over(client, made.id)).state == "succeeded"
-    alert = await firing(client, "2 tasks: the key expires")
+        submitted = await client.submit_task(
+            make_task(f"key-{days}", 0, source={"plugin": "grumbler", "records": days})
+        )
+        assert (await wait_for_task(client, submitted.id)).state == "succeeded"
+    alert = await wait_for_alert(client, "2 tasks: the key expires")
     assert (alert.rule, alert.severity, alert.examples[0].name) == ("plugin", "critical", "key-3")
-    await inbox.gets("the key expires")
+    await inbox.wait_for_message("the key expires")
 
 
 async def test_apprise_delivers_or_says_that_it_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.services.alerts.delivery.TIMEOUT", 120)
-    now, courier = datetime.now(UTC), Courier(Secrets(None), NetworkRules())
+    now, courier = datetime.now(UTC), AlertSender(Secrets(None), NetworkRules())
     alert = Alert(id="a", tenant=None, rule="manual", cause="Größe", state="firing", since=now, updated_at=now)
-    message = Message(alert, "phone", "mesh", "http://page")
-    async with listening() as inbox:
+    message = AlertMessage(alert, "phone", "mesh", "http://page")
+    async with serve_inbox() as inbox:
         url = inbox.url.replace("http", "json")
-        await courier.deliver(Receiver(kind="apprise", url=url), message)
-        with pytest.raises(Undelivered, match="could not send"):
-            await courier.deliver(Receiver(kind="apprise", url=f"{url}/broken"), message)
-    assert [(body["title"], body["type"]) for body in inbox.bodies()] == [("[firing] Größe", "failure")]
+        await courier.deliver_message(Receiver(kind="apprise", url=url), message)
+        with pytest.raises(DeliveryError, match="could not send"):
+            await courier.deliver_message(Receiver(kind="apprise", url=f"{url}/broken"), message)
+    assert [(body["title"], body["type"]) for body in inbox.find_bodies()] == [("[firing] Größe", "failure")]

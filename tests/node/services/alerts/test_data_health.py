@@ -11,12 +11,12 @@ from msgspec.json import encode
 from collect_node import Client
 from collect_node.schema.cluster import MeshHealth
 from collect_node.schema.tasks import Task
-from tests.node.running import RunningNode, ready
-from tests.node.services.alerts.inbox import configure, firing
-from tests.node.services.alerts.test_alerts import collect
-from tests.scenarios.mesh import until
+from tests.node.running import RunningNode, wait_until_ready
+from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
+from tests.node.services.alerts.test_alerts import run_cli
+from tests.scenarios.mesh import wait_until
 
-NEVER = "0 0 1 1 *"
+YEARLY = "0 0 1 1 *"
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RunningNod
         closing(RunningNode(root, "a")) as first,
         closing(RunningNode(root, "b", join=first.token)) as second,
     ):
-        first.run(ready(first.app, second.app))
+        first.run(wait_until_ready(first.app, second.app))
         yield first, second
 
 
@@ -34,14 +34,14 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[RunningNod
 async def client(nodes: tuple[RunningNode, ...], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
     """Commands ask the other node. Each test must leave the mesh healthy."""
     monkeypatch.setenv("COLLECT_URL", nodes[1].url)
-    async with Client([nodes[0].url]) as made:
-        await configure(made, {"wait": 0, "resolve_after": 0})
-        await health_becomes(nodes, "good")
-        yield made
-        await health_becomes(nodes, "good")
+    async with Client([nodes[0].url]) as api_client:
+        await configure_alerts(api_client, {"wait": 0, "resolve_after": 0})
+        await wait_for_health(nodes, "good")
+        yield api_client
+        await wait_for_health(nodes, "good")
 
 
-async def health_becomes(nodes: tuple[RunningNode, ...], state: str, text: str = "") -> None:
+async def wait_for_health(nodes: tuple[RunningNode, ...], state: str, text: str = "") -> None:
     for node in nodes:
         async with Client([node.url]) as client:
 
@@ -49,7 +49,7 @@ async def health_becomes(nodes: tuple[RunningNode, ...], state: str, text: str =
                 health = (await client.get_cluster()).health
                 return health is not None and health.state == state and text in str(health.concerns)
 
-            await until(matches, f"node {node.name} says {state} {text}")
+            await wait_until(matches, f"node {node.name} says {state} {text}")
 
 
 async def run_once(client: Client, name: str) -> Task:
@@ -59,7 +59,7 @@ async def run_once(client: Client, name: str) -> Task:
     async def ended() -> bool:
         return sum(run.finished_at is not None for run in await client.list_runs(name)) > before
 
-    await until(ended, f"a run of {name} has ended")
+    await wait_until(ended, f"a run of {name} has ended")
     return await client.get_task(name)
 
 
@@ -73,28 +73,28 @@ async def read_metrics(nodes: tuple[RunningNode, ...], series: str) -> list[floa
     return values
 
 
-def copy_lines(name: str, **more: Any) -> dict[str, Any]:
+def make_copy_spec(name: str, **more: Any) -> dict[str, Any]:
     source, sink = {"plugin": "jsonl", "path": f"{name}.jsonl"}, {"plugin": "jsonl", "path": name}
     return {"name": name, "source": source, "sink": sink, **more}
 
 
-async def test_tasks_that_no_node_can_run(
+async def test_a_task_that_no_node_can_run_makes_the_mesh_failing(
     nodes: tuple[RunningNode, ...], client: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plain = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
-    await client.submit_task({**plain, "name": "gpu", "schedule": NEVER, "placement": {"labels": {"gpu": "yes"}}})
-    await health_becomes(nodes, "failing", "gpu: no node can run it: node a (and 1 more) has label gpu=(none)")
+    await client.submit_task({**plain, "name": "gpu", "schedule": YEARLY, "placement": {"labels": {"gpu": "yes"}}})
+    await wait_for_health(nodes, "failing", "gpu: no node can run it: node a (and 1 more) has label gpu=(none)")
     for command in ("show gpu", "why gpu", "doctor", "cluster"):
-        await collect(command)
+        await run_cli(command)
         assert "no node can run it: node a (and 1 more) has label gpu" in "".join(capsys.readouterr()), command
     assert await read_metrics(nodes, 'collect_health{state="failing"}') == [1, 1]
     await client.control_task("gpu", "pause")
-    await health_becomes(nodes, "good")
+    await wait_for_health(nodes, "good")
 
     for node in nodes:
         await client.control_node(node.name, "pause")
     await client.submit_batch(b"\n".join([encode(plain)] * 300))
-    await firing(client, "300 tasks: no node can run it: node a (and 1 more) is paused")
+    await wait_for_alert(client, "300 tasks: no node can run it: node a (and 1 more) is paused")
     for node in nodes:
         await client.control_node(node.name, "resume")
 
@@ -104,20 +104,20 @@ async def test_a_scheduled_task_is_failing_until_a_run_succeeds(
 ) -> None:
     source = nodes[0].root / "feed.jsonl"
     source.write_text('{"id": 1}\n')
-    await client.submit_task(copy_lines("feed", schedule=NEVER, expect={"records": 2}))
+    await client.submit_task(make_copy_spec("feed", schedule=YEARLY, expect={"records": 2}))
     assert (await run_once(client, "feed")).last_run == "failed"
-    await health_becomes(nodes, "failing", "feed failed")
+    await wait_for_health(nodes, "failing", "feed failed")
     assert [task.name for task in (await client.list_tasks(state=["failed"])).items] == ["feed"]
 
     async def counted() -> bool:
         return (await client.get_cluster()).tasks.get("failed") == 1
 
-    await until(counted, "the task counts as failed")
+    await wait_until(counted, "the task counts as failed")
     assert sum(await read_metrics(nodes, 'collect_tasks{state="failed"')) == 1
-    assert await collect("report feed") == 0
+    assert await run_cli("report feed") == 0
     assert "failing" in capsys.readouterr().out
     for action in ("cancel", "delete"):
-        assert await collect(f"{action} --state failed --yes") == 0
+        assert await run_cli(f"{action} --state failed --yes") == 0
     assert (await client.get_task("feed")).state == "scheduled"
 
     source.write_text('{"id": 1}\n{"id": 2}\n')
@@ -129,7 +129,7 @@ async def test_a_scheduled_task_is_failing_until_a_run_succeeds(
 async def test_dead_letters_outlast_later_runs(nodes: tuple[RunningNode, ...], client: Client, remedy: str) -> None:
     source = nodes[0].root / f"{remedy}.jsonl"
     source.write_text('{"id": 1}\nbroken\nbroken too\n')
-    await client.submit_task(copy_lines(remedy, mode="incremental", schedule=NEVER))
+    await client.submit_task(make_copy_spec(remedy, mode="incremental", schedule=YEARLY))
     await run_once(client, remedy)
     with source.open("a") as file:
         file.write('{"id": 4}\n')
@@ -137,22 +137,22 @@ async def test_dead_letters_outlast_later_runs(nodes: tuple[RunningNode, ...], c
     assert (task.last_run, task.dead_letters) == ("succeeded", 2)
     await client.control_task(remedy, "pause")
     letters = [{"id": letter.id, "record": {"id": 0}} for letter in (await client.list_dead_letters(remedy)).items]
-    await health_becomes(nodes, "impaired", f"{remedy}: 2 dead letters")
+    await wait_for_health(nodes, "impaired", f"{remedy}: 2 dead letters")
     await client.control_task(remedy, "resume")
 
     await client.control_task(remedy, "retry", {"letters": letters[:1]})
-    await health_becomes(nodes, "impaired", f"{remedy}: 1 dead letter'")
+    await wait_for_health(nodes, "impaired", f"{remedy}: 1 dead letter'")
     if remedy == "replay":
         await client.control_task(remedy, "retry", {"letters": letters[1:]})
     else:
-        assert await collect("errors discard --discard --yes") == 0
+        assert await run_cli("errors discard --discard --yes") == 0
         assert (await client.list_dead_letters(remedy)).items == []
 
 
 async def test_a_tenant_learns_only_of_its_own_tasks(nodes: tuple[RunningNode, ...], client: Client) -> None:
     tokens = {}
     for tenant in ("north", "south"):
-        assert await collect(f"tenant create {tenant} --url {nodes[0].url}") == 0
+        assert await run_cli(f"tenant create {tenant} --url {nodes[0].url}") == 0
         tokens[tenant] = (await client.create_access_token(tenant, role="operator", tenant=tenant)).token
     failing = {
         "source": {"plugin": "bench", "records": 1},
@@ -160,7 +160,7 @@ async def test_a_tenant_learns_only_of_its_own_tasks(nodes: tuple[RunningNode, .
         "expect": {"records": 2},
     }
     task = await client.submit_task({**failing, "name": "secret-plan", "tenant": "north"})
-    await health_becomes(nodes, "failing", "tenant north: task secret-plan failed")
+    await wait_for_health(nodes, "failing", "tenant north: task secret-plan failed")
     async with (
         Client([nodes[0].url], tokens["north"]) as north,
         Client([nodes[0].url], tokens["south"]) as south,

@@ -9,32 +9,32 @@ from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
 from collect_node.schema.alerts import AlertDelivery, AlertExample, AlertGroup, AlertStatus, Silence
-from node.error_summary import common_part
+from node.error_summary import normalize_error
 from node.services.alerts import lifecycle
-from node.services.alerts.messages import summary
+from node.services.alerts.messages import summarize_alert
 from node.services.alerts.store import AlertEntry
-from node.services.alerts.symptoms import Symptom, grouped, merged
+from node.services.alerts.symptoms import Symptom, group_symptoms, merge_groups
 
 GROUP = AlertGroup(id="x", tenant="t", rule="failed", cause="no route")
 
 
-def at(seconds: float) -> datetime:
+def make_time(seconds: float) -> datetime:
     return datetime(2025, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)
 
 
 def test_an_alert_waits_fires_resolves_and_begins_anew() -> None:
-    pending = lifecycle.present(None, GROUP, now=at(0), wait=30)
-    assert lifecycle.present(pending, GROUP, now=at(29), wait=30) is pending
-    assert lifecycle.absent(pending, now=at(29), settled=False) is None
-    firing = lifecycle.present(pending, GROUP, now=at(30), wait=30)
-    assert lifecycle.absent(firing, now=at(40), settled=False) is firing
-    over = lifecycle.absent(firing, now=at(99), settled=True)
-    again = lifecycle.present(over, GROUP, now=at(100), wait=30)
+    pending = lifecycle.update_present(None, GROUP, now=make_time(0), wait=30)
+    assert lifecycle.update_present(pending, GROUP, now=make_time(29), wait=30) is pending
+    assert lifecycle.update_absent(pending, now=make_time(29), settled=False) is None
+    firing = lifecycle.update_present(pending, GROUP, now=make_time(30), wait=30)
+    assert lifecycle.update_absent(firing, now=make_time(40), settled=False) is firing
+    over = lifecycle.update_absent(firing, now=make_time(99), settled=True)
+    again = lifecycle.update_present(over, GROUP, now=make_time(100), wait=30)
     assert (firing.state, over and over.state, again.state, again.since) == (
         "firing",
         "resolved",
         "pending",
-        at(100),
+        make_time(100),
     )
 
 
@@ -52,41 +52,51 @@ def test_an_alert_waits_fires_resolves_and_begins_anew() -> None:
         ({"state": "resolved"}, {"state": "resolved"}, None),
     ],
 )
-def test_when_the_next_message_is_due(alert: dict[str, Any], last: dict[str, Any], due_after: int | None) -> None:
-    status = AlertStatus(**asdict(lifecycle.present(None, GROUP, now=at(0), wait=0)) | alert, summary="")
-    sent = replace(AlertDelivery(since=at(0), state="firing", count=1, at=at(0), outcome="sent"), **last)
-    times = (s for s in range(2000) if lifecycle.due(status, sent, now=at(s), interval=100, repeat=1000))
+def test_the_next_message_is_due_by_state_and_last_delivery(
+    alert: dict[str, Any], last: dict[str, Any], due_after: int | None
+) -> None:
+    status = AlertStatus(**asdict(lifecycle.update_present(None, GROUP, now=make_time(0), wait=0)) | alert, summary="")
+    sent = replace(AlertDelivery(since=make_time(0), state="firing", count=1, at=make_time(0), outcome="sent"), **last)
+    times = (
+        s for s in range(2000) if lifecycle.is_message_due(status, sent, now=make_time(s), interval=100, repeat=1000)
+    )
     assert next(times, None) == due_after
 
 
-def failed(name: str, error: str) -> Symptom:
-    return Symptom("t", "failed", common_part(error), AlertExample(name, error, name))
+def make_failure_symptom(name: str, error: str) -> Symptom:
+    return Symptom("t", "failed", normalize_error(error), AlertExample(name, error, name))
 
 
 def test_one_cause_is_one_group_without_the_silenced_tasks() -> None:
-    silences = [Silence(id="s", ends_at=at(0), by="me", tasks="old-*")]
+    silences = [Silence(id="s", ends_at=make_time(0), by="me", tasks="old-*")]
     nodes = [
-        [failed(name, f"GET https://shop.test/{name}: refused") for name in names] for names in (("a", "b"), ("old-c",))
+        [make_failure_symptom(name, f"GET https://shop.test/{name}: refused") for name in names]
+        for names in (("a", "b"), ("old-c",))
     ]
-    nodes.append([failed("d", "GET https://other.test/d: refused")])
-    shop, _ = merged(group for node in nodes for group in grouped(node, silences)).values()
-    assert summary(shop) == "2 tasks failed: GET https://shop.test…: refused"
+    nodes.append([make_failure_symptom("d", "GET https://other.test/d: refused")])
+    shop, _ = merge_groups(group for node in nodes for group in group_symptoms(node, silences)).values()
+    assert summarize_alert(shop) == "2 tasks failed: GET https://shop.test…: refused"
     assert [example.name for example in shop.examples] == ["a", "b"]
 
 
 def test_very_many_causes_share_an_alert() -> None:
-    groups = grouped([failed("a", "x" * length) for length in range(1, 31)], ())
-    found = lifecycle.limited(groups, {groups[20].id})
-    assert groups[20].id in found
-    assert sorted(group.count for group in found.values()) == [1] * 10 + [20]
+    groups = group_symptoms([make_failure_symptom("a", "x" * length) for length in range(1, 31)], ())
+    kept = lifecycle.limit_causes(groups, {groups[20].id})
+    assert groups[20].id in kept
+    assert sorted(group.count for group in kept.values()) == [1] * 10 + [20]
 
 
-SMALL = st.integers(0, 2)
+SMALL_INTEGERS = st.integers(0, 2)
 ENTRIES = st.builds(
-    AlertEntry, kind=st.just("k"), name=st.just("n"), revision=SMALL, kept_until=SMALL, value=st.binary()
+    AlertEntry,
+    kind=st.just("k"),
+    name=st.just("n"),
+    revision=SMALL_INTEGERS,
+    kept_until=SMALL_INTEGERS,
+    value=st.binary(),
 )
 
 
 @given(ENTRIES, ENTRIES, ENTRIES)
 def test_copies_merge_in_any_order(a: AlertEntry, b: AlertEntry, c: AlertEntry) -> None:
-    assert (a.joined(a), a.joined(b), a.joined(b).joined(c)) == (a, b.joined(a), a.joined(b.joined(c)))
+    assert (a.merge(a), a.merge(b), a.merge(b).merge(c)) == (a, b.merge(a), a.merge(b.merge(c)))

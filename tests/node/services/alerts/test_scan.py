@@ -6,56 +6,58 @@ from pathlib import Path
 import pytest
 
 from collect_node import Client
-from tests.node.running import RunningNode, over, ready
-from tests.node.services.alerts.inbox import configure, firing
-from tests.scenarios.mesh import until
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
+from tests.scenarios.mesh import wait_until
 from tests.scenarios.test_alerts import FAILING
 
 
 async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
     """No steward claims a slot whose tasks are all archived."""
 
-    async def archived() -> bool:
+    async def is_archived() -> bool:
         archive = node.app.driver.storage.batches.archive
-        return bool(archive.counts) and not archive.staged
+        return bool(archive.counts) and not archive.has_staged_writes
 
     with closing(RunningNode(tmp_path)) as node:
-        node.run(ready(node.app))
+        node.run(wait_until_ready(node.app))
         async with Client([node.url]) as client:
-            await configure(client, {"wait": "1h"})
-            await over(client, (await client.submit_task(FAILING)).id)
-        await until(archived, "the task is archived")
+            await configure_alerts(client, {"wait": "1h"})
+            await wait_for_task(client, (await client.submit_task(FAILING)).id)
+        await wait_until(is_archived, "the task is archived")
     with closing(RunningNode(tmp_path)) as node:
         async with Client([node.url]) as client:
-            await configure(client, {"wait": 0})
-            await firing(client, "failed")
+            await configure_alerts(client, {"wait": 0})
+            await wait_for_alert(client, "failed")
 
 
 async def test_dead_letters_of_an_old_archived_task_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its last run succeeded, so the state of the task does not give them away."""
-    monkeypatch.setattr("node.services.alerts.scan.NEWS_FOR_MS", 0)
+    monkeypatch.setattr("node.services.alerts.scan.RECENT_END_MS", 0)
     (tmp_path / "in.jsonl").write_text('{"id": 1}\nbroken\n')
     source, sink = {"plugin": "jsonl", "path": "in.jsonl"}, {"plugin": "jsonl", "path": "out"}
 
     async def archived_as_succeeded() -> bool:
         archive = node.app.driver.storage.batches.archive
-        return any(counts["default", "succeeded"] for counts in archive.counts.values()) and not archive.staged
+        return (
+            any(counts["default", "succeeded"] for counts in archive.counts.values()) and not archive.has_staged_writes
+        )
 
     with closing(RunningNode(tmp_path)) as node:
-        node.run(ready(node.app))
+        node.run(wait_until_ready(node.app))
         async with Client([node.url]) as client:
-            await configure(client, {"wait": "1h"})
+            await configure_alerts(client, {"wait": "1h"})
             task = await client.submit_task({"mode": "incremental", "source": source, "sink": sink})
-            await over(client, task.id)
+            await wait_for_task(client, task.id)
             await client.control_task(task.id, "run")
-        await until(archived_as_succeeded, "the task is archived")
+        await wait_until(archived_as_succeeded, "the task is archived")
     with closing(RunningNode(tmp_path)) as node:
         async with Client([node.url]) as client:
-            await configure(client, {"wait": 0, "resolve_after": 0})
-            await firing(client, "1 dead letter")
+            await configure_alerts(client, {"wait": 0, "resolve_after": 0})
+            await wait_for_alert(client, "1 dead letter")
             assert (await client.discard_dead_letters(task.id)).dead_letters == 0
 
-            async def healthy() -> bool:
+            async def is_healthy() -> bool:
                 return not (await client.get_cluster()).warnings
 
-            await until(healthy, "the alert is resolved")
+            await wait_until(is_healthy, "the alert is resolved")

@@ -7,103 +7,103 @@ from typing import Any
 import pytest
 
 from node.calls import find_handlers
-from node.core.protocol.jobs import Counts
+from node.core.protocol.jobs import JobCounts
 from node.services.alerts import stalls
-from node.services.alerts.scan import Scan
+from node.services.alerts.scan import SymptomScanner
 from node.services.alerts.settings import SETTINGS
-from tests.node.core.harness import Desk, spec
-from tests.node.host import host_of
+from tests.node.core.harness import CoreHarness, make_spec
+from tests.node.host import open_host
 
 STREAM: dict[str, Any] = {"source": {"plugin": "solo", "idle": "never"}, "mode": "incremental"}
 MINUTES = range(1, 9)
 """Long enough for a run to stall, and then the queue behind it."""
 
 
-class Watch:
+class StallScanner:
     """One node with a single place for jobs."""
 
-    def __init__(self, desk: Desk, scan: Scan) -> None:
+    def __init__(self, desk: CoreHarness, scan: SymptomScanner) -> None:
         self.desk, self._scan = desk, scan
 
     async def scan_after_a_minute(self) -> dict[str | None, str]:
         """Return task -> text for the stalled tasks. Call it right after the jobs have reported."""
-        await self._scan.run(())
-        self.desk.step(60, pace=60)
+        await self._scan.scan_once(())
+        self.desk.advance(60, pace=60)
         groups = [group for group in self._scan.groups or () if group.rule == "stalled"]
         return {example.task: example.text for group in groups for example in group.examples}
 
 
 @pytest.fixture
-async def watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Watch]:
-    desk = Desk(concurrency=1)
-    desk.join()
-    monkeypatch.setattr(stalls, "boottime", lambda: desk.now)
-    monkeypatch.setattr(stalls, "wall_ms", lambda: desk.wall)
-    async with host_of(desk, tmp_path) as host:
-        host.settings.declare(SETTINGS)
-        scan = Scan(host)
-        host.rpc.serve(find_handlers(scan.stalls))
-        yield Watch(desk, scan)
+async def watch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[StallScanner]:
+    desk = CoreHarness(concurrency=1)
+    desk.set_members()
+    monkeypatch.setattr(stalls, "read_boottime", lambda: desk.now)
+    monkeypatch.setattr(stalls, "read_wall_ms", lambda: desk.wall)
+    async with open_host(desk, tmp_path) as host:
+        host.settings.declare_settings(SETTINGS)
+        scan = SymptomScanner(host)
+        host.rpc.register_operations(find_handlers(scan.stalls))
+        yield StallScanner(desk, scan)
 
 
 @pytest.mark.parametrize("source", ["solo", "many"])
-async def test_a_job_that_never_reports_is_stalled_until_it_is_paused(watch: Watch, source: str) -> None:
-    (task,) = watch.desk.submit(spec(source))
+async def test_a_job_that_never_reports_is_stalled_until_it_is_paused(watch: StallScanner, source: str) -> None:
+    (task,) = watch.desk.submit(make_spec(source))
     scans = [await watch.scan_after_a_minute() for _ in MINUTES]
     assert (scans[2], list(scans[-1])) == ({}, [task])
-    watch.desk.wish(task, "pause")
+    watch.desk.send_command(task, "pause")
     assert await watch.scan_after_a_minute() == {}
 
 
-async def test_reports_without_new_records_are_no_progress(watch: Watch) -> None:
-    (task,) = watch.desk.submit(spec())
+async def test_reports_without_new_records_are_no_progress(watch: StallScanner) -> None:
+    (task,) = watch.desk.submit(make_spec())
     for _ in MINUTES:
-        watch.desk.end(watch.desk.one("solo"), "progress", written=5, position=5)
+        watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5)
         stalled = await watch.scan_after_a_minute()
     assert stalled == {task: "no progress for more than 3 min: the source or a sink does not answer"}
-    watch.desk.end(watch.desk.one("solo"), "progress", written=6, position=6)
+    watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=6, position=6)
     assert await watch.scan_after_a_minute() == {}
 
 
-async def test_attempts_that_read_the_same_records_again_are_no_progress(watch: Watch) -> None:
-    (task,) = watch.desk.submit(spec(retry={"attempts": 100, "strategy": "fixed"}))
+async def test_attempts_that_read_the_same_records_again_are_no_progress(watch: StallScanner) -> None:
+    (task,) = watch.desk.submit(make_spec(retry={"attempts": 100, "strategy": "fixed"}))
     for attempt in MINUTES:
-        job = watch.desk.one("solo")
-        watch.desk.end(job, "progress", counts=Counts(read=9 - attempt % 2), attempt=attempt)
+        job = watch.desk.only_job("solo")
+        watch.desk.end_job(job, "progress", counts=JobCounts(read=9 - attempt % 2), attempt=attempt)
         await watch.scan_after_a_minute()
-        watch.desk.end(job, "failed", error="the sink is full", attempt=attempt)
+        watch.desk.end_job(job, "failed", error="the sink is full", attempt=attempt)
         stalled = await watch.scan_after_a_minute()
     assert stalled == {task: "no progress for more than 3 min: the sink is full"}
 
 
-async def test_a_task_may_wait_behind_a_run_that_progresses(watch: Watch) -> None:
-    watch.desk.submit(spec())
-    watch.desk.submit(spec(), spec(mode="incremental"))
+async def test_a_task_may_wait_behind_a_run_that_progresses(watch: StallScanner) -> None:
+    watch.desk.submit(make_spec())
+    watch.desk.submit(make_spec(), make_spec(mode="incremental"))
     for minute in MINUTES:
-        watch.desk.end(watch.desk.one("solo"), "progress", written=minute, position=minute)
+        watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=minute, position=minute)
         assert await watch.scan_after_a_minute() == {}
 
 
-async def test_an_idle_stream_is_fine_but_the_tasks_that_wait_for_its_place_are_not(watch: Watch) -> None:
-    watch.desk.submit(spec(**STREAM))
-    waiting = watch.desk.submit(spec(), spec(mode="incremental"))
+async def test_an_idle_stream_is_not_stalled_but_the_tasks_behind_it_are(watch: StallScanner) -> None:
+    watch.desk.submit(make_spec(**STREAM))
+    waiting = watch.desk.submit(make_spec(), make_spec(mode="incremental"))
     for _ in MINUTES:
-        watch.desk.end(watch.desk.one("solo"), "progress", written=5, position=5, reached=5)
+        watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5, reached=5)
         stalled = await watch.scan_after_a_minute()
     assert stalled == dict.fromkeys(waiting, f"no progress for more than 3 min: {stalls.QUEUE_STUCK}")
 
 
 @pytest.mark.parametrize("reports", [True, False])
-async def test_a_stream_that_cannot_commit_or_falls_silent_is_stalled(watch: Watch, *, reports: bool) -> None:
-    (task,) = watch.desk.submit(spec(**STREAM))
-    watch.desk.end(watch.desk.one("solo"), "progress", written=5, position=5, reached=5)
+async def test_a_stream_that_cannot_commit_or_falls_silent_is_stalled(watch: StallScanner, *, reports: bool) -> None:
+    (task,) = watch.desk.submit(make_spec(**STREAM))
+    watch.desk.end_job(watch.desk.only_job("solo"), "progress", written=5, position=5, reached=5)
     for _ in MINUTES:
         if reports:
-            watch.desk.end(watch.desk.one("solo"), "progress", counts=Counts(7, 5), position=5, reached=7)
+            watch.desk.end_job(watch.desk.only_job("solo"), "progress", counts=JobCounts(7, 5), position=5, reached=7)
         stalled = await watch.scan_after_a_minute()
     assert list(stalled) == [task]
 
 
-async def test_a_very_low_rate_limit_is_no_stall(watch: Watch) -> None:
-    watch.desk.submit(spec(mode="incremental", limits={"rate": 1 / 3600}))
+async def test_a_very_low_rate_limit_is_no_stall(watch: StallScanner) -> None:
+    watch.desk.submit(make_spec(mode="incremental", limits={"rate": 1 / 3600}))
     assert [await watch.scan_after_a_minute() for _ in MINUTES][-1] == {}

@@ -7,36 +7,36 @@ import msgspec
 import pytest
 
 from gossip.identity import NodeId
-from gossip.member import Member, State
+from gossip.member import Member, MemberState
 from node.calls import find_handlers
 from node.problems import Refused
 from node.services.cluster import nodes as nodes_module
-from node.services.cluster.nodes import DrainBody, Nodes
+from node.services.cluster.nodes import DrainBody, NodeControl
 from node.services.cluster.overview import ReadNodeStatus
-from node.services.cluster.warnings import absent_concerns
-from tests.node.core.harness import Desk, member, run_all, settle
-from tests.node.host import host_of
+from node.services.cluster.warnings import list_absence_concerns
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member
+from tests.node.host import open_host
 
 B = NodeId("b")
 
 
-def stopped(name: str, called: str = "", *, weight: float = 1.0) -> Member:
+def make_left_member(name: str, called: str = "", *, weight: float = 1.0) -> Member:
     """A member after SIGTERM."""
-    seen = member(name, state=State.LEFT)
+    seen = make_member(name, state=MemberState.LEFT)
     meta = msgspec.structs.replace(seen.meta, name=called or name, weight=weight)
     return msgspec.structs.replace(seen, incarnation=1, meta=meta)
 
 
 @pytest.fixture
-def desk() -> Desk:
+def desk() -> CoreHarness:
     """One of two nodes that have agreed on the voters."""
-    desks = [Desk("a"), Desk("b")]
+    desks = [CoreHarness("a"), CoreHarness("b")]
     desks[0].core.leases.founded = True
-    for one in desks:
-        one.join(member("a"), member("b"))
-    settle(*desks)
-    run_all(desks, 60.0, pace=0.5)
-    assert desks[0].core.leases.maps.members == {"a", "b"}
+    for peer in desks:
+        peer.set_members(make_member("a"), make_member("b"))
+    deliver_messages(*desks)
+    advance_all(desks, 60.0, pace=0.5)
+    assert desks[0].core.leases.electorates.members == {"a", "b"}
     return desks[0]
 
 
@@ -47,31 +47,33 @@ def retired() -> list[NodeId]:
 
 
 @pytest.fixture
-async def nodes(desk: Desk, retired: list[NodeId], tmp_path: Path) -> AsyncIterator[Nodes]:
-    async with host_of(desk, tmp_path, retire=retired.append) as host:
-        made = Nodes(host)
-        host.rpc.serve(find_handlers(made, made.overview))
-        yield made
+async def nodes(desk: CoreHarness, retired: list[NodeId], tmp_path: Path) -> AsyncIterator[NodeControl]:
+    async with open_host(desk, tmp_path, retire=retired.append) as host:
+        service = NodeControl(host)
+        host.rpc.register_operations(find_handlers(service, service.overview))
+        yield service
 
 
-def test_a_member_that_has_left_is_a_warning_until_it_is_forgotten(desk: Desk, nodes: Nodes) -> None:
-    assert absent_concerns(desk.core) == []
-    desk.join(member("a"), stopped("b"))
-    (warning,) = absent_concerns(desk.core)
+def test_a_member_that_has_left_is_a_warning_until_it_is_forgotten(desk: CoreHarness, nodes: NodeControl) -> None:
+    assert list_absence_concerns(desk.core) == []
+    desk.set_members(make_member("a"), make_left_member("b"))
+    (warning,) = list_absence_concerns(desk.core)
     assert warning.what == "node b (b) has left"
     assert warning.remedy.endswith("`collect drain b --forget`")
-    assert warning.id in {concern.id for concern in nodes.overview.report.health({}).concerns}
-    desk.core.leases.forget(frozenset([B]))
-    assert absent_concerns(desk.core) == []
+    assert warning.id in {concern.id for concern in nodes.overview.report.assess_health({}).concerns}
+    desk.core.leases.forget_nodes(frozenset([B]))
+    assert list_absence_concerns(desk.core) == []
 
 
-def test_a_node_that_was_drained_before_it_left_is_no_warning(desk: Desk) -> None:
-    desk.join(member("a"), stopped("b", weight=0.0))
-    assert absent_concerns(desk.core) == []
+def test_a_node_that_was_drained_before_it_left_is_no_warning(desk: CoreHarness) -> None:
+    desk.set_members(make_member("a"), make_left_member("b", weight=0.0))
+    assert list_absence_concerns(desk.core) == []
 
 
-async def test_a_node_that_has_left_is_forgotten_by_name(desk: Desk, nodes: Nodes, retired: list[NodeId]) -> None:
-    desk.join(member("a"), stopped("b", "berlin"))
+async def test_a_node_that_has_left_is_forgotten_by_name(
+    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId]
+) -> None:
+    desk.set_members(make_member("a"), make_left_member("b", "berlin"))
     assert (await nodes.forget_node("berlin")).id == B
     assert retired == [B]
     with pytest.raises(Refused) as caught:
@@ -79,40 +81,44 @@ async def test_a_node_that_has_left_is_forgotten_by_name(desk: Desk, nodes: Node
     assert caught.value.problem.status == 404, "it is forgotten"
 
 
-async def test_an_ambiguous_name_is_refused_with_both_ids(desk: Desk, nodes: Nodes, retired: list[NodeId]) -> None:
-    desk.join(member("a"), stopped("b", "berlin"), stopped("c", "berlin"), member("berlin"))
+async def test_an_ambiguous_name_is_refused_with_both_ids(
+    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId]
+) -> None:
+    desk.set_members(
+        make_member("a"), make_left_member("b", "berlin"), make_left_member("c", "berlin"), make_member("berlin")
+    )
     with pytest.raises(Refused, match="more than one node is called 'berlin': b, berlin"):
         await nodes.forget_node("berlin")
     assert retired == []
-    (warning,) = absent_concerns(desk.core)
+    (warning,) = list_absence_concerns(desk.core)
     assert warning.remedy.endswith("`collect drain b --forget`")
 
 
 async def test_a_node_that_gossip_no_longer_knows_is_forgotten_by_its_id(
-    desk: Desk, nodes: Nodes, retired: list[NodeId]
+    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId]
 ) -> None:
-    desk.join(member("a"))
-    (warning,) = absent_concerns(desk.core)
+    desk.set_members(make_member("a"))
+    (warning,) = list_absence_concerns(desk.core)
     assert warning.what == "node b has left"
     assert (await nodes.forget_node("b")).id == B
     assert retired == [B]
 
 
 async def test_a_name_wins_over_the_beginning_of_an_id(
-    desk: Desk, nodes: Nodes, retired: list[NodeId], monkeypatch: pytest.MonkeyPatch
+    desk: CoreHarness, nodes: NodeControl, retired: list[NodeId], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the voters still know the id that begins like the name of a member."""
-    named = member("c")
+    named = make_member("c")
     named = msgspec.structs.replace(named, meta=msgspec.structs.replace(named.meta, name="b"))
-    desk.join(member("a"), msgspec.structs.replace(named, state=State.DEAD))
-    monkeypatch.setattr(nodes_module, "FORGET_WITHIN", 0.0)
-    assert B in desk.core.leases.maps.members
+    desk.set_members(make_member("a"), msgspec.structs.replace(named, state=MemberState.DEAD))
+    monkeypatch.setattr(nodes_module, "FORGET_TIMEOUT", 0.0)
+    assert B in desk.core.leases.electorates.members
     await nodes.forget_node("b")
     assert retired == [NodeId("c")]
 
 
 async def test_a_drain_that_the_disk_refuses_changes_nothing(
-    desk: Desk, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+    desk: CoreHarness, nodes: NodeControl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The answer was an internal error."""
 

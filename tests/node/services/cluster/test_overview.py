@@ -5,64 +5,66 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from gossip.member import Member, State
+from gossip.member import Member, MemberState
 from node.calls import find_handlers
 from node.services.cluster import health
-from node.services.cluster.overview import Overview
-from tests.node.core.harness import Desk, member
-from tests.node.host import host_of
-from tests.node.wire import Wire
+from node.services.cluster.overview import ClusterOverview
+from tests.node.core.harness import CoreHarness, make_member
+from tests.node.host import open_host
+from tests.node.wire import FakeRpcNetwork
 
 
 def no_drain() -> None:
     """The node is not drained."""
 
 
-async def slots_of(folder: Path, *members: Member) -> dict[str, int]:
+async def count_slots(folder: Path, *members: Member) -> dict[str, int]:
     """Node name -> slots, as node a says long after the last change."""
-    desk = Desk("a")
-    desk.join(*members)
-    desk.step(60.0, pace=1.0)
-    async with host_of(desk, folder) as host:
-        view = Overview(host, no_drain)
-        nodes = (await view.cluster()).nodes
-        assert [view.node(one.id, None).slots for one in members] == [node.slots for node in nodes]
+    desk = CoreHarness("a")
+    desk.set_members(*members)
+    desk.advance(60.0, pace=1.0)
+    async with open_host(desk, folder) as host:
+        view = ClusterOverview(host, no_drain)
+        nodes = (await view.fetch_cluster()).nodes
+        assert [view.describe_node(peer.id, None).slots for peer in members] == [node.slots for node in nodes]
         return {node.name: node.slots for node in nodes}
 
 
 async def test_the_live_nodes_share_all_slots(tmp_path: Path) -> None:
-    slots = await slots_of(tmp_path, member("a"), member("b"), member("c"))
+    slots = await count_slots(tmp_path, make_member("a"), make_member("b"), make_member("c"))
     assert sum(slots.values()) == 8
     assert max(slots.values()) < 8
 
 
 async def test_a_dead_node_and_a_node_that_is_not_ready_have_no_slots(tmp_path: Path) -> None:
-    slots = await slots_of(tmp_path, member("a"), member("b", state=State.DEAD), member("c", ready=False))
+    slots = await count_slots(
+        tmp_path, make_member("a"), make_member("b", state=MemberState.DEAD), make_member("c", ready=False)
+    )
     assert slots == {"a": 8, "b": 0, "c": 0}
 
 
 async def test_live_nodes_with_one_name_are_a_warning(tmp_path: Path) -> None:
-    desk = Desk("a")
-    desk.join(member("a"), member("b"))
-    async with host_of(desk, tmp_path) as host:
-        view = Overview(host, no_drain)
-        assert "names a" not in {concern.id for concern in view.report.health({}).concerns}
-        twin = member("c")
+    desk = CoreHarness("a")
+    desk.set_members(make_member("a"), make_member("b"))
+    async with open_host(desk, tmp_path) as host:
+        view = ClusterOverview(host, no_drain)
+        assert "names a" not in {concern.id for concern in view.report.assess_health({}).concerns}
+        twin = make_member("c")
         twin = msgspec.structs.replace(twin, meta=msgspec.structs.replace(twin.meta, name="a"))
-        desk.join(member("a"), member("b"), twin)
-        (concern,) = [each for each in view.report.health({}).concerns if each.id == "names a"]
+        desk.set_members(make_member("a"), make_member("b"), twin)
+        (concern,) = [each for each in view.report.assess_health({}).concerns if each.id == "names a"]
         assert concern.what == "2 nodes are called a (a, c)"
 
 
 async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    desk, now = Desk("a"), 1_700_000_000_000
-    monkeypatch.setattr(health, "wall_ms", lambda: now)
-    desk.join(member("a"), member("b", state=State.DEAD))
-    async with host_of(desk, tmp_path) as host:
-        view = Overview(host, no_drain)
+    desk, now = CoreHarness("a"), 1_700_000_000_000
+    monkeypatch.setattr(health, "read_wall_ms", lambda: now)
+    desk.set_members(make_member("a"), make_member("b", state=MemberState.DEAD))
+    async with open_host(desk, tmp_path) as host:
+        view = ClusterOverview(host, no_drain)
 
         def since() -> str | None:
-            (concern,) = [each for each in view.report.health({}).concerns if each.id == "dead b"]
+            (concern,) = [each for each in view.report.assess_health({}).concerns if each.id == "dead b"]
             assert concern.remedy.endswith("`collect drain b --forget`")
             return concern.since
 
@@ -74,22 +76,25 @@ async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monke
 
 
 async def test_slots_without_a_node_are_a_failure(tmp_path: Path) -> None:
-    desk = Desk("a")
-    desk.join(member("a", ready=False))
-    async with host_of(desk, tmp_path) as host:
-        found = Overview(host, no_drain).report.health({})
-    assert found.state == "failing"
-    assert [concern.id for concern in found.concerns] == ["stewards", "unready a"]
+    desk = CoreHarness("a")
+    desk.set_members(make_member("a", ready=False))
+    async with open_host(desk, tmp_path) as host:
+        mesh_health = ClusterOverview(host, no_drain).report.assess_health({})
+    assert mesh_health.state == "failing"
+    assert [concern.id for concern in mesh_health.concerns] == ["stewards", "unready a"]
 
 
 async def test_the_history_of_all_nodes_is_added_up(tmp_path: Path) -> None:
     """A node that started later has no part in what was before."""
-    desks, wire = [Desk("a"), Desk("b")], Wire()
+    desks, wire = [CoreHarness("a"), CoreHarness("b")], FakeRpcNetwork()
     for desk in desks:
-        desk.join(member("a"), member("b"))
-    async with host_of(desks[0], tmp_path / "a", wire) as one, host_of(desks[1], tmp_path / "b", wire) as two:
-        views = [Overview(host, no_drain) for host in (one, two)]
-        for host, view, past in ((one, views[0], [1.0, 2.0, 3.0]), (two, views[1], [10.0])):
-            host.rpc.serve(find_handlers(view))
-            view._past.extend(past)
-        assert (await views[0].overview()).history == [1.0, 2.0, 13.0]
+        desk.set_members(make_member("a"), make_member("b"))
+    async with (
+        open_host(desks[0], tmp_path / "a", wire) as first_node,
+        open_host(desks[1], tmp_path / "b", wire) as two,
+    ):
+        views = [ClusterOverview(host, no_drain) for host in (first_node, two)]
+        for host, view, past in ((first_node, views[0], [1.0, 2.0, 3.0]), (two, views[1], [10.0])):
+            host.rpc.register_operations(find_handlers(view))
+            view._rate_history.extend(past)
+        assert (await views[0].fetch_overview()).history == [1.0, 2.0, 13.0]

@@ -11,12 +11,12 @@ from collect_node import Client
 from collect_node.schema.cluster import Diagnosis
 from node.calls import handles
 from node.execution.roots import MARKER
-from node.services.doctor.diagnosis import Examination, diagnose
-from node.services.doctor.service import ReadClock, _days_left
-from tests.node.running import RunningNode, ready
-from tests.scenarios.mesh import until
+from node.services.doctor.diagnosis import Examination, diagnose_nodes
+from node.services.doctor.service import ReadClock, _count_days_left
+from tests.node.running import RunningNode, wait_until_ready
+from tests.scenarios.mesh import wait_until
 
-SOUND: dict[str, Any] = {
+HEALTHY_HOST: dict[str, Any] = {
     "version": "1",
     "free_bytes": 1 << 40,
     "most_files": 8192,
@@ -31,7 +31,7 @@ SOUND: dict[str, Any] = {
         ({"free_bytes": 5 << 20}, "b has only 5 MiB free"),
         ({"most_files": 256}, "b may open only 256 files"),
         (
-            {"certificate_days": _days_left(Path(__file__).parents[3] / "plugins/expired.pem")},
+            {"certificate_days": _count_days_left(Path(__file__).parents[3] / "plugins/expired.pem")},
             "of b has expired",
         ),
         ({"finds_others": False}, "no node has seeds or mDNS"),
@@ -41,10 +41,10 @@ SOUND: dict[str, Any] = {
     ],
 )
 def test_a_fault_is_found(fault: dict[str, Any], told: str) -> None:
-    nodes = Examination(name="a", finds_others=False, **SOUND), Examination(name="b", **SOUND | fault)
-    (found,) = (each for each in diagnose(nodes) if each.state != "good")
-    assert told in found.what
-    assert found.remedy
+    nodes = Examination(name="a", finds_others=False, **HEALTHY_HOST), Examination(name="b", **HEALTHY_HOST | fault)
+    (diagnosis,) = (each for each in diagnose_nodes(nodes) if each.state != "good")
+    assert told in diagnosis.what
+    assert diagnosis.remedy
 
 
 async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,17 +52,17 @@ async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.Monke
     async def ahead(_doctor: object, _: ReadClock) -> float:
         return time.time() + 3600
 
-    monkeypatch.setattr("node.services.doctor.service.WITHIN", 30)
-    with closing(RunningNode(tmp_path)) as one:
-        async with Client([one.url]) as client:
+    monkeypatch.setattr("node.services.doctor.service.PROBE_TIMEOUT", 30)
+    with closing(RunningNode(tmp_path)) as first_node:
+        async with Client([first_node.url]) as client:
             await client.store_secret("EARLY", "its value")
-            monkeypatch.setattr("node.services.doctor.service.Doctor._read_clock", ahead)
-            with closing(RunningNode(tmp_path, "second", join=one.token)) as other:
-                await ready(one.app, other.app)
-                found = {each.check: each for each in await client.request("GET", "/v1/doctor", list[Diagnosis])}
-    assert found["clocks"].what.startswith("the clock of second is 3,")
-    assert found["secrets"].what == "second lacks EARLY"
-    assert found["ports"].state == "good"
+            monkeypatch.setattr("node.services.doctor.service.DoctorService._read_clock", ahead)
+            with closing(RunningNode(tmp_path, "second", join=first_node.token)) as other:
+                await wait_until_ready(first_node.app, other.app)
+                diagnoses = {each.check: each for each in await client.request("GET", "/v1/doctor", list[Diagnosis])}
+    assert diagnoses["clocks"].what.startswith("the clock of second is 3,")
+    assert diagnoses["secrets"].what == "second lacks EARLY"
+    assert diagnoses["ports"].state == "good"
 
 
 async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
@@ -87,12 +87,12 @@ async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
                 return (await client.get_task("copy")).reason == text
 
             blocked = f"no node can run it: node first has no root default ({cause})"
-            await until(lambda: reason_is(blocked), "the task names the cause")
+            await wait_until(lambda: reason_is(blocked), "the task names the cause")
             diagnoses = await client.request("GET", "/v1/doctor", list[Diagnosis])
             assert [each.what for each in diagnoses if each.state == "problem"] == [
                 f"first cannot use the root default: {cause}"
             ]
             (tmp_path / "empty").touch()
             (tmp_path / "empty").replace(marker)
-            await until(lambda: reason_is(None), "the node has its root again")
+            await wait_until(lambda: reason_is(None), "the node has its root again")
     assert marker.read_text() == root_id

@@ -8,7 +8,7 @@ import pytest
 from collect_node.client import connection
 from node.membership.membership import Membership
 from node.problems import Refused
-from node.service import Host
+from node.service import ServiceHost
 from node.services.enrollment import EnrollmentService
 
 
@@ -19,7 +19,7 @@ async def test_clients_do_not_repeat_a_rotation_that_the_disk_refuses() -> None:
         raise OSError(28, "No space left on device")
 
     membership = cast(Membership, SimpleNamespace(alive=True, keep=keep))
-    service = EnrollmentService(cast(Host, SimpleNamespace(membership=membership)))
+    service = EnrollmentService(cast(ServiceHost, SimpleNamespace(membership=membership)))
     with pytest.raises(Refused, match=r"is in effect, but .*: No space left") as caught:
         await service.rotate_join_key()
     assert caught.value.problem.status not in connection.FAILOVER_STATUSES

@@ -19,20 +19,20 @@ from collect_node.schema.tasks import Task
 from node.core.scheduling.results import RunCounters
 from node.service import Metric, Service
 from node.services import SERVICES
-from node.services.metrics.exposition import MOST, Exposition
-from node.services.tasks.service import metrics_of
-from tests.node.core.harness import Desk
-from tests.node.host import host_of
-from tests.node.running import RunningNode, over, ready
+from node.services.metrics.exposition import MAX_LABEL_VALUES, Exposition
+from node.services.tasks.service import collect_run_metrics
+from tests.node.core.harness import CoreHarness
+from tests.node.host import open_host
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
 Series = dict[tuple[str, frozenset[tuple[str, str]]], float]
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as made:
-        made.run(ready(made.app))
-        yield made
+    with closing(RunningNode(tmp_path_factory.mktemp("node"))) as new_node:
+        new_node.run(wait_until_ready(new_node.app))
+        yield new_node
 
 
 @pytest.fixture
@@ -41,13 +41,13 @@ async def http(node: RunningNode) -> AsyncIterator[ClientSession]:
         yield session
 
 
-async def scrape(http: ClientSession) -> list[Family]:
+async def scrape_metrics(http: ClientSession) -> list[Family]:
     async with http.get("/metrics") as response:
         assert response.status == 200
         return list(text_format(await response.text()))
 
 
-def series(families: Iterable[Family]) -> Series:
+def index_samples(families: Iterable[Family]) -> Series:
     return {
         (sample.name, frozenset(sample.labels.items())): sample.value
         for family in families
@@ -55,33 +55,33 @@ def series(families: Iterable[Family]) -> Series:
     }
 
 
-def of_tenant(found: Series, tenant: str) -> dict[str, float]:
+def filter_by_tenant(samples: Series, tenant: str) -> dict[str, float]:
     """Metric, with a state if it has one -> value; zeros are left out."""
     return {
         " ".join([name, *(value for label, value in sorted(labels) if label == "state")]): value
-        for (name, labels), value in found.items()
+        for (name, labels), value in samples.items()
         if value and ("tenant", tenant) in labels
     }
 
 
-async def run(node: RunningNode, **task: Any) -> Task:
+async def run_task(node: RunningNode, **task: Any) -> Task:
     async with Client([node.url]) as client:
-        return await over(client, (await client.submit_task(task)).id)
+        return await wait_for_task(client, (await client.submit_task(task)).id)
 
 
 async def test_the_counters_say_what_the_tasks_did(node: RunningNode, http: ClientSession) -> None:
     """Of a task with shards and dead letters, one of a single job, and one that fails."""
     (node.root / "counted.jsonl").write_text('{"n":0}\n{"n":1}\n{"n":2}\nbroken\n')
     source = {"plugin": "jsonl", "path": "counted.jsonl"}
-    partial = await run(node, tenant="sales", source=source, sink={"plugin": "jsonl", "path": "counted"})
+    partial = await run_task(node, tenant="sales", source=source, sink={"plugin": "jsonl", "path": "counted"})
     bench, discard = {"plugin": "bench", "records": 50}, {"plugin": "discard"}
-    done = await run(node, tenant="sales", source=bench, sink=discard)
-    failed = await run(node, tenant="sales", source=bench, sink=discard, expect={"records": 1000})
+    done = await run_task(node, tenant="sales", source=bench, sink=discard)
+    failed = await run_task(node, tenant="sales", source=bench, sink=discard, expect={"records": 1000})
     assert [task.state for task in (partial, done, failed)] == ["partial", "succeeded", "failed"]
     assert partial.run is not None
     assert done.run is not None
-    found = of_tenant(series(await scrape(http)), "sales")
-    assert found == {
+    samples = filter_by_tenant(index_samples(await scrape_metrics(http)), "sales")
+    assert samples == {
         "collect_tasks partial": 1,
         "collect_tasks succeeded": 1,
         "collect_tasks failed": 1,
@@ -95,32 +95,32 @@ async def test_the_counters_say_what_the_tasks_did(node: RunningNode, http: Clie
     }
     async with http.delete(f"/v1/tasks/{done.id}") as response:
         assert response.status < 300
-    after = of_tenant(series(await scrape(http)), "sales")
+    after = filter_by_tenant(index_samples(await scrape_metrics(http)), "sales")
     assert {name: value for name, value in after.items() if "_total" in name} == {
-        name: value for name, value in found.items() if "_total" in name
+        name: value for name, value in samples.items() if "_total" in name
     }
 
 
-def test_what_plugins_count_is_served(tmp_path: Path) -> None:
+def test_plugin_counters_are_exposed(tmp_path: Path) -> None:
     """The node asks itself how it is."""
 
     async def requests(node: RunningNode) -> list[float]:
         source = {"plugin": "http", "url": f"{node.url}/healthz"}
-        assert (await run(node, source=source, sink={"plugin": "discard"})).state == "succeeded"
+        assert (await run_task(node, source=source, sink={"plugin": "discard"})).state == "succeeded"
         async with ClientSession(node.url, headers=node.headers) as http:
-            found = series(await scrape(http))
+            samples = index_samples(await scrape_metrics(http))
         labels = frozenset({("plugin", "http"), ("event", "requests")})
-        return [value for at, value in found.items() if at == ("collect_plugin_events_total", labels)]
+        return [value for at, value in samples.items() if at == ("collect_plugin_events_total", labels)]
 
     (tmp_path / "node.toml").write_text('[network]\nallow = ["127.0.0.1/32"]\n')
     with closing(RunningNode(tmp_path)) as own:
-        own.run(ready(own.app))
+        own.run(wait_until_ready(own.app))
         assert own.run(requests(own)) == [1]
 
 
 async def test_names_follow_the_conventions_of_prometheus(http: ClientSession) -> None:
     """https://prometheus.io/docs/practices/naming/: a prefix, base units at the end, `_total` for counters."""
-    families = await scrape(http)
+    families = await scrape_metrics(http)
     assert {"collect_tasks", "collect_runs", "process_cpu_seconds"} <= {family.name for family in families}
     for family in families:
         assert family.documentation.endswith("."), family.name
@@ -149,8 +149,8 @@ async def test_open_metrics_are_served_to_those_that_ask(http: ClientSession) ->
     async with http.get("/metrics", headers={"Accept": accept}) as response:
         assert response.content_type == "application/openmetrics-text"
         families = open_metrics(await response.text())  # type: ignore[no-untyped-call]  # the library's
-        found = series(families)
-    assert found.keys() == series(await scrape(http)).keys()
+        samples = index_samples(families)
+    assert samples.keys() == index_samples(await scrape_metrics(http)).keys()
 
 
 async def test_metrics_need_the_token(node: RunningNode) -> None:
@@ -159,25 +159,25 @@ async def test_metrics_need_the_token(node: RunningNode) -> None:
 
 
 async def test_many_tenants_share_series_that_never_decrease(tmp_path: Path) -> None:
-    tenants = [f"tenant-{number}" for number in range(3 * MOST)]
+    tenants = [f"tenant-{number}" for number in range(3 * MAX_LABEL_VALUES)]
 
     class Runs(Service):
         runs = 1
 
-        async def metrics(self) -> Iterable[Metric]:
+        async def collect_metrics(self) -> Iterable[Metric]:
             return [Metric("collect_runs_total", "counter", "", self.runs, {"tenant": name}) for name in tenants]
 
-    async with host_of(Desk(), tmp_path) as host:
+    async with open_host(CoreHarness(), tmp_path) as host:
         service = Runs(host)
         exposition = Exposition([service])
 
         async def runs() -> Series:
-            found = series((await exposition.registry()).collect())
-            return {at: value for at, value in found.items() if at[0] == "collect_runs_total"}
+            samples = index_samples((await exposition.collect_registry()).collect())
+            return {at: value for at, value in samples.items() if at[0] == "collect_runs_total"}
 
         before = await runs()
-        assert len(before) == MOST + 1
-        assert before["collect_runs_total", frozenset({("tenant", "other")})] == 2 * MOST
+        assert len(before) == MAX_LABEL_VALUES + 1
+        assert before["collect_runs_total", frozenset({("tenant", "other")})] == 2 * MAX_LABEL_VALUES
         tenants.reverse()
         service.runs = 2
         assert await runs() == {at: 2 * value for at, value in before.items()}
@@ -187,18 +187,18 @@ async def test_a_crowded_node_has_fewer_than_500_series_and_loses_no_count(tmp_p
     names = [f"n{number}" for number in range(30)]
 
     class Crowd(Service):
-        async def metrics(self) -> Iterable[Metric]:
-            found = list(metrics_of(Counter((name, "failed") for name in names), RunCounters()))
-            for one, other, level in product(names, names, ("memory", "redis", "mesh", "miss")):
+        async def collect_metrics(self) -> Iterable[Metric]:
+            samples = list(collect_run_metrics(Counter((name, "failed") for name in names), RunCounters()))
+            for first, other, level in product(names, names, ("memory", "redis", "mesh", "miss")):
                 for name, labels in (
-                    ("cache_lookups", {"tenant": one, "kind": other, "level": level}),
-                    ("plugin_events", {"plugin": one, "event": other}),
+                    ("cache_lookups", {"tenant": first, "kind": other, "level": level}),
+                    ("plugin_events", {"plugin": first, "event": other}),
                 ):
-                    found.append(Metric(f"collect_{name}_total", "counter", "", 1, labels))
-            return found
+                    samples.append(Metric(f"collect_{name}_total", "counter", "", 1, labels))
+            return samples
 
     with closing(RunningNode(tmp_path, services=(*SERVICES, Crowd))) as own:
         async with ClientSession(own.url, headers=own.headers) as http:
-            found = series(await scrape(http))
-    assert len(found) < 500
-    assert sum(value for (name, _), value in found.items() if "lookups" in name) == 30 * 30 * 4
+            samples = index_samples(await scrape_metrics(http))
+    assert len(samples) < 500
+    assert sum(value for (name, _), value in samples.items() if "lookups" in name) == 30 * 30 * 4

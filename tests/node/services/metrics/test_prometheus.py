@@ -15,12 +15,12 @@ import yaml
 
 from collect_node import Client
 from node.execution.plugin_calls import TenantCache
-from node.services.metrics.exposition import MOST
-from tests.docs.blocks import DOCS, blocks
-from tests.node.running import RunningNode, over, ready
-from tests.node.services.tenants.conftest import SMALL, YEARLY, create
-from tests.ports import free_ports
-from tests.servers import ROOT, program, running
+from node.services.metrics.exposition import MAX_LABEL_VALUES
+from tests.docs.blocks import DOCS, read_blocks
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant
+from tests.ports import reserve_ports
+from tests.servers import ROOT, find_program, run_server
 
 FOLDER = ROOT / "examples" / "monitoring"
 RULES = {
@@ -61,30 +61,34 @@ def test_each_rule_fires_for_its_fault_alone(tmp_path: Path) -> None:
 
     file = tmp_path / "test.yml"
     file.write_text(json.dumps({"rule_files": [str(FOLDER / "rules.yml")], "tests": list(map(case, RULES))}))
-    done = subprocess.run([program("promtool"), "test", "rules", file], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [find_program("promtool"), "test", "rules", file], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-async def fill(node: RunningNode) -> str:
+async def populate_node(node: RunningNode) -> str:
     """More tenants than have series, one of them at its quota. Returns a token for Prometheus."""
-    await ready(node.app)
-    cache = TenantCache(node.app.driver.rpc.call_here, "full")
+    await wait_until_ready(node.app)
+    cache = TenantCache(node.app.driver.rpc.call_local, "full")
     await cache.put("page", {"home": b"Tea"}, ttl=600)
     await cache.get("page", ["home"])
     async with Client([node.url]) as client:
-        await create(client, "full", tasks=1)
-        await client.control_task((await client.submit_task({**YEARLY, "name": "yearly", "tenant": "full"})).id, "run")
-        for number in range(MOST + 2):
-            task = await client.submit_task({**SMALL, "tenant": f"tenant-{number}"})
-        await over(client, task.id)
+        await create_tenant(client, "full", tasks=1)
+        await client.control_task(
+            (await client.submit_task({**YEARLY_TASK, "name": "yearly", "tenant": "full"})).id, "run"
+        )
+        for number in range(MAX_LABEL_VALUES + 2):
+            task = await client.submit_task({**SMALL_TASK, "tenant": f"tenant-{number}"})
+        await wait_for_task(client, task.id)
         return (await client.create_access_token("prometheus", role="viewer")).token
 
 
 @pytest.mark.slow
 def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> None:
-    address = f"127.0.0.1:{free_ports(1)}"
+    address = f"127.0.0.1:{reserve_ports(1)}"
     command = [
-        program("prometheus"),
+        find_program("prometheus"),
         "--config.file=prometheus.yml",
         "--storage.tsdb.path=data",
         f"--web.listen-address={address}",
@@ -95,7 +99,7 @@ def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> N
         '0 < scrape_samples_scraped{job="collect"} < 500',
         *re.findall(r"collect_\w+(?:{.*?})?", " ".join(RULES.values())),
         *PANELS,
-        *blocks(DOCS / "cache.md", "promql"),
+        *read_blocks(DOCS / "cache.md", "promql"),
     ]
 
     def all_have_data() -> None:
@@ -107,12 +111,12 @@ def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> N
             del wanted[0]
 
     with closing(RunningNode(tmp_path)) as node:
-        (tmp_path / "collect.token").write_text(node.run(fill(node)))
+        (tmp_path / "collect.token").write_text(node.run(populate_node(node)))
         config = re.sub(r"\d+s\b", "2s", (FOLDER / "prometheus.yml").read_text()).replace("https", "http")
         (tmp_path / "prometheus.yml").write_text(re.sub(r'"node-a.*"', f'"{node.url.removeprefix("http://")}"', config))
         shutil.copy(FOLDER / "rules.yml", tmp_path)
         try:
-            with running(command, tmp_path, all_have_data):
+            with run_server(command, tmp_path, all_have_data):
                 pass
         finally:
             assert not wanted, f"no data for {wanted[0]}"

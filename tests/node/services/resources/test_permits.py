@@ -19,56 +19,58 @@ from collect_node.schema.cluster import ResourceUse
 from node.execution.plugin_context import Unlimited
 from node.execution.shared_rate import SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit
-from node.services.resources.permits import Concurrency, Permits
-from node.services.resources.rates import TTL
+from node.services.resources.permits import Concurrency, PermitQueue
+from node.services.resources.rates import LOCK_TTL
 from plugins.http.session import CONNECTIONS_PER_HOST
-from tests.node.running import RunningNode, over, ready
-from tests.node.transport.kit import until
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.transport.kit import wait_until
 from tests.scenarios import mesh
 
 
-def settled(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:
+def simulate_mean_limit(limit: AdaptiveLimit, latency: Callable[[int], float | None]) -> float:
     """The mean limit after a while. `latency`: with so many open requests; None: the target refuses."""
     values = []
     for now in range(6000):
         seconds = latency(limit.value)
-        limit.observe(seconds or 0, overloaded=seconds is None, began=limit.round, most=64, now=now)
+        limit.record_response(seconds or 0, overloaded=seconds is None, began=limit.round, ceiling=64, now=now)
         values.append(limit.value)
     return sum(values[3000:]) / 3000
 
 
 def test_the_limit_follows_the_workers_of_a_target_whatever_their_speed() -> None:
     limit = AdaptiveLimit()
-    assert 20 <= settled(limit, lambda n: 0.1 * max(1, n / 20)) <= 30
-    assert 2 <= settled(limit, lambda n: 0.1 * max(1, n / 2)) <= 3
-    assert 10 <= settled(limit, lambda n: 0.1 * max(1, n / 10)) <= 15
-    assert 10 <= settled(limit, lambda n: 2.0 * max(1, n / 10)) <= 15
-    assert 10 <= settled(limit, lambda n: 0.1 * max(1, n / 10)) <= 15
+    assert 20 <= simulate_mean_limit(limit, lambda n: 0.1 * max(1, n / 20)) <= 30
+    assert 2 <= simulate_mean_limit(limit, lambda n: 0.1 * max(1, n / 2)) <= 3
+    assert 10 <= simulate_mean_limit(limit, lambda n: 0.1 * max(1, n / 10)) <= 15
+    assert 10 <= simulate_mean_limit(limit, lambda n: 2.0 * max(1, n / 10)) <= 15
+    assert 10 <= simulate_mean_limit(limit, lambda n: 0.1 * max(1, n / 10)) <= 15
 
 
 def test_the_limit_stays_near_where_errors_begin() -> None:
     chance = random.Random(1)
-    assert 8 <= settled(AdaptiveLimit(), lambda n: 0.1 if chance.random() < 10 / n else None) <= 11
+    assert 8 <= simulate_mean_limit(AdaptiveLimit(), lambda n: 0.1 if chance.random() < 10 / n else None) <= 11
 
 
 def test_scattered_latency_is_no_overload() -> None:
     chance = random.Random(1)
-    assert 55 <= settled(AdaptiveLimit(), lambda _: chance.expovariate(10)) <= 64
+    assert 55 <= simulate_mean_limit(AdaptiveLimit(), lambda _: chance.expovariate(10)) <= 64
 
 
 def test_rare_errors_are_no_overload() -> None:
     chance = random.Random(1)
-    assert settled(AdaptiveLimit(), lambda n: 0.1 * max(1, n / 20) if chance.random() > 0.02 else None) >= 18
+    assert (
+        simulate_mean_limit(AdaptiveLimit(), lambda n: 0.1 * max(1, n / 20) if chance.random() > 0.02 else None) >= 18
+    )
 
 
 def test_a_sudden_queue_lowers_the_limit_before_the_round_ends() -> None:
     limit = AdaptiveLimit()
-    settled(limit, lambda n: 0.1 * max(1, n / 20))
+    simulate_mean_limit(limit, lambda n: 0.1 * max(1, n / 20))
     for moment in range(1000):  # more than a whole cycle of drain, climb and hold
-        limit.observe(0.1 * max(1, limit.value / 20), overloaded=False, began=limit.round, most=64, now=0)
+        limit.record_response(0.1 * max(1, limit.value / 20), overloaded=False, began=limit.round, ceiling=64, now=0)
         hit = copy.deepcopy(limit)
         for place in range(1, limit.value + 1):
-            hit.observe(0.1 * place, overloaded=False, began=limit.round, most=64, now=0.1 * place)
+            hit.record_response(0.1 * place, overloaded=False, began=limit.round, ceiling=64, now=0.1 * place)
         assert hit.allowed == hit.value == 1, moment
 
 
@@ -76,62 +78,62 @@ def test_one_stall_keeps_the_limit_but_repeated_bursts_lower_it() -> None:
     def after_a_burst() -> int:
         began = limit.round
         for seconds in [1.0] * limit.value + [0.1]:
-            limit.observe(seconds, overloaded=False, began=began, most=20, now=0)
+            limit.record_response(seconds, overloaded=False, began=began, ceiling=20, now=0)
         return limit.allowed
 
     limit = AdaptiveLimit()
-    settled(limit, lambda _: 0.1)
+    simulate_mean_limit(limit, lambda _: 0.1)
     limit.value = 20
     assert after_a_burst() == 20
     assert after_a_burst() <= 2
 
 
 def test_a_node_that_takes_over_waits_for_the_renewals() -> None:
-    permits, one = Permits(opens=2), Concurrency(max=1)
-    permits.claim("new", 0)
-    permits.admit(one, 0)
-    permits.renew("old", 1)
-    permits.admit(one, 2)
+    permits, setting = PermitQueue(opens=2), Concurrency(max=1)
+    permits.claim_permit("new", 0)
+    permits.grant_waiting(setting, 0)
+    permits.renew_permit("old", 1)
+    permits.grant_waiting(setting, 2)
     assert list(permits.open) == ["old"]
 
 
 def test_permits_are_given_in_order_and_end_unless_they_are_renewed() -> None:
-    permits, two = Permits(), Concurrency(max=2)
-    permits.renew("of the node before", 0)
+    permits, two = PermitQueue(), Concurrency(max=2)
+    permits.renew_permit("of the node before", 0)
     for request in "abcd":
-        permits.claim(request, 0)
-    permits.admit(two, 0)
+        permits.claim_permit(request, 0)
+    permits.grant_waiting(two, 0)
     assert list(permits.open) == ["of the node before", "a"]
-    permits.renew("a", 1)
+    permits.renew_permit("a", 1)
     for request in "dc":
-        permits.claim(request, 1)
-    permits.admit(two, TTL)
+        permits.claim_permit(request, 1)
+    permits.grant_waiting(two, LOCK_TTL)
     assert list(permits.open) == ["a", "c"]
-    permits.release("a", two, None, TTL)
-    permits.admit(two, TTL)
+    permits.release("a", two, None, LOCK_TTL)
+    permits.grant_waiting(two, LOCK_TTL)
     assert list(permits.open) == ["c", "d"]
 
 
 def test_an_unused_limit_does_not_grow() -> None:
-    permits, setting = Permits(), Concurrency(max=9, adaptive=True)
+    permits, setting = PermitQueue(), Concurrency(max=9, adaptive=True)
     for _ in range(100):
-        permits.claim("alone", 0)
-        permits.admit(setting, 0)
+        permits.claim_permit("alone", 0)
+        permits.grant_waiting(setting, 0)
         permits.release("alone", setting, (0.1, False), 0)
-    assert permits.limit(setting) == 1
+    assert permits.compute_limit(setting) == 1
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    with closing(RunningNode(tmp_path_factory.mktemp("n"), settings={"network.allow": "127.0.0.0/8"})) as one:
-        yield one
+    with closing(RunningNode(tmp_path_factory.mktemp("n"), settings={"network.allow": "127.0.0.0/8"})) as new_node:
+        yield new_node
 
 
 @pytest.mark.parametrize(("plugin", "raised"), [("http", CONNECTIONS_PER_HOST + 1), ("crawl", 3)])
 async def test_tasks_wait_until_the_limit_is_raised(
     node: RunningNode, plugin: str, raised: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.resources.permits.TTL", 600)
+    monkeypatch.setattr("node.services.resources.permits.LOCK_TTL", 600)
     requests, go = [], asyncio.Event()
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -150,24 +152,24 @@ async def test_tasks_wait_until_the_limit_is_raised(
         source = {"plugin": plugin, **({"urls": [url]} if plugin == "crawl" else {"url": url})}
         return (await client.submit_task({"source": source, "sink": {"plugin": "discard"}, "limits": limits})).id
 
-    await ready(node.app)
+    await wait_until_ready(node.app)
     async with RawTestServer(answer) as target, Client([node.url]) as client:
         await allow(2)
         tasks = [await submit("/slow", rate_key=plugin) for _ in range(raised + 2)]
-        await until(lambda: len(requests) >= 2, "the permits are used")
-        await over(client, await submit("/"))
+        await wait_until(lambda: len(requests) >= 2, "the permits are used")
+        await wait_for_task(client, await submit("/"))
         assert len(requests) == 2
         await allow(raised)
-        await until(lambda: len(requests) == raised, "the new permits are used")
+        await wait_until(lambda: len(requests) == raised, "the new permits are used")
         go.set()
-        assert {(await over(client, task)).state for task in tasks} == {"succeeded"}
+        assert {(await wait_for_task(client, task)).state for task in tasks} == {"succeeded"}
 
 
 async def test_the_limit_falls_when_a_real_target_answers_503(
     node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.resources.adaptive_limit.Latencies.late", math.inf)
-    monkeypatch.setattr("node.services.resources.adaptive_limit.Latencies.above", lambda *_: False)
+    monkeypatch.setattr("node.services.resources.adaptive_limit.Latencies.late_threshold", math.inf)
+    monkeypatch.setattr("node.services.resources.adaptive_limit.Latencies.is_slower_than", lambda *_: False)
     status = 200
 
     async def answer(_: web.BaseRequest) -> web.Response:
@@ -178,7 +180,7 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
         uses = await client.request("GET", "/v1/resources", list[ResourceUse])
         return any(use.name == "ill" and use.limit == number for use in uses)
 
-    await ready(node.app)
+    await wait_until_ready(node.app)
     async with RawTestServer(answer) as target, Client([node.url]) as client:
         value = Concurrency(max=3, adaptive=True)
         await client.request("PUT", "/v1/config/concurrency.ill", dict, body=encode({"value": value}))
@@ -186,9 +188,9 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
         task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "ill"}}
         for _ in range(8):
             await client.submit_task({**task, "retry": {"delay": 0.05}})
-        await mesh.until(lambda: limit_is(3), "the limit has grown", 60)
+        await mesh.wait_until(lambda: limit_is(3), "the limit has grown", 60)
         status = 503
-        await mesh.until(lambda: limit_is(1), "the limit has fallen", 60)
+        await mesh.wait_until(lambda: limit_is(1), "the limit has fallen", 60)
 
 
 async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:
@@ -196,7 +198,7 @@ async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:
         return True, False
 
     before = asyncio.all_tasks()
-    async with SharedRate(ask, "key", Unlimited()).permit():
+    async with SharedRate(ask, "key", Unlimited()).acquire_permit():
         await asyncio.sleep(0)
         (renewal,) = map(weakref.ref, asyncio.all_tasks() - before)
     await asyncio.sleep(0)

@@ -13,22 +13,22 @@ from collect_node import Client, ProblemError
 from node.execution.plugin_context import Unlimited
 from node.execution.shared_rate import SharedRate
 from node.problems import Refused
-from node.services.resources.rates import Turns
-from tests.node.running import RunningNode, over, ready
-from tests.node.transport.kit import until
+from node.services.resources.rates import TokenSchedule
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.transport.kit import wait_until
 
 
-def test_turns_are_evenly_spaced_and_end_with_the_lock() -> None:
-    turns = Turns(until=10.0)
-    assert [turns.take(1, 2, 0) for _ in range(4)] == [(True, 0), (True, 0.5), (True, 1), (False, 0.5)]
-    assert [turns.take(1, 2, 9) for _ in range(2)] == [(True, 0), (True, 0.5)], "idle time is not saved up"
+def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:
+    turns = TokenSchedule(until=10.0)
+    assert [turns.take_token(1, 2, 0) for _ in range(4)] == [(True, 0), (True, 0.5), (True, 1), (False, 0.5)]
+    assert [turns.take_token(1, 2, 9) for _ in range(2)] == [(True, 0), (True, 0.5)], "idle time is not saved up"
     with pytest.raises(Refused):
-        turns.take(1, 2, 9)
+        turns.take_token(1, 2, 9)
 
 
-async def test_a_missed_turn_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, delays = [0.0], [0.001, 5.0, 0.001]
-    monkeypatch.setattr("node.execution.shared_rate.boottime", lambda: clock[0])
+    monkeypatch.setattr("node.execution.shared_rate.read_boottime", lambda: clock[0])
 
     async def ask(*_: Any) -> Any:
         clock[0] += delays.pop()
@@ -49,7 +49,7 @@ async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path
         return web.json_response([{"n": 1}])
 
     with closing(RunningNode(tmp_path, settings={"network.allow": "127.0.0.0/8"})) as node:
-        await ready(node.app)
+        await wait_until_ready(node.app)
         async with RawTestServer(answer) as target, Client([node.url]) as client:
             source = {"plugin": "http", "url": str(target.make_url("/"))}
             task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "shop"}}
@@ -62,8 +62,8 @@ async def test_tasks_wait_for_each_other_until_the_rate_is_raised(tmp_path: Path
             with pytest.raises(ProblemError, match="does not count its requests"):
                 await client.submit_task({**task, "source": {"plugin": "bench"}})
             tasks = [await client.submit_task(task) for _ in range(3)]
-            await until(lambda: bool(requests), "the first turn is used")
-            await over(client, (await client.submit_task({**task, "limits": {}})).id)
+            await wait_until(lambda: bool(requests), "the first turn is used")
+            await wait_for_task(client, (await client.submit_task({**task, "limits": {}})).id)
             assert len(requests) == 2
             await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "5/s"}))
-            assert {(await over(client, each.id)).state for each in tasks} == {"succeeded"}
+            assert {(await wait_for_task(client, each.id)).state for each in tasks} == {"succeeded"}

@@ -11,33 +11,33 @@ from msgspec.json import encode
 from collect_node import Client, ProblemError
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.cluster import Allocation, ResourceUse
-from node.cli.app import run
+from node.cli.app import run_command
 from node.cli.failures import OK, USAGE
 from node.execution.shared_rate import TenantResources
-from tests.node.running import RunningNode, over, ready
-from tests.node.services.tenants.conftest import SMALL, create
-from tests.scenarios.mesh import until
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.tenants.conftest import SMALL_TASK, create_tenant
+from tests.scenarios.mesh import wait_until
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    with closing(RunningNode(tmp_path_factory.mktemp("n"))) as one:
-        yield one
+    with closing(RunningNode(tmp_path_factory.mktemp("n"))) as new_node:
+        yield new_node
 
 
 @pytest.fixture
 async def client(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
-    monkeypatch.setattr("node.services.resources.allocations.WAIT", 18)
-    await ready(node.app)
-    async with Client([node.url]) as made:
-        yield made
+    monkeypatch.setattr("node.services.resources.allocations.MAX_WAIT", 18)
+    await wait_until_ready(node.app)
+    async with Client([node.url]) as api_client:
+        yield api_client
 
 
-async def configure(client: Client, key: str, value: Any) -> None:
+async def set_config(client: Client, key: str, value: Any) -> None:
     await client.request("PUT", f"/v1/config/{key}", dict, body=encode({"value": value}))
 
 
-async def uses(client: Client) -> dict[str, ResourceUse]:
+async def fetch_resource_use(client: Client) -> dict[str, ResourceUse]:
     return {use.setting: use for use in await client.request("GET", "/v1/resources", list[ResourceUse])}
 
 
@@ -45,26 +45,26 @@ async def test_a_plugin_waits_for_the_permit_of_a_command(
     node: RunningNode, client: Client, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLLECT_URL", node.url)
-    monkeypatch.setattr("node.services.resources.permits.TTL", 600)
+    monkeypatch.setattr("node.services.resources.permits.LOCK_TTL", 600)
 
     async def plugin() -> list[dict[str, Any]]:
-        resources = TenantResources(node.app.driver.rpc.call_here, "default")
+        resources = TenantResources(node.app.driver.rpc.call_local, "default")
         async with resources.allocate("db"):
             return await resources.status()
 
     async def waits() -> bool:
-        return (await uses(client))["concurrency.db"].waiting == 1
+        return (await fetch_resource_use(client))["concurrency.db"].waiting == 1
 
-    await configure(client, "concurrency.db", {"max": 1})
+    await set_config(client, "concurrency.db", {"max": 1})
     for _ in ("take", "renew"):
-        assert await asyncio.to_thread(run, ["resources", "allocate", "db", "dump"]) == OK
+        assert await asyncio.to_thread(run_command, ["resources", "allocate", "db", "dump"]) == OK
     inside = asyncio.create_task(asyncio.to_thread(node.run, plugin()))
-    await until(waits, "the plugin waits", 30)
-    assert await asyncio.to_thread(run, ["resources", "-o", "csv"]) == OK
+    await wait_until(waits, "the plugin waits", 30)
+    assert await asyncio.to_thread(run_command, ["resources", "-o", "csv"]) == OK
     assert "concurrency.db,,1,1,1,dump" in capsys.readouterr().out
-    assert await asyncio.to_thread(run, ["resources", "release", "db", "dump"]) == OK
+    assert await asyncio.to_thread(run_command, ["resources", "release", "db", "dump"]) == OK
     assert [(use["used"], use["holders"]) for use in await inside if use["name"] == "db"] == [(1, [])]
-    assert (await uses(client))["concurrency.db"].used == 0
+    assert (await fetch_resource_use(client))["concurrency.db"].used == 0
 
 
 @pytest.mark.parametrize(
@@ -76,38 +76,38 @@ async def test_a_plugin_waits_for_the_permit_of_a_command(
         ("resources release typed gr\udcf6sse", USAGE, "is not UTF-8"),
     ],
 )
-async def test_what_people_type(
+async def test_the_resources_command_prints_results_and_usage_errors(
     client: Client, capsys: pytest.CaptureFixture[str], line: str, code: int, said: str
 ) -> None:
-    await configure(client, "concurrency.typed", {"max": 1})
-    assert await asyncio.to_thread(run, ["--url", client.urls[0], *line.split()]) == code
+    await set_config(client, "concurrency.typed", {"max": 1})
+    assert await asyncio.to_thread(run_command, ["--url", client.urls[0], *line.split()]) == code
     assert said in "".join(capsys.readouterr())
 
 
 async def test_a_permit_expires(client: Client) -> None:
-    await configure(client, "concurrency.brief", {"max": 1})
+    await set_config(client, "concurrency.brief", {"max": 1})
     for holder in "ab":
         await client.request("PUT", f"/v1/resources/brief/permits/{holder}", Allocation, body=b'{"ttl": "1s"}')
-    assert "a" not in (await uses(client))["concurrency.brief"].holders
+    assert "a" not in (await fetch_resource_use(client))["concurrency.brief"].holders
 
 
 async def test_a_client_keeps_to_the_rate(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    await configure(client, "rates.rare", "1/h")
+    await set_config(client, "rates.rare", "1/h")
     await client.request("PUT", "/v1/resources/rare/permits/a", Allocation)
-    monkeypatch.setattr("node.services.resources.allocations.WAIT", 0.1)
+    monkeypatch.setattr("node.services.resources.allocations.MAX_WAIT", 0.1)
     with pytest.raises(ProblemError, match="rare is at its limit"):
         await client.request("PUT", "/v1/resources/rare/permits/a", Allocation)
 
 
 async def test_a_tenant_reaches_only_its_own_keys(node: RunningNode, client: Client) -> None:
     async def plugin(key: str) -> None:
-        async with TenantResources(node.app.driver.rpc.call_here, "default").allocate(key):
+        async with TenantResources(node.app.driver.rpc.call_local, "default").allocate(key):
             pass
 
     for key in ("sales:own", "other:own", "sales"):
-        await configure(client, f"concurrency.{key}", {"max": 1})
-    async with Client([node.url], await create(client, "sales", running=3)) as sales:
-        assert (await uses(sales)).keys() == {"concurrency.sales:own", "tenants.sales"}
+        await set_config(client, f"concurrency.{key}", {"max": 1})
+    async with Client([node.url], await create_tenant(client, "sales", running=3)) as sales:
+        assert (await fetch_resource_use(sales)).keys() == {"concurrency.sales:own", "tenants.sales"}
         with pytest.raises(ProblemError, match="'sales:sales' has no limit"):
             await sales.request("PUT", "/v1/resources/sales/permits/a", Allocation)
     with pytest.raises(Permanent):
@@ -118,10 +118,12 @@ async def test_a_tenant_reaches_only_its_own_keys(node: RunningNode, client: Cli
 
 @pytest.mark.processes
 async def test_a_task_above_its_memory_fails_alone(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.services.resources.limits.LEAST_MEMORY", 0)
-    await configure(client, "memory.task.large", "1MiB")
-    endless = {**SMALL, "source": {"plugin": "bench", "records": 1000}, "limits": {"rate": 1}}
-    task = await over(client, (await client.submit_task({**endless, "name": "large", "retry": {"attempts": 1}})).id)
+    monkeypatch.setattr("node.services.resources.limits.MIN_WORKER_MEMORY", 0)
+    await set_config(client, "memory.task.large", "1MiB")
+    endless = {**SMALL_TASK, "source": {"plugin": "bench", "records": 1000}, "limits": {"rate": 1}}
+    task = await wait_for_task(
+        client, (await client.submit_task({**endless, "name": "large", "retry": {"attempts": 1}})).id
+    )
     assert task.state == "failed"
     assert b"memory.task.large = 1 MiB" in encode(task)
-    assert (await over(client, (await client.submit_task(SMALL)).id)).state == "succeeded"
+    assert (await wait_for_task(client, (await client.submit_task(SMALL_TASK)).id)).state == "succeeded"

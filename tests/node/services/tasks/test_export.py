@@ -16,10 +16,10 @@ from node.services.tasks.export import Exporter, ReadExportPiece, stream_export
 from plugins.files.writing.export import PIECE_BYTES
 from plugins.registry import Registry
 
-REGISTRY = Registry.installed()
+REGISTRY = Registry.from_entry_points()
 
 
-def publish(folder: Path, *runs: str) -> None:
+def publish_parts(folder: Path, *runs: str) -> None:
     """Two parts a run, the first of them larger than a piece."""
     parts = []
     for run in runs:
@@ -30,10 +30,10 @@ def publish(folder: Path, *runs: str) -> None:
     (folder / "_manifest.json").write_text(json.dumps({"parts": parts}))
 
 
-def nothing(_pieces: int) -> None: ...
+def do_nothing(_pieces: int) -> None: ...
 
 
-async def export(root: Path, meanwhile: Callable[[int], None] = nothing, *, plugin: str = "jsonl") -> bytes:
+async def export_folder(root: Path, meanwhile: Callable[[int], None] = do_nothing, *, plugin: str = "jsonl") -> bytes:
     """`meanwhile(n)` is called after the n-th piece."""
     exporter = Exporter(REGISTRY, FolderRoots({"default": root}))
     task = SimpleNamespace(spec={"sink": [{"plugin": plugin, "path": "out"}]})
@@ -42,38 +42,38 @@ async def export(root: Path, meanwhile: Callable[[int], None] = nothing, *, plug
     async def ask(_node: str, call: ReadExportPiece) -> ExportPiece:
         return await exporter.read_piece(call)
 
-    found = b""
+    data = b""
     pieces = 0
     async for piece in stream_export(REGISTRY, placement, ask):
-        found += piece
+        data += piece
         meanwhile(pieces := pieces + 1)
-    return found
+    return data
 
 
 @pytest.fixture
 def out(tmp_path: Path) -> Path:
     folder = tmp_path / "out"
     folder.mkdir()
-    publish(folder, "a")
+    publish_parts(folder, "a")
     return folder
 
 
 @pytest.mark.parametrize("moment", [1, 2])
 async def test_an_export_fails_when_another_result_is_published(out: Path, moment: int) -> None:
     with pytest.raises(Refused, match="replaced"):
-        await export(out.parent, lambda pieces: publish(out, "b") if pieces == moment else None)
+        await export_folder(out.parent, lambda pieces: publish_parts(out, "b") if pieces == moment else None)
 
 
 async def test_parts_that_a_later_run_adds_are_exported_too(out: Path) -> None:
-    found = await export(out.parent, lambda pieces: publish(out, "a", "b") if pieces == 1 else None)
-    assert found == b"a" * (PIECE_BYTES + 20) + b"b" * (PIECE_BYTES + 20)
+    data = await export_folder(out.parent, lambda pieces: publish_parts(out, "a", "b") if pieces == 1 else None)
+    assert data == b"a" * (PIECE_BYTES + 20) + b"b" * (PIECE_BYTES + 20)
 
 
 async def test_a_missing_file_is_refused_before_anything_is_sent(out: Path) -> None:
     (out / "a~1.jsonl").unlink()
     sent: list[int] = []
     with pytest.raises(Refused, match=r"a~1\.jsonl is missing; `collect verify`"):
-        await export(out.parent, sent.append)
+        await export_folder(out.parent, sent.append)
     assert sent == []
 
 
@@ -93,7 +93,7 @@ async def test_the_work_grows_linearly_with_the_parts(tmp_path: Path, monkeypatc
 
     monkeypatch.setattr("plugins.files.writing.export.json.loads", loads)
     monkeypatch.setattr("plugins.files.writing.export.hashlib.blake2b", digest)
-    work = []
+    costs = []
     for count in (20, 200):
         folder = tmp_path / f"{count}" / "out"
         folder.mkdir(parents=True)
@@ -103,9 +103,9 @@ async def test_the_work_grows_linearly_with_the_parts(tmp_path: Path, monkeypatc
         (folder / "_manifest.json").write_text(json.dumps({"parts": [{"file": name} for name in names]}))
         read.clear()
         hashed.clear()
-        assert len(await export(folder.parent)) == count
-        work.append(sum(read) + sum(hashed))
-    assert work[1] <= 11 * work[0]
+        assert len(await export_folder(folder.parent)) == count
+        costs.append(sum(read) + sum(hashed))
+    assert costs[1] <= 11 * costs[0]
 
 
 async def test_a_manifest_that_was_replaced_is_read_again(out: Path) -> None:
@@ -113,7 +113,7 @@ async def test_a_manifest_that_was_replaced_is_read_again(out: Path) -> None:
     exporter = Exporter(REGISTRY, FolderRoots({"default": out.parent}))
     question = ReadExportPiece("out", "jsonl")
     assert (await exporter.read_piece(question)).data[:1] == b"a"
-    publish(out, "b")
+    publish_parts(out, "b")
     assert (await exporter.read_piece(question)).data[:1] == b"b"
 
 
@@ -124,7 +124,7 @@ async def export_csv(base: Path, *parts: str) -> str:
     (folder / "_manifest.json").write_text(json.dumps({"parts": files}))
     for number, text in enumerate(parts):
         (folder / f"{number}.csv").write_text(text)
-    return (await export(base, plugin="csv")).decode()
+    return (await export_folder(base, plugin="csv")).decode()
 
 
 async def test_csv_parts_become_one_file_with_one_header(tmp_path: Path) -> None:
@@ -147,7 +147,7 @@ async def test_a_manifest_names_no_file_outside_of_the_root(tmp_path: Path, name
     (folder / "link").symlink_to("../../secret")
     (folder / "_manifest.json").write_text(json.dumps({"parts": [{"file": name}]}))
     with pytest.raises(Refused) as caught:
-        await export(folder.parent)
+        await export_folder(folder.parent)
     assert caught.value.problem.status == 409
 
 
@@ -160,5 +160,5 @@ async def test_a_result_that_is_no_folder_is_refused(tmp_path: Path, kind: str) 
     else:
         out.symlink_to(tmp_path)
     with pytest.raises(Refused) as caught:
-        await export(out.parent)
+        await export_folder(out.parent)
     assert caught.value.problem.status == 409

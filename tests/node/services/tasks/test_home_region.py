@@ -13,46 +13,46 @@ from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from gossip.member import Member
 from node.calls import CallHandler
-from node.problems import Refused, refuse
-from node.runtime.calls import at_once
+from node.problems import Refused, build_refusal
+from node.runtime.calls import run_concurrently
 from node.services.tasks.home_region import (
     MAX_TARGETS,
-    MEASURED_EVERY,
+    MEASURE_INTERVAL,
     HomeRegions,
     LatencyProbe,
     MeasureLatency,
     NearestRegions,
-    nearest,
-    pinned,
-    target_of,
+    choose_nearest,
+    find_common_target,
+    get_pinned_region,
 )
 from node.services.tasks.replicas import Replicas
-from node.spec.check import Checked
+from node.spec.check import CheckedSpec
 from plugins.net import NetworkRules
-from sharding.ids import parse
-from sharding.slots import region_of
-from tests.node.core.harness import Desk, member, settle
-from tests.node.transport.kit import until
-from tests.node.wire import Wire
+from sharding.ids import parse_task_id
+from sharding.slots import get_region
+from tests.node.core.harness import CoreHarness, deliver_messages, make_member
+from tests.node.transport.kit import wait_until
+from tests.node.wire import FakeRpcNetwork
 
 TARGET = ("api.example.com", 443)
 LOOPBACK = NetworkRules(allow=["127.0.0.0/8"])
 
 
-def spec(url: str = "https://api.example.com/v1", **more: Any) -> Checked:
-    return checked({"source": {"plugin": "http", "url": url}, **more})
+def make_http_spec(url: str = "https://api.example.com/v1", **more: Any) -> CheckedSpec:
+    return make_checked_spec({"source": {"plugin": "http", "url": url}, **more})
 
 
-def checked(fields: dict[str, Any]) -> Checked:
+def make_checked_spec(fields: dict[str, Any]) -> CheckedSpec:
     raw = msgspec.convert({"sink": [{"plugin": "jsonl"}], **fields}, TaskSpec)
-    return Checked(msgspec.json.encode(raw), raw.tenant, raw.name, raw)
+    return CheckedSpec(msgspec.json.encode(raw), raw.tenant, raw.name, raw)
 
 
-CSV = checked({"source": {"plugin": "csv", "path": "a.csv"}})
+CSV = make_checked_spec({"source": {"plugin": "csv", "path": "a.csv"}})
 
 
-def abroad(name: str, region: str) -> Member:
-    there = member(name)
+def make_regional_member(name: str, region: str) -> Member:
+    there = make_member(name)
     return msgspec.structs.replace(there, meta=msgspec.structs.replace(there.meta, region=region))
 
 
@@ -69,193 +69,200 @@ def abroad(name: str, region: str) -> Member:
     ],
 )
 def test_another_region_must_be_clearly_nearer(seconds: dict[str, float | None], home: str) -> None:
-    assert nearest("eu", seconds) == home
+    assert choose_nearest("eu", seconds) == home
 
 
 def test_the_target_is_the_host_that_all_specs_name() -> None:
-    assert target_of([spec(), spec("https://api.example.com/v2")]) == ("api.example.com", 443)
-    assert target_of([spec("http://a.example:8080/x")]) == ("a.example", 8080)
-    assert target_of([spec(), spec("https://b.example")]) is None
-    assert target_of([CSV]) is None
-    assert target_of([spec("no url at all")]) is None
+    assert find_common_target([make_http_spec(), make_http_spec("https://api.example.com/v2")]) == (
+        "api.example.com",
+        443,
+    )
+    assert find_common_target([make_http_spec("http://a.example:8080/x")]) == ("a.example", 8080)
+    assert find_common_target([make_http_spec(), make_http_spec("https://b.example")]) is None
+    assert find_common_target([CSV]) is None
+    assert find_common_target([make_http_spec("no url at all")]) is None
 
 
 def test_a_submit_is_pinned_if_all_specs_name_one_region() -> None:
-    eu, us = spec(placement={"region": "eu"}), spec(placement={"region": "us"})
-    assert (pinned([eu, eu]), pinned([eu, us]), pinned([spec()])) == ("eu", None, None)
+    eu, us = make_http_spec(placement={"region": "eu"}), make_http_spec(placement={"region": "us"})
+    assert (get_pinned_region([eu, eu]), get_pinned_region([eu, us]), get_pinned_region([make_http_spec()])) == (
+        "eu",
+        None,
+        None,
+    )
 
 
-class Mesh:
+class RegionMesh:
     """Node a of region `local`, and a node in each of two other regions. `seconds`: how far each is from the target."""
 
     def __init__(self, seconds: dict[str, float | None], *, known: str | None = None) -> None:
-        self.desk = Desk("a")
-        self.desk.join(member("a"), abroad("b", "eu"), abroad("c", "us"))
-        settle(self.desk)
+        self.desk = CoreHarness("a")
+        self.desk.set_members(make_member("a"), make_regional_member("b", "eu"), make_regional_member("c", "us"))
+        deliver_messages(self.desk)
         self._known, self.seconds = known, seconds
-        self.wire = Wire()
+        self.wire = FakeRpcNetwork()
         for name, region in (("b", "eu"), ("c", "us")):
-            self.wire.join(NodeId(name), {"nearness": self._nearness(region)})
-        rpc = self.wire.join(self.desk.name, {"nearness": self._nearness("local")})
+            self.wire.add_node(NodeId(name), {"nearness": self._make_latency_handler(region)})
+        rpc = self.wire.add_node(self.desk.name, {"nearness": self._make_latency_handler("local")})
         self.nearest = NearestRegions(self.desk.core, rpc)
         self._replicas = Replicas(self.desk.core, rpc, Mock())
-        self.home_regions = HomeRegions(self.desk.core, self.with_replies(self.look), self.nearest)
+        self.home_regions = HomeRegions(self.desk.core, self.with_replies(self.ask_replica), self.nearest)
 
     def with_replies(self, look: Callable[[int, Any], Any]) -> Replicas:
         """Have `look` answer for the replicas of all slots."""
         vars(self._replicas)["read"] = look
         return self._replicas
 
-    def _nearness(self, region: str) -> CallHandler:
+    def _make_latency_handler(self, region: str) -> CallHandler:
         async def nearness(call: MeasureLatency) -> float | None:
             assert (call.host, call.port) == TARGET
             return self.seconds[region]
 
         return CallHandler(MeasureLatency, nearness)
 
-    async def measure(self, nearest: str) -> None:
+    async def wait_for_nearest(self, nearest: str) -> None:
         """Return when this region is known as the nearest to the target."""
-        async with at_once(self.nearest.run()):
-            await until(lambda: self.nearest.region(TARGET) == nearest)
+        async with run_concurrently(self.nearest.run()):
+            await wait_until(lambda: self.nearest.get_region(TARGET) == nearest)
 
-    async def look(self, _slot: int, call: Any) -> Any:
-        task = parse(call.id)
+    async def ask_replica(self, _slot: int, call: Any) -> Any:
+        task = parse_task_id(call.id)
         assert task is not None
         if task.region != self._known:
-            raise refuse(404, "not-found", "it is not there")
+            raise build_refusal(404, "not-found", "it is not there")
 
-    async def home(self, spec: Checked, *, tied: bool = False) -> str:
-        return await self.home_regions.home([spec], tied=tied)
+    async def choose_home(self, spec: CheckedSpec, *, tied: bool = False) -> str:
+        return await self.home_regions.choose_region([spec], tied=tied)
 
 
 async def test_a_task_goes_to_the_region_nearest_its_target() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
-    assert await mesh.home(spec()) == "local", "the first does not wait for the measurement"
-    await mesh.measure("eu")
-    assert await mesh.home(spec()) == "eu"
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    assert await mesh.choose_home(make_http_spec()) == "local", "the first does not wait for the measurement"
+    await mesh.wait_for_nearest("eu")
+    assert await mesh.choose_home(make_http_spec()) == "eu"
 
 
 async def test_a_target_is_measured_again_after_a_while() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
-    await mesh.measure("eu")
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    await mesh.wait_for_nearest("eu")
     mesh.seconds["eu"] = None
-    mesh.desk.step(MEASURED_EVERY, pace=10.0)
-    assert await mesh.home(spec()) == "eu", "the last answer is good until there is a new one"
-    await mesh.measure("us")
+    mesh.desk.advance(MEASURE_INTERVAL, pace=10.0)
+    assert await mesh.choose_home(make_http_spec()) == "eu", "the last answer is good until there is a new one"
+    await mesh.wait_for_nearest("us")
 
 
 async def test_the_newest_targets_are_remembered() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
-    await mesh.measure("eu")
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    await mesh.wait_for_nearest("eu")
     for number in range(MAX_TARGETS - 1):
-        mesh.nearest.region(("other.example", number))
-    assert mesh.nearest.region(TARGET) == "eu"
-    mesh.nearest.region(("one.more.example", 443))
-    assert mesh.nearest.region(TARGET) == "local"
+        mesh.nearest.get_region(("other.example", number))
+    assert mesh.nearest.get_region(TARGET) == "eu"
+    mesh.nearest.get_region(("one.more.example", 443))
+    assert mesh.nearest.get_region(TARGET) == "local"
 
 
 async def test_a_pinned_task_goes_to_its_region() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
-    await mesh.measure("eu")
-    assert await mesh.home(spec(placement={"region": "us"})) == "us"
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    await mesh.wait_for_nearest("eu")
+    assert await mesh.choose_home(make_http_spec(placement={"region": "us"})) == "us"
 
 
 async def test_a_named_task_stays_in_its_region() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1}, known="us")
-    await mesh.measure("eu")
-    assert await mesh.home(spec(name="weather")) == "us"
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1}, known="us")
+    await mesh.wait_for_nearest("eu")
+    assert await mesh.choose_home(make_http_spec(name="weather")) == "us"
 
 
 async def test_a_new_sink_stays_in_the_region_of_the_others() -> None:
     """Otherwise the next submit of the whole file would not find it, and make it once more."""
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
 
     async def look(slot: int, _call: Any) -> Any:
-        return [SimpleNamespace(name="sales.lake", region="us")] if region_of(slot) == "us" else []
+        return [SimpleNamespace(name="sales.lake", region="us")] if get_region(slot) == "us" else []
 
     mesh.with_replies(look)
-    assert await mesh.home(spec(name="sales.shop")) == "us"
-    assert await mesh.home(spec(name="other.shop")) == "local"
+    assert await mesh.choose_home(make_http_spec(name="sales.shop")) == "us"
+    assert await mesh.choose_home(make_http_spec(name="other.shop")) == "local"
 
 
 async def test_all_regions_are_asked_for_a_name_at_once() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
     all_asked = asyncio.Barrier(3)
 
     async def look(_slot: int, _call: Any) -> Any:
         await all_asked.wait()
-        raise refuse(404, "not-found", "it is not there")
+        raise build_refusal(404, "not-found", "it is not there")
 
     async with asyncio.timeout(5):
         assert await mesh.with_replies(look).find_named("weather", "default") is None
 
 
 async def test_a_name_in_this_region_is_found_without_the_others() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
 
     async def look(_slot: int, call: Any) -> Any:
         if not call.id.startswith("local-"):
             await asyncio.Event().wait()
 
     async with asyncio.timeout(5):
-        found = await mesh.with_replies(look).find_named("weather", "default")
-    assert found is not None
-    assert found.region == "local"
+        task_id = await mesh.with_replies(look).find_named("weather", "default")
+    assert task_id is not None
+    assert task_id.region == "local"
 
 
 async def test_a_name_is_found_although_another_region_does_not_answer() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1}, known="us")
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1}, known="us")
 
     async def look(slot: int, call: Any) -> Any:
         if call.id.startswith("eu-"):
-            raise refuse(503, "no-replica", "nobody answered")
-        return await mesh.look(slot, call)
+            raise build_refusal(503, "no-replica", "nobody answered")
+        return await mesh.ask_replica(slot, call)
 
-    found = await mesh.with_replies(look).find_named("weather", "default")
-    assert found is not None
-    assert found.region == "us"
+    task_id = await mesh.with_replies(look).find_named("weather", "default")
+    assert task_id is not None
+    assert task_id.region == "us"
 
 
 async def test_a_name_is_not_free_while_a_region_does_not_answer() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
 
     async def look(slot: int, call: Any) -> Any:
         if call.id.startswith("eu-"):
-            raise refuse(503, "no-replica", "nobody answered")
-        return await mesh.look(slot, call)
+            raise build_refusal(503, "no-replica", "nobody answered")
+        return await mesh.ask_replica(slot, call)
 
     with pytest.raises(Refused, match="nobody answered"):
         await mesh.with_replies(look).find_named("weather", "default")
 
 
 async def test_a_task_with_on_partition_pause_needs_a_region_with_enough_voters() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
-    await mesh.measure("eu")
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    await mesh.wait_for_nearest("eu")
     leases = mesh.desk.core.leases
-    assert await mesh.home(spec(on_partition="pause")) == "local"
-    leases.maps.active = [leases.maps.made([(f"e{n}", 1.0, "eu/") for n in range(3)])]
-    assert await mesh.home(spec(on_partition="pause")) == "eu"
+    assert await mesh.choose_home(make_http_spec(on_partition="pause")) == "local"
+    leases.electorates.active = [leases.electorates.build_electorate([(f"e{n}", 1.0, "eu/") for n in range(3)])]
+    assert await mesh.choose_home(make_http_spec(on_partition="pause")) == "eu"
 
 
 async def test_a_task_that_needs_a_folder_of_this_machine_stays() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
-    await mesh.measure("eu")
-    assert await mesh.home(spec(), tied=True) == "local"
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    await mesh.wait_for_nearest("eu")
+    assert await mesh.choose_home(make_http_spec(), tied=True) == "local"
 
 
 async def test_a_task_without_a_target_stays_in_this_region() -> None:
-    mesh = Mesh({"local": 0.2, "eu": 0.02, "us": 0.1})
-    await mesh.measure("eu")
-    assert await mesh.home(CSV) == "local"
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    await mesh.wait_for_nearest("eu")
+    assert await mesh.choose_home(CSV) == "local"
 
 
 async def test_the_latency_is_the_time_of_a_connect() -> None:
     server = await asyncio.start_server(lambda _reader, writer: writer.close(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server:
-        found = await LatencyProbe(LOOPBACK).seconds("127.0.0.1", port)
-    assert found is not None
-    assert 0.0 < found < 1.0
+        latency = await LatencyProbe(LOOPBACK).measure_connect("127.0.0.1", port)
+    assert latency is not None
+    assert 0.0 < latency < 1.0
 
 
 async def test_an_address_that_plugins_may_not_use_is_not_probed() -> None:
@@ -263,9 +270,9 @@ async def test_an_address_that_plugins_may_not_use_is_not_probed() -> None:
     server = await asyncio.start_server(lambda _reader, _writer: met.set(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server:
-        assert await LatencyProbe(NetworkRules()).seconds("127.0.0.1", port) is None
+        assert await LatencyProbe(NetworkRules()).measure_connect("127.0.0.1", port) is None
     assert not met.is_set()
 
 
 async def test_a_closed_port_has_no_latency() -> None:
-    assert await LatencyProbe(LOOPBACK).seconds("127.0.0.1", 1) is None
+    assert await LatencyProbe(LOOPBACK).measure_connect("127.0.0.1", 1) is None

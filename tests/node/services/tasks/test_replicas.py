@@ -10,45 +10,45 @@ import msgspec
 import pytest
 
 from gossip.identity import NodeId
-from gossip.member import State
+from gossip.member import MemberState
 from node.calls import CallHandler
-from node.problems import Refused, refuse
-from node.security.roster import Entry
-from node.service import Host
+from node.problems import Refused, build_refusal
+from node.security.roster import RosterEntry
+from node.service import ServiceHost
 from node.services.tasks.listing import TaskFilter
 from node.services.tasks.read import ReadRuns
 from node.services.tasks.replicas import TaskRef
-from node.services.tasks.service import Tasks
+from node.services.tasks.service import TaskService
 from sharding.ids import TaskId
-from tests.node.core.harness import Desk, member, settle, spec
-from tests.node.host import host_of
-from tests.node.wire import Wire
+from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_spec
+from tests.node.host import open_host
+from tests.node.wire import FakeRpcNetwork
 
-ABSENT = "local-003-aaaaaaaaaaaaa000"
+UNKNOWN_TASK = "local-003-aaaaaaaaaaaaa000"
 
 
-def node_of(*names: str) -> Desk:
+def make_node_in_mesh(*names: str) -> CoreHarness:
     """Node a in a mesh of these nodes."""
-    desk = Desk("a")
-    desk.join(*(member(name) for name in names))
-    settle(desk)
+    desk = CoreHarness("a")
+    desk.set_members(*(make_member(name) for name in names))
+    deliver_messages(desk)
     return desk
 
 
-def serve_tasks(host: Host) -> Tasks:
-    host.settings.declare(Tasks.settings)
-    service = Tasks(host)
-    host.rpc.serve(service.calls)
+def serve_tasks(host: ServiceHost) -> TaskService:
+    host.settings.declare_settings(TaskService.settings)
+    service = TaskService(host)
+    host.rpc.register_operations(service.calls)
     return service
 
 
 @asynccontextmanager
-async def service_of(desk: Desk, folder: Path, wire: Wire | None = None) -> AsyncIterator[Tasks]:
-    async with host_of(desk, folder, wire) as host:
+async def service_of(desk: CoreHarness, folder: Path, wire: FakeRpcNetwork | None = None) -> AsyncIterator[TaskService]:
+    async with open_host(desk, folder, wire) as host:
         yield serve_tasks(host)
 
 
-async def status_of(service: Tasks, task: str) -> int:
+async def get_error_status(service: TaskService, task: str) -> int:
     with pytest.raises(Refused) as refused:
         await service.reads.read_runs(TaskRef(task))
     return refused.value.problem.status
@@ -57,29 +57,29 @@ async def status_of(service: Tasks, task: str) -> int:
 @pytest.mark.parametrize(("names", "status"), [("a", 404), ("ab", 503)])
 async def test_a_task_is_absent_only_if_every_live_replica_says_so(tmp_path: Path, names: str, status: int) -> None:
     """Node b does not answer."""
-    async with service_of(node_of(*names), tmp_path) as service:
-        assert await status_of(service, ABSENT) == status
+    async with service_of(make_node_in_mesh(*names), tmp_path) as service:
+        assert await get_error_status(service, UNKNOWN_TASK) == status
 
 
-@pytest.mark.parametrize(("state", "status"), [(State.DEAD, 503), (State.LEFT, 404)])
-async def test_a_task_of_an_unreachable_region_may_exist(tmp_path: Path, state: State, status: int) -> None:
+@pytest.mark.parametrize(("state", "status"), [(MemberState.DEAD, 503), (MemberState.LEFT, 404)])
+async def test_a_task_of_an_unreachable_region_may_exist(tmp_path: Path, state: MemberState, status: int) -> None:
     """The copy in this region may lack what was accepted in the last seconds."""
-    far = member("b", state=state)
+    far = make_member("b", state=state)
     far = msgspec.structs.replace(far, meta=msgspec.structs.replace(far.meta, region="eu"))
-    desk = Desk("a")
-    desk.join(member("a"), far)
+    desk = CoreHarness("a")
+    desk.set_members(make_member("a"), far)
     async with service_of(desk, tmp_path) as service:
-        assert await status_of(service, "eu-003-aaaaaaaaaaaaa000") == status
+        assert await get_error_status(service, "eu-003-aaaaaaaaaaaaa000") == status
 
 
 async def test_a_node_that_has_just_started_does_not_say_that_a_task_is_absent(tmp_path: Path) -> None:
     """It has met no other node yet. The others may know the task."""
-    desk = node_of("a")
-    (task,) = desk.submit(spec())
-    async with host_of(desk, tmp_path) as host:
-        host.roster.join([Entry(public_key=letter * 40, name="") for letter in (b"A", b"B")])
+    desk = make_node_in_mesh("a")
+    (task,) = desk.submit(make_spec())
+    async with open_host(desk, tmp_path) as host:
+        host.roster.merge_entries([RosterEntry(public_key=letter * 40, name="") for letter in (b"A", b"B")])
         service = serve_tasks(host)
-        assert await status_of(service, ABSENT) == 503
+        assert await get_error_status(service, UNKNOWN_TASK) == 503
         assert await service.reads.read_runs(TaskRef(task)) == [], "it answers about the tasks that it knows"
         with pytest.raises(Refused, match="comparing its state with its peers"):
             await service.lists.fetch_page(TaskFilter(), limit=100)
@@ -88,23 +88,23 @@ async def test_a_node_that_has_just_started_does_not_say_that_a_task_is_absent(t
 async def test_all_other_replicas_are_asked_at_once(tmp_path: Path) -> None:
     """Node a does not know the task. Each other node answers only when both have been asked."""
     both_asked = asyncio.Barrier(2)
-    wire, knowing = Wire(), set[str]()
+    wire, knowing = FakeRpcNetwork(), set[str]()
 
     def answer(name: str) -> Any:
         async def runs(call: ReadRuns) -> Any:
             await both_asked.wait()
             if name not in knowing:
-                raise refuse(404, "not-found", f"node {name} has no {call.id}")
+                raise build_refusal(404, "not-found", f"node {name} has no {call.id}")
             return []
 
         return CallHandler(ReadRuns, runs)
 
     for name in ("b", "c"):
-        wire.join(NodeId(name), {"runs": answer(name)})
-    desk = node_of("a", "b", "c")
-    slot = next(slot for slot in range(8) if desk.core.steward_of(slot) == desk.core.me)
+        wire.add_node(NodeId(name), {"runs": answer(name)})
+    desk = make_node_in_mesh("a", "b", "c")
+    slot = next(slot for slot in range(8) if desk.core.find_steward(slot) == desk.core.me)
     task = str(TaskId(slot, "aaaaaaaaaaaaa", 0))
     async with service_of(desk, tmp_path, wire) as service:
-        assert await status_of(service, task) == 404
+        assert await get_error_status(service, task) == 404
         knowing.add("c")
         assert await service.reads.read_runs(TaskRef(task)) == []

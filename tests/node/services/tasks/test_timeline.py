@@ -2,27 +2,29 @@
 
 from msgspec.structs import replace
 
-from node.services.tasks.timeline import timeline
-from tests.node.core.forecast.test_past_runs import Feed
-from tests.node.core.harness import spec
+from node.services.tasks.timeline import build_timeline
+from tests.node.core.forecast.test_past_runs import ScheduledTask
+from tests.node.core.harness import make_spec
 
 
-def test_changes_are_told_without_the_options_of_plugins() -> None:
-    feed = Feed()
-    feed.desk.step()
-    feed.desk.wish(feed.id, "replace", spec=spec(schedule="every 1h", source={"plugin": "solo", "key": "sesame"}))
-    feed.desk.wish(feed.id, "pause")
-    texts = [entry.text for entry in timeline(feed.reader())]
+def test_changes_are_logged_without_the_options_of_plugins() -> None:
+    feed = ScheduledTask()
+    feed.desk.advance()
+    feed.desk.send_command(
+        feed.id, "replace", spec=make_spec(schedule="every 1h", source={"plugin": "solo", "key": "sesame"})
+    )
+    feed.desk.send_command(feed.id, "pause")
+    texts = [entry.text for entry in build_timeline(feed.get_reader())]
     assert texts[:2] == ["paused", "schedule changed from every 30s to every 1h; source.key changed"]
     assert texts[2].endswith("ended: succeeded, 1,000 records")
     assert texts[-1] == "submitted"
 
 
 def test_a_run_of_another_steward_is_a_handover() -> None:
-    reader = Feed().reader()
+    reader = ScheduledTask().get_reader()
     name = max(reader.facts.runs)
     run = reader.facts.runs[name]
     run.facts = {writer: replace(fact, token=(9, "b", 1)) for writer, fact in run.facts.items()}
-    assert [entry.text for entry in timeline(reader) if "over" in entry.text] == [
+    assert [entry.text for entry in build_timeline(reader) if "over" in entry.text] == [
         f"node b took the task over with run {name}"
     ]

@@ -12,23 +12,23 @@ import pytest
 from msgspec.json import encode
 
 from collect_node import Client, ProblemError
-from node.cli.app import run
+from node.cli.app import run_command
 from plugins.registry import Registry
-from tests.node.running import RunningNode, over
-from tests.node.services.alerts.inbox import configure, firing
-from tests.node.services.tenants.conftest import SMALL
-from tests.scenarios.mesh import until
+from tests.node.running import RunningNode, wait_for_task
+from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
+from tests.node.services.tenants.conftest import SMALL_TASK
+from tests.scenarios.mesh import wait_until
 
 LONG_HOST = "".join(map(chr, range(0x4E00, 0x4E00 + 300)))
 
 
 def test_only_plugins_without_expressions_and_input_run_in_the_node() -> None:
-    registry = Registry.installed()
+    registry = Registry.from_entry_points()
     inline = {
         name
         for kind in ("collector", "sink", "transform")
-        for name in registry.names(kind)
-        if getattr(registry.find(kind, name), "inline", False)
+        for name in registry.list_names(kind)
+        if getattr(registry.find_plugin(kind, name), "inline", False)
     }
     assert inline == {"bench", "discard"}
 
@@ -45,35 +45,35 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
 ) -> None:
     async def command(*words: str) -> str:
         capsys.readouterr()
-        assert await asyncio.to_thread(run, list(words)) == 0
+        assert await asyncio.to_thread(run_command, list(words)) == 0
         return capsys.readouterr().out
 
     async def apply(pattern: str) -> None:
         source = {"plugin": "lines", "path": "greedy.log", "pattern": pattern}
-        task = {**SMALL, "name": name, "source": source, "retry": {"delay": "10ms"}, **more}
+        task = {**SMALL_TASK, "name": name, "source": source, "retry": {"delay": "10ms"}, **more}
         (node.root / "greedy.json").write_bytes(encode(task))
         await command("apply", str(node.root / "greedy.json"), "--yes")
 
-    async def paused() -> bool:
+    async def is_paused() -> bool:
         return (await owner.get_task(name)).state == "paused"
 
-    async def collected() -> bool:
+    async def has_succeeded() -> bool:
         return any(run.state == "succeeded" and run.records.written == 1 for run in await owner.list_runs(name))
 
     monkeypatch.setattr("node.execution.watchdog.HANG_CPU", 2.0)
     monkeypatch.setenv("COLLECT_URL", node.url)
-    await configure(owner, {"wait": 0})
+    await configure_alerts(owner, {"wait": 0})
     (node.root / "greedy.log").write_text("a" * 99 + "!\n")
     await apply("(?P<word>(a+)+)")
-    await until(paused, "the task is quarantined", 180)
-    assert "collect resume" in (await firing(owner, "quarantined")).examples[0].text
+    await wait_until(is_paused, "the task is quarantined", 180)
+    assert "collect resume" in (await wait_for_alert(owner, "quarantined")).examples[0].text
     for words in (["show", name], ["why", name], ["list", "--name", name]):
         assert "quarantined" in await command(*words)
 
     await apply("(?P<word>a+)!")
-    assert await paused()
+    assert await is_paused()
     await command("resume", name)
-    await until(collected, "the corrected task has run", 120)
+    await wait_until(has_succeeded, "the corrected task has run", 120)
     assert ((await owner.get_task(name)).next_run_at is not None) == ("schedule" in more)
     if "schedule" in more:
         await command("cancel", name)
@@ -93,7 +93,7 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
 )
 async def test_text_that_is_expensive_to_compile_is_refused(owner: Client, source: dict[str, Any], error: str) -> None:
     with pytest.raises(ProblemError) as refused:
-        await owner.submit_task({**SMALL, "source": source})
+        await owner.submit_task({**SMALL_TASK, "source": source})
     assert error in str(refused.value.problem)
 
 
@@ -118,7 +118,7 @@ async def test_a_long_international_host_is_refused_before_it_is_encoded(
 
     monkeypatch.setattr(punycode, "insertion_unsort", record)
     with pytest.raises(ProblemError) as refused:
-        await owner.submit_task({**SMALL, "source": source})
+        await owner.submit_task({**SMALL_TASK, "source": source})
     assert "must name a host" in str(refused.value.problem)
     assert not encoded
 
@@ -137,6 +137,8 @@ async def test_a_submit_neither_compiles_nor_evaluates_patterns(
     (node.root / "marked1.log").write_text("marked\n")
     source = {"plugin": "lines", "path": "marked[0-9].*", "pattern": "(?P<marked>.*)"}
     transform = [{"plugin": "fields", "types": {"day": "date"}, "formats": {"day": "marked %d.%m.%Y"}}]
-    ended = await over(owner, (await owner.submit_task({**SMALL, "source": source, "transform": transform})).id)
+    ended = await wait_for_task(
+        owner, (await owner.submit_task({**SMALL_TASK, "source": source, "transform": transform})).id
+    )
     assert (ended.state, ended.run and ended.run.records.written) == ("succeeded", 1)
     assert not [text for text in used if "marked" in text]

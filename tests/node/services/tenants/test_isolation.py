@@ -9,37 +9,37 @@ from aiohttp import test_utils, web
 from collect_node import Client, ProblemError
 from collect_node.schema.access import TenantPolicy
 from node.execution.roots import FolderRoots
-from node.execution.sandbox import TenantRules, roots_for
+from node.execution.sandbox import TenantRules, build_tenant_roots
 from plugins.net import NetworkRules
-from tests.node.running import RunningNode, over
-from tests.node.services.tenants.conftest import change, copying, create
-from tests.scenarios.mesh import until
+from tests.node.running import RunningNode, wait_for_task
+from tests.node.services.tenants.conftest import change_tenant, create_tenant, make_copy_spec
+from tests.scenarios.mesh import wait_until
 
-UNCHECKED = {"placement": {"nodes": ["first"]}, "retry": {"attempts": 1}}
+SKIP_PATH_CHECK = {"placement": {"nodes": ["first"]}, "retry": {"attempts": 1}}
 """A submit does not look at the paths of a task that says where it runs."""
 
 
-async def error_of(client: Client, spec: dict[str, Any]) -> str | None:
-    task = await over(client, (await client.submit_task(spec)).id)
+async def run_and_get_error(client: Client, spec: dict[str, Any]) -> str | None:
+    task = await wait_for_task(client, (await client.submit_task(spec)).id)
     assert task.run is not None
     return task.run.error
 
 
 async def test_tasks_use_only_the_folder_of_their_tenant(node: RunningNode, owner: Client, tmp_path: Path) -> None:
     (node.root / "private.jsonl").write_text('{"private":1}\n')
-    assert await error_of(owner, copying("private.jsonl", "private")) is None
-    async with Client([node.url], await create(owner, "filer")) as client:
+    assert await run_and_get_error(owner, make_copy_spec("private.jsonl", "private")) is None
+    async with Client([node.url], await create_tenant(owner, "filer")) as client:
         (node.root / "tenants/filer/own.jsonl").write_text('{"own":1}\n')
-        assert await error_of(client, copying("own.jsonl", name="own")) is None
+        assert await run_and_get_error(client, make_copy_spec("own.jsonl", name="own")) is None
         await client.export_records("own", tmp_path / "own")
         assert (tmp_path / "own").read_text() == '{"own":1}\n'
         assert (node.root / "tenants/filer/out").is_dir()
         with pytest.raises(ProblemError, match="no such file"):
-            await client.submit_task(copying("private.jsonl"))
+            await client.submit_task(make_copy_spec("private.jsonl"))
         for path in ("private.jsonl", "../../private.jsonl", str(node.root / "private.jsonl")):
-            assert await error_of(client, copying(path, "stolen", **UNCHECKED))
+            assert await run_and_get_error(client, make_copy_spec(path, "stolen", **SKIP_PATH_CHECK))
         for path in ("private", "../../private"):
-            task = await client.submit_task(copying("own.jsonl", path, schedule="0 0 1 1 *", **UNCHECKED))
+            task = await client.submit_task(make_copy_spec("own.jsonl", path, schedule="0 0 1 1 *", **SKIP_PATH_CHECK))
             with pytest.raises(ProblemError, match=r"nothing is published|cannot be read"):
                 await client.export_records(task.id, tmp_path / "stolen")
         own = (await client.get_task("own")).id
@@ -50,18 +50,18 @@ async def test_addresses_and_secrets_must_be_granted(node: RunningNode, owner: C
     source = {"plugin": "http", "url": f"{node.url}/healthz", "headers": {"X-Key": {"secret": "COMMON"}}}
     spec = {"source": source, "sink": {"plugin": "discard"}}
     await owner.store_secret("COMMON", "its value")
-    assert await error_of(owner, spec) is None, "this leaves an open connection, which no tenant may use"
-    async with Client([node.url], await create(owner, "caller")) as client:
+    assert await run_and_get_error(owner, spec) is None, "this leaves an open connection, which no tenant may use"
+    async with Client([node.url], await create_tenant(owner, "caller")) as client:
         with pytest.raises(ProblemError, match="has no secret 'COMMON'") as refused:
             await client.submit_task(spec)
         assert not refused.value.problem.errors[0].allowed
-        await change(owner, "caller", secrets=["COMMON"])
-        assert "collect tenant set caller networks+=127.0.0.1" in str(await error_of(client, spec))
-        await change(owner, "caller", networks=["127.0.0.1"])
-        assert await error_of(client, {**spec, "name": "call"}) is None
-        await change(owner, "caller", secrets=None)
+        await change_tenant(owner, "caller", secrets=["COMMON"])
+        assert "collect tenant set caller networks+=127.0.0.1" in str(await run_and_get_error(client, spec))
+        await change_tenant(owner, "caller", networks=["127.0.0.1"])
+        assert await run_and_get_error(client, {**spec, "name": "call"}) is None
+        await change_tenant(owner, "caller", secrets=None)
         await client.control_task("call", "run")
-        errors = await until(lambda: client.list_errors("call"), "an error")
+        errors = await wait_until(lambda: client.list_errors("call"), "an error")
         assert "may not use the secret 'COMMON'" in errors[0].reason
 
 
@@ -74,21 +74,21 @@ async def test_a_tenant_does_not_get_the_sign_in_of_another(node: RunningNode, o
     async with (
         test_utils.RawTestServer(answer) as login,
         test_utils.RawTestServer(answer, host="127.0.0.2") as api,
-        Client([node.url], await create(owner, "sly", networks=["127.0.0.2"])) as client,
+        Client([node.url], await create_tenant(owner, "sly", networks=["127.0.0.2"])) as client,
     ):
         auth = {"type": "login", "url": str(login.make_url("/")), "take": "token"}
         spec = {
             "source": {"plugin": "http", "url": str(api.make_url("/")), "auth": auth},
             "sink": {"plugin": "discard"},
         }
-        assert await error_of(owner, spec) is None
-        assert "networks+=127.0.0.1" in str(await error_of(client, spec))
+        assert await run_and_get_error(owner, spec) is None
+        assert "networks+=127.0.0.1" in str(await run_and_get_error(client, spec))
 
 
 def test_a_tenant_gets_no_more_than_the_node_has() -> None:
     rules = TenantRules(NetworkRules(["10.0.0.0/8"], ["10.1.9.0/24"]), "t", ("10.1.0.0/16", "192.168.0.0/16", "::/0"))
     addresses = ("10.1.0.1", "10.2.0.1", "10.1.9.1", "192.168.0.1", "::1", "8.8.8.8")
-    assert [address for address in addresses if rules.refusal(address) is None] == ["10.1.0.1", "8.8.8.8"]
+    assert [address for address in addresses if rules.find_block_reason(address) is None] == ["10.1.0.1", "8.8.8.8"]
     roots = FolderRoots({name: Path(name) for name in ("default", "crm", "payroll")})
-    found = roots_for("t", TenantPolicy(roots=("crm", "none")), roots)
-    assert found.folders() == {"default": Path("default/tenants/t"), "crm": Path("crm")}
+    tenant_roots = build_tenant_roots("t", TenantPolicy(roots=("crm", "none")), roots)
+    assert tenant_roots.get_folders() == {"default": Path("default/tenants/t"), "crm": Path("crm")}

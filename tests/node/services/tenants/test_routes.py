@@ -16,14 +16,14 @@ from collect_node.schema.access import ROLES
 from collect_node.schema.tasks import Task
 from node.api.route import Route
 from tests.node.api.conftest import ROUTES
-from tests.node.running import RunningNode, over
-from tests.node.services.tenants.conftest import SMALL, YEARLY, copying, create
+from tests.node.running import RunningNode, wait_for_task
+from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant, make_copy_spec
 
-GUARDED = [route for route in ROUTES if not route.open]
-SCOPED = [route for route in ROUTES if route.scope != "mesh" and route.name != "read_events"]
+AUTHENTICATED_ROUTES = [route for route in ROUTES if not route.open]
+TENANT_ROUTES = [route for route in ROUTES if route.scope != "mesh" and route.name != "read_events"]
 
 
-class Neighbours(NamedTuple):
+class TwoTenants(NamedTuple):
     """`tokens`: role -> a token of `curious`. `tasks`, `token`: of `rival`."""
 
     tokens: dict[str, str]
@@ -32,45 +32,45 @@ class Neighbours(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def both(node: RunningNode) -> Neighbours:
-    async def fill() -> Neighbours:
+def both(node: RunningNode) -> TwoTenants:
+    async def fill() -> TwoTenants:
         async with Client([node.url]) as owner:
-            await create(owner, "curious")
-            made = [await owner.create_access_token(role, role=role, tenant="curious") for role in ROLES]
-            token = await create(owner, "rival", tasks=1000)
+            await create_tenant(owner, "curious")
+            access_tokens = [await owner.create_access_token(role, role=role, tenant="curious") for role in ROLES]
+            token = await create_tenant(owner, "rival", tasks=1000)
         (node.root / "tenants/rival/rival.jsonl").write_text('{"rival":1}\nrival is broken\n')
         async with Client([node.url], token) as rival:
             await rival.store_secret("rival.KEY", "its value")
             await rival.acquire_lock("x", ttl=3600, holder="rival")
             await rival.request("POST", "/v1/alerts", dict, body=encode({"text": "rival"}))
             await rival.request("POST", "/v1/silences", dict, body=encode({"expires": "1h", "reason": "rival"}))
-            specs = copying("rival.jsonl", name="x"), {**SMALL, "name": "rival", "expect": {"records": 99}}
-            tasks = [await over(rival, (await rival.submit_task(spec)).id) for spec in specs]
-            tasks.append(await rival.submit_task({**YEARLY, "name": "rival-later"}))
+            specs = make_copy_spec("rival.jsonl", name="x"), {**SMALL_TASK, "name": "rival", "expect": {"records": 99}}
+            tasks = [await wait_for_task(rival, (await rival.submit_task(spec)).id) for spec in specs]
+            tasks.append(await rival.submit_task({**YEARLY_TASK, "name": "rival-later"}))
         assert [task.state for task in tasks] == ["partial", "failed", "scheduled"]
-        return Neighbours({each.role: each.token for each in made}, tasks, token)
+        return TwoTenants({each.role: each.token for each in access_tokens}, tasks, token)
 
     return node.run(fill())
 
 
 @pytest.fixture
-async def http(node: RunningNode, both: Neighbours) -> AsyncIterator[ClientSession]:
+async def http(node: RunningNode, both: TwoTenants) -> AsyncIterator[ClientSession]:
     headers = {"Authorization": f"Bearer {both.tokens['admin']}", "Content-Type": "application/json"}
     async with ClientSession(node.url, headers=headers) as session:
         yield session
 
 
-def path_of(route: Route, **parts: str) -> str:
+def make_example_path(route: Route, **parts: str) -> str:
     return re.sub(r"\{(\w+)(?::([^}]*))?\}", lambda match: match[2] or parts.get(match[1], "x"), route.path)
 
 
-@pytest.mark.parametrize("route", GUARDED, ids=lambda route: route.name)
-async def test_a_token_has_its_role_in_its_tenant_alone(http: ClientSession, both: Neighbours, route: Route) -> None:
+@pytest.mark.parametrize("route", AUTHENTICATED_ROUTES, ids=lambda route: route.name)
+async def test_a_token_has_its_role_in_its_tenant_alone(http: ClientSession, both: TwoTenants, route: Route) -> None:
     """The request has a mistake that is found only after the token was checked, so it changes nothing."""
     for role in ROLES:
         for tenant in ("curious", "rival"):
             query = "" if "{tenant}" in route.path else f"&tenant={tenant}"
-            path = f"{path_of(route, tenant=tenant)}?nonsense=1{query}"
+            path = f"{make_example_path(route, tenant=tenant)}?nonsense=1{query}"
             suffices = ROLES.index(role) >= ROLES.index(route.role or "admin")
             allowed = suffices and tenant == "curious" and route.scope != "mesh"
             headers = {"Authorization": f"Bearer {both.tokens[role]}"}
@@ -78,16 +78,16 @@ async def test_a_token_has_its_role_in_its_tenant_alone(http: ClientSession, bot
                 assert response.status in ((200, 400) if allowed else (403,)), (role, tenant)
 
 
-@pytest.mark.parametrize("route", SCOPED, ids=lambda route: route.name)
+@pytest.mark.parametrize("route", TENANT_ROUTES, ids=lambda route: route.name)
 async def test_no_operation_shows_or_changes_anything_of_another_tenant(
-    http: ClientSession, owner: Client, both: Neighbours, route: Route
+    http: ClientSession, owner: Client, both: TwoTenants, route: Route
 ) -> None:
     ids = [task.id for task in both.tasks]
     query = {"all": "true"} if route.path.startswith("/v1/tasks:") else {}
-    body = SMALL if route.name in ("replace_task", "create_task", "plan_task", "try_task") else None
+    body = SMALL_TASK if route.name in ("replace_task", "create_task", "plan_task", "try_task") else None
     body = {"cursor": 1} if route.name == "set_state" else body
     for ref in ("x", *ids, ids[0][:-5]) if "{id}" in route.path else ("x",):
-        path = path_of(route, id=ref, tenant="curious")
+        path = make_example_path(route, id=ref, tenant="curious")
         async with http.request(route.method, path, params=query, json=body) as response:
             text = (await response.text()).replace(ref if ref != "x" else "\0", "")
         if route.name == "read_audit":  # it repeats the paths that `curious` has tried
@@ -100,7 +100,7 @@ async def test_no_operation_shows_or_changes_anything_of_another_tenant(
     assert [(await owner.get_task(task)).revision for task in ids] == [task.revision for task in both.tasks]
 
 
-async def test_a_tenant_sees_its_own_part_of_everything(node: RunningNode, both: Neighbours) -> None:
+async def test_a_tenant_sees_its_own_part_of_everything(node: RunningNode, both: TwoTenants) -> None:
     async with ClientSession(node.url, headers={"Authorization": f"Bearer {both.token}"}) as http:
         for path in (
             "tasks",
@@ -124,7 +124,7 @@ async def test_a_tenant_sees_its_own_part_of_everything(node: RunningNode, both:
 
 @pytest.mark.usefixtures("both")
 async def test_numbers_are_those_of_the_own_tenant(node: RunningNode, owner: Client) -> None:
-    async with Client([node.url], await create(owner, "idle")) as idle:
+    async with Client([node.url], await create_tenant(owner, "idle")) as idle:
         seen = await idle.get_cluster()
     assert (seen.tasks, seen.nodes[0].load) == ({}, {"tasks_per_s": 0, "records_per_s": 0})
 
@@ -134,12 +134,12 @@ async def test_events_are_those_of_the_own_tenant(http: ClientSession, owner: Cl
     async with http.get(f"/v1/events?scope={scope}") as response:
         await response.content.readline()
         for tenant in ("rival", "curious"):
-            task = await over(owner, (await owner.submit_task({**SMALL, "tenant": tenant})).id)
+            task = await wait_for_task(owner, (await owner.submit_task({**SMALL_TASK, "tenant": tenant})).id)
         assert b"rival" not in await response.content.readuntil(task.id.encode())
 
 
-async def test_a_body_cannot_name_another_tenant(node: RunningNode, both: Neighbours) -> None:
-    foreign = {**SMALL, "tenant": "rival"}
+async def test_a_body_cannot_name_another_tenant(node: RunningNode, both: TwoTenants) -> None:
+    foreign = {**SMALL_TASK, "tenant": "rival"}
     async with Client([node.url], both.tokens["admin"]) as curious:
         for attempt in (
             curious.submit_task(foreign),
@@ -150,7 +150,7 @@ async def test_a_body_cannot_name_another_tenant(node: RunningNode, both: Neighb
         ):
             with pytest.raises(ProblemError, match=r"your token is for|no valid access token|secrets of your tenant"):
                 await attempt
-        lines = SMALL, SMALL, foreign, {**SMALL, "isolated": False}
+        lines = SMALL_TASK, SMALL_TASK, foreign, {**SMALL_TASK, "isolated": False}
         ids = (await curious.submit_batch(b"\n".join(map(encode, lines)))).ids
         assert [task and (await curious.get_task(task)).spec["isolated"] for task in ids] == [
             True,

@@ -13,144 +13,144 @@ from gossip.identity import NodeId
 from node.core import user_facts
 from node.execution.roots import FolderRoots
 from node.runtime.calls import NoAnswer
-from node.runtime.handoff import decoded, encoded
+from node.runtime.handoff import decode_row, encode_row
 from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, ReadArchivedRow, RepairRow
 from node.services.verify.verifier import Verifier
 from plugins.registry import Registry
 from state.commands import Pause
-from state.snapshot import Kept
-from state.storage.archive import Rotten, Row, packed, unpacked
-from tests.node.core.harness import member
-from tests.node.host import archive
+from state.snapshot import StoredFact
+from state.storage.archive import ArchiveRow, CorruptData, compress_facts, decompress_facts
+from tests.node.core.harness import make_member
+from tests.node.host import archive_batch
 from tests.node.runtime.alone import LoneNode
-from tests.node.transport.kit import until
+from tests.node.transport.kit import wait_until
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
 
-def row(*seqs: int) -> Row:
+def make_row(*seqs: int) -> ArchiveRow:
     """A batch with one fact for each of these numbers, each by another writer."""
-    facts = [Kept(f"r|x|0|1|w{n}.1", b"%d" % seq, n, 1, seq) for n, seq in enumerate(seqs)]
-    return Row("x", 1000, False, "t", None, {"succeeded": 1}, packed(facts))
+    facts = [StoredFact(f"r|x|0|1|w{n}.1", b"%d" % seq, n, 1, seq) for n, seq in enumerate(seqs)]
+    return ArchiveRow("x", 1000, False, "t", None, {"succeeded": 1}, compress_facts(facts))
 
 
-def seqs(found: Row | None) -> list[int]:
-    assert found is not None
-    return [fact.seq for fact in unpacked(found.data)]
+def get_sequence_numbers(stored: ArchiveRow | None) -> list[int]:
+    assert stored is not None
+    return [fact.seq for fact in decompress_facts(stored.data)]
 
 
-class Repair:
+class RepairHarness:
     """Node a with a row in slot 3. `answers`: the rows of the other replicas. `before`: called before each answer."""
 
     def __init__(self, node: LoneNode) -> None:
         self.node, self.core, self.batches = node, node.core, node.storage.batches
-        self.core.members({one: member(one) for one in (A, B, C)}, 1.0, 1)
-        assert set(self.core.ownership.placement.owners(3)) == {A, B, C}
-        self.answers: dict[NodeId, Row] = {}
+        self.core.update_members({node_id: make_member(node_id) for node_id in (A, B, C)}, 1.0, 1)
+        assert set(self.core.ownership.placement.get_replicas(3)) == {A, B, C}
+        self.answers: dict[NodeId, ArchiveRow] = {}
         self.before: Callable[[], None] = lambda: None
-        self.check = ArchiveCheck(node.core, node.driver, self.ask)
+        self.check = ArchiveCheck(node.core, node.driver, self.ask_replica)
 
-    async def ask(self, node: NodeId, _call: ReadArchivedRow) -> Any:
+    async def ask_replica(self, node: NodeId, _call: ReadArchivedRow) -> Any:
         self.before()
         await asyncio.sleep(0)
         if node not in self.answers:
             raise NoAnswer(node)
-        return encoded(self.answers[node])
+        return encode_row(self.answers[node])
 
-    def damage(self, change: str = "data = x'00'") -> None:
+    def damage_rows(self, change: str = "data = x'00'") -> None:
         """Change the stored rows behind the archive's back."""
         self.batches.archive.commit()
         with sqlite3.connect(self.batches.archive.path, timeout=10) as db:
             db.execute(f"update archived set {change}")
         db.close()
 
-    async def mend(self) -> bool:
+    async def repair_row(self) -> bool:
         answer = await self.check.repair_row(RepairRow(3, "x"))
         return answer["mended"]
 
 
 @pytest.fixture
-async def repair(tmp_path: Path) -> AsyncIterator[Repair]:
+async def repair(tmp_path: Path) -> AsyncIterator[RepairHarness]:
     node = LoneNode(tmp_path)
     node.start()
-    yield Repair(node)
+    yield RepairHarness(node)
     await node.driver.close()
 
 
-async def test_a_repaired_row_is_counted_once_and_durable(repair: Repair) -> None:
+async def test_a_repaired_row_is_counted_once_and_durable(repair: RepairHarness) -> None:
     archive = repair.batches.archive
-    repair.batches.put(3, row(1))
-    repair.damage()
-    repair.answers = {B: row(1)}
-    assert await repair.mend()
-    assert not archive.staged
-    assert archive.get(3, "x") == row(1)
+    repair.batches.put(3, make_row(1))
+    repair.damage_rows()
+    repair.answers = {B: make_row(1)}
+    assert await repair.repair_row()
+    assert not archive.has_staged_writes
+    assert archive.get(3, "x") == make_row(1)
     assert archive.counts[3] == {("t", "succeeded"): 1}
 
 
-async def test_the_newest_facts_of_all_replicas_are_taken(repair: Repair) -> None:
-    repair.batches.put(3, row(5, 5))
-    repair.damage()
-    repair.answers = {B: row(5, 3), C: row(4, 5)}
-    assert await repair.mend()
-    assert seqs(repair.batches.get(3, "x")) == [5, 5]
+async def test_the_newest_facts_of_all_replicas_are_taken(repair: RepairHarness) -> None:
+    repair.batches.put(3, make_row(5, 5))
+    repair.damage_rows()
+    repair.answers = {B: make_row(5, 3), C: make_row(4, 5)}
+    assert await repair.repair_row()
+    assert get_sequence_numbers(repair.batches.get(3, "x")) == [5, 5]
 
 
-async def test_a_row_that_is_archived_again_meanwhile_stays(repair: Repair) -> None:
-    repair.batches.put(3, row(1))
-    repair.damage()
-    repair.answers = {B: row(1)}
-    repair.before = lambda: repair.batches.put(3, row(7))
-    assert await repair.mend()
-    assert seqs(repair.batches.get(3, "x")) == [7]
+async def test_a_row_that_is_archived_again_meanwhile_stays(repair: RepairHarness) -> None:
+    repair.batches.put(3, make_row(1))
+    repair.damage_rows()
+    repair.answers = {B: make_row(1)}
+    repair.before = lambda: repair.batches.put(3, make_row(7))
+    assert await repair.repair_row()
+    assert get_sequence_numbers(repair.batches.get(3, "x")) == [7]
 
 
-async def test_a_repair_that_found_no_intact_row_can_be_repeated(repair: Repair) -> None:
-    repair.batches.put(3, row(1))
-    repair.damage()
-    assert not await repair.mend()
-    repair.answers = {C: row(1)}
-    assert await repair.mend()
+async def test_a_repair_that_found_no_intact_row_can_be_repeated(repair: RepairHarness) -> None:
+    repair.batches.put(3, make_row(1))
+    repair.damage_rows()
+    assert not await repair.repair_row()
+    repair.answers = {C: make_row(1)}
+    assert await repair.repair_row()
 
 
-async def test_the_row_of_a_live_batch_is_sent_with_its_newest_facts(repair: Repair) -> None:
+async def test_the_row_of_a_live_batch_is_sent_with_its_newest_facts(repair: RepairHarness) -> None:
     """The row itself is older. A replica that lost it may have received the newer facts, and would never get them
     again.
     """
     core, compactor = repair.core, repair.node.driver.compactor
-    core.members({A: member("a")}, 1.0, 1)  # no write waits for the others
+    core.update_members({A: make_member("a")}, 1.0, 1)  # no write waits for the others
     await repair.node.submit("k")
     (slot,) = (slot for slot, ledger in core.replicator.ledgers.items() if ledger.batches)
-    (batch,) = core.replicator.ledger(slot).batches
-    archive(compactor, slot, batch)
+    (batch,) = core.replicator.ensure_ledger(slot).batches
+    archive_batch(compactor, slot, batch)
     stored = repair.batches.get(slot, batch)
     assert stored is not None
-    compactor.unarchive(slot, batch)
+    compactor.restore_batch(slot, batch)
     wish = user_facts.build_command_fact(
-        core.replicator.ledger(slot), batch, [0], Pause(), writer=core.writer, key="w", now_ms=2
+        core.replicator.ensure_ledger(slot), batch, [0], Pause(), writer=core.writer, key="w", now_ms=2
     )
-    assert await repair.node.driver.write(slot, [wish]) == 1
-    sent = decoded(await repair.check.read_row(ReadArchivedRow(slot, batch)) or b"")
-    assert {fact.key for fact in unpacked(sent.data)} > {fact.key for fact in unpacked(stored.data)}
+    assert await repair.node.driver.write_facts(slot, [wish]) == 1
+    sent = decode_row(await repair.check.read_row(ReadArchivedRow(slot, batch)) or b"")
+    assert {fact.key for fact in decompress_facts(sent.data)} > {fact.key for fact in decompress_facts(stored.data)}
 
 
-async def test_a_damaged_row_does_not_hide_the_others(repair: Repair) -> None:
+async def test_a_damaged_row_does_not_hide_the_others(repair: RepairHarness) -> None:
     damaged: list[tuple[int, str]] = []
     repair.batches.on_damage.append(lambda slot, batch: damaged.append((slot, batch)))
-    repair.batches.put(3, row(1))
-    repair.batches.put(3, msgspec.structs.replace(row(1), batch="y"))
-    repair.damage("states = x'ff' where batch = 'x'")
-    assert [one.batch for one in repair.batches.outlines(3)] == ["y"]
+    repair.batches.put(3, make_row(1))
+    repair.batches.put(3, msgspec.structs.replace(make_row(1), batch="y"))
+    repair.damage_rows("states = x'ff' where batch = 'x'")
+    assert [outline.batch for outline in repair.batches.list_row_headers(3)] == ["y"]
     assert damaged == [(3, "x")]
-    assert [one.batch for _, one in repair.batches.archive.expired(2000)] == ["y"]
-    repair.core.replicator.ledger(3)
+    assert [outline.batch for _, outline in repair.batches.archive.list_expired(2000)] == ["y"]
+    repair.core.replicator.ensure_ledger(3)
     (_, rows, known) = (await repair.check.list_batches(ListBatches(3, 4)))[3]
     assert ([name for name, _ in rows], known) == (["y"], ["x"])
 
 
-@pytest.mark.parametrize("error", [Rotten("rot"), OSError("disk")])
+@pytest.mark.parametrize("error", [CorruptData("rot"), OSError("disk")])
 async def test_compaction_and_handoff_go_on_after_damage(
-    repair: Repair, monkeypatch: pytest.MonkeyPatch, error: Exception
+    repair: RepairHarness, monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
     driver, calls = repair.node.driver, dict[str, int]()
 
@@ -161,29 +161,29 @@ async def test_compaction_and_handoff_go_on_after_damage(
 
         return call
 
-    repair.core.replicator.ledger(3)
-    monkeypatch.setattr(repair.batches.archive, "names", fails("names"))
-    monkeypatch.setattr(driver.compactor, "round", fails("round"))
-    monkeypatch.setattr("node.runtime.compaction.INTERVAL", 0.0)
+    repair.core.replicator.ensure_ledger(3)
+    monkeypatch.setattr(repair.batches.archive, "list_batch_names", fails("names"))
+    monkeypatch.setattr(driver.compactor, "run_round", fails("round"))
+    monkeypatch.setattr("node.runtime.compaction.ROUND_INTERVAL", 0.0)
     before = len(driver._tasks)
     compaction = asyncio.create_task(driver.compactor.run())
-    driver._transfer.offer(B, 3)
-    await until(lambda: "names" in calls)
-    driver._transfer.offer(B, 3)
-    await until(lambda: calls["names"] > 1 and calls.get("round", 0) > 3, "both go on after an error")
+    driver._transfer.queue_slot(B, 3)
+    await wait_until(lambda: "names" in calls)
+    driver._transfer.queue_slot(B, 3)
+    await wait_until(lambda: calls["names"] > 1 and calls.get("round", 0) > 3, "both go on after an error")
     compaction.cancel()
     assert calls["names"] == 2
     assert len(driver._tasks) == before
 
 
 async def test_a_file_that_this_node_cannot_read_does_not_end_the_verification(
-    repair: Repair, monkeypatch: pytest.MonkeyPatch
+    repair: RepairHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(*_: Any) -> Any:
         raise OSError("disk")
 
-    monkeypatch.setattr("node.services.verify.archives.audit", fails)
+    monkeypatch.setattr("node.services.verify.archives.audit_archive", fails)
     verifier = Verifier(repair.core, repair.node.driver, Registry(), FolderRoots({}))
-    repair.node.driver.rpc.serve(verifier.calls)
+    repair.node.driver.rpc.register_operations(verifier.calls)
     with pytest.raises(NoAnswer, match="disk"):
-        await verifier.ask(A, CheckArchive((-1, "")))
+        await verifier.call_node(A, CheckArchive((-1, "")))

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from node.services.verify.logs import CheckEnvelopes, CheckLogFile, DiskCheck, Mender, RepairLogFile
-from state.document import Item
-from tests.node.runtime.alone import LoneNode, restarted
+from node.services.verify.logs import CheckEnvelopes, CheckLogFile, LogCheck, Mender, RepairLogFile
+from state.document import UpdateItem
+from tests.node.runtime.alone import LoneNode, restart_and_hash
 
 
 class CheckedNode(LoneNode):
@@ -18,23 +18,23 @@ class CheckedNode(LoneNode):
 
     def __init__(self, data: Path) -> None:
         super().__init__(data)
-        self.check, self.mender = DiskCheck(self.driver), Mender(self.driver)
+        self.check, self.mender = LogCheck(self.driver), Mender(self.driver)
         self.file = self.storage.folder / "00000001.log"
 
-    async def damaged(self) -> list[Any]:
-        found: list[Any] = (await self.check.check_envelopes(CheckEnvelopes((-1, "", 0))))["damaged"]
-        return found
+    async def find_damaged_records(self) -> list[Any]:
+        records: list[Any] = (await self.check.check_envelopes(CheckEnvelopes((-1, "", 0))))["damaged"]
+        return records
 
-    async def wounds(self) -> list[Any]:
-        found: list[Any] = []
+    async def find_damaged_ranges(self) -> list[Any]:
+        ranges: list[Any] = []
         number: int | None = 0
         while number is not None:
             answer: Any = await self.check.check_file(CheckLogFile(number))
-            found += answer["wounds"]
+            ranges += answer["wounds"]
             number = answer["next"]
-        return found
+        return ranges
 
-    def flip(self, *offsets: int) -> None:
+    def flip_bytes(self, *offsets: int) -> None:
         """Change these bytes of the first log file."""
         data = bytearray(self.file.read_bytes())
         for offset in offsets:
@@ -45,35 +45,35 @@ class CheckedNode(LoneNode):
 @pytest.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CheckedNode]:
     """With twenty tasks in an intact log."""
-    monkeypatch.setattr("node.services.verify.logs.PAUSE", 0.0)
-    made = CheckedNode(tmp_path)
-    made.start()
+    monkeypatch.setattr("node.services.verify.logs.REPAIR_RETRY_DELAY", 0.0)
+    new_node = CheckedNode(tmp_path)
+    new_node.start()
     for number in range(20):
-        await made.submit(f"k{number}")
-    assert (await made.damaged(), await made.wounds()) == ([], [])
-    yield made
-    await made.driver.close()
+        await new_node.submit(f"k{number}")
+    assert (await new_node.find_damaged_records(), await new_node.find_damaged_ranges()) == ([], [])
+    yield new_node
+    await new_node.driver.close()
 
 
 async def test_a_damaged_file_is_replaced_while_writes_go_on(node: CheckedNode, tmp_path: Path) -> None:
-    node.flip(6, 40, 900, 1500)
-    assert len(await node.damaged()) >= 2
-    assert 0 in {wound[2] for wound in await node.wounds()}
+    node.flip_bytes(6, 40, 900, 1500)
+    assert len(await node.find_damaged_records()) >= 2
+    assert 0 in {wound[2] for wound in await node.find_damaged_ranges()}
     more = asyncio.gather(*(node.submit(f"more {number}") for number in range(20)))
     mended = await node.mender.repair_file(RepairLogFile(1))
     await more
     assert mended["gone"]
     assert not node.file.exists()
-    assert (await node.damaged(), await node.wounds()) == ([], [])
+    assert (await node.find_damaged_records(), await node.find_damaged_ranges()) == ([], [])
     await node.driver.close()
-    assert await restarted(tmp_path) == node.contents()
+    assert await restart_and_hash(tmp_path) == node.get_ledger_hashes()
 
 
 async def test_a_file_stays_while_something_in_it_is_needed(node: CheckedNode) -> None:
     """A slot that waits for an archived batch cannot be compacted."""
-    node.flip(40)
-    ledger = node.core.replicator.ledger(node.storage.places.slots_in(1)[0])
-    ledger.unresolved[1, 1] = Item(1, None, 1, b""), 1
+    node.flip_bytes(40)
+    ledger = node.core.replicator.ensure_ledger(node.storage.log_index.list_slots_in_file(1)[0])
+    ledger.unresolved[1, 1] = UpdateItem(1, None, 1, b""), 1
     with capture_logs() as logged:
         assert not (await node.mender.repair_file(RepairLogFile(1)))["gone"]
     assert "could not be repaired" in logged[-1]["event"]
@@ -83,6 +83,6 @@ async def test_a_file_stays_while_something_in_it_is_needed(node: CheckedNode) -
 
 
 async def test_a_file_that_was_put_aside_is_not_looked_for_again(node: CheckedNode) -> None:
-    node.flip(40)
+    node.flip_bytes(40)
     assert (await node.mender.repair_file(RepairLogFile(1)))["gone"]
     assert await node.mender.repair_file(RepairLogFile(1)) == {"folded": 0, "gone": True}

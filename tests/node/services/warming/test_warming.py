@@ -8,18 +8,18 @@ from aiohttp import web
 
 from collect_node import Client
 from collect_node.schema.access import TenantPolicy
-from node.app import App
+from node.app import NodeApp
 from node.core.scheduling.task import LiveTask
 from node.services import warming as service
-from tests.node.core.harness import spec
-from tests.node.host import host_of
-from tests.node.running import local_config, ready
-from tests.node.services.tasks.test_replicas import node_of
-from tests.node.transport.kit import until
-from tests.plugins.http_server import Api, serving
+from tests.node.core.harness import make_spec
+from tests.node.host import open_host
+from tests.node.running import make_local_config, wait_until_ready
+from tests.node.services.tasks.test_replicas import make_node_in_mesh
+from tests.node.transport.kit import wait_until
+from tests.plugins.http_server import FakeApi, serve_api
 
 
-async def answer(request: web.Request) -> web.Response:
+async def handle_request(request: web.Request) -> web.Response:
     if request.path == "/login":
         return web.json_response({"token": "t"})
     if request.path == "/items":
@@ -27,30 +27,34 @@ async def answer(request: web.Request) -> web.Response:
     return web.Response(text="", content_type="text/html")
 
 
-async def test_a_run_finds_worker_token_robots_and_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_token_robots_and_connection_are_ready_before_a_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The runs never fall due. The search is made to see them as near."""
-    monkeypatch.setattr(service, "EVERY", 0.05)
-    monkeypatch.setattr(LiveTask, "until_next", lambda *_: service.AHEAD)
-    app = App(local_config(tmp_path, "a", {"network.allow": "127.0.0.1"}))
+    monkeypatch.setattr(service, "SEARCH_INTERVAL", 0.05)
+    monkeypatch.setattr(LiveTask, "seconds_until_check", lambda *_: service.LEAD_SECONDS)
+    app = NodeApp(make_local_config(tmp_path, "a", {"network.allow": "127.0.0.1"}))
     await app.start()
     try:
-        await ready(app)
-        async with serving() as login, serving() as api, serving() as site, Client([app.url]) as client:
-            login.handler = api.handler = site.handler = answer
-            auth = {"type": "login", "url": login.url("/login"), "take": "token"}
+        await wait_until_ready(app)
+        async with serve_api() as login, serve_api() as api, serve_api() as site, Client([app.url]) as client:
+            login.handler = api.handler = site.handler = handle_request
+            auth = {"type": "login", "url": login.build_url("/login"), "take": "token"}
             sources = {
-                "api": {"plugin": "http", "url": api.url(), "auth": auth},
-                "site": {"plugin": "crawl", "urls": [site.url("/")]},
+                "api": {"plugin": "http", "url": api.build_url(), "auth": auth},
+                "site": {"plugin": "crawl", "urls": [site.build_url("/")]},
             }
             for name, source in sources.items():
                 task = {"name": name, "source": source, "sink": {"plugin": "discard"}}
                 await client.submit_task({**task, "schedule": "0 0 29 2 *"})
-            await until(lambda: bool(login.asked and site.asked and connections(api)), "all is warm", 120)
-            assert (paths(api), paths(site)) == ([], ["/robots.txt"])
+            await wait_until(
+                lambda: bool(login.requests and site.requests and list_connections(api)), "all is warm", 120
+            )
+            assert (list_requested_paths(api), list_requested_paths(site)) == ([], ["/robots.txt"])
 
             await client.control_task("api", "run")
-            await until(lambda: bool(api.asked), "the run asks", 120)
-            assert paths(login) == ["/login"]
+            await wait_until(lambda: bool(api.requests), "the run asks", 120)
+            assert list_requested_paths(login) == ["/login"]
     finally:
         await app.stop(leave=False)
 
@@ -59,34 +63,34 @@ async def test_a_run_finds_worker_token_robots_and_connection(tmp_path: Path, mo
 async def test_only_a_task_that_may_run_is_warmed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str | None
 ) -> None:
-    monkeypatch.setattr(LiveTask, "until_next", lambda *_: service.AHEAD)
-    desk = node_of("a")
-    monkeypatch.setattr(service, "boottime", lambda: desk.now)
-    (task,) = desk.submit(spec(schedule="0 0 29 2 *"))
-    async with host_of(desk, tmp_path) as host:
+    monkeypatch.setattr(LiveTask, "seconds_until_check", lambda *_: service.LEAD_SECONDS)
+    desk = make_node_in_mesh("a")
+    monkeypatch.setattr(service, "read_boottime", lambda: desk.now)
+    (task,) = desk.submit(make_spec(schedule="0 0 29 2 *"))
+    async with open_host(desk, tmp_path) as host:
         if hindrance == "quota":
-            tenant = desk.reader(task).work.tenant
-            host.quotas.apply({tenant: TenantPolicy(records_per_day=1)})
+            tenant = desk.get_reader(task).live_task.tenant
+            host.quotas.set_policies({tenant: TenantPolicy(records_per_day=1)})
             host.quotas.used[tenant]["records_per_day"] = 1
         elif hindrance:
-            desk.wish(task, hindrance)
-        desk.step()
-        assert bool(list(service.Warming(host)._near())) == (hindrance is None)
+            desk.send_command(task, hindrance)
+        desk.advance()
+        assert bool(list(service.WarmingService(host)._find_upcoming())) == (hindrance is None)
 
 
 async def test_the_first_request_takes_the_open_connection() -> None:
-    async with serving() as api:
-        api.handler = answer
-        source = await api.collector()
+    async with serve_api() as api:
+        api.handler = handle_request
+        source = await api.make_source()
         await source.warm_up()
-        await until(lambda: bool(connections(api)), "the server has a connection")
+        await wait_until(lambda: bool(list_connections(api)), "the server has a connection")
         await source.check_connection()
-        assert connections(api) == [api.asked[0].protocol]
+        assert list_connections(api) == [api.requests[0].protocol]
 
 
-def connections(server: Api) -> list[Any]:
+def list_connections(server: FakeApi) -> list[Any]:
     return list(server.server.handler.connections)
 
 
-def paths(server: Api) -> list[str]:
-    return [request.path for request in server.asked]
+def list_requested_paths(server: FakeApi) -> list[str]:
+    return [request.path for request in server.requests]
