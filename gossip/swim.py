@@ -31,19 +31,7 @@ from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
 from gossip.local_member import LocalMember
 from gossip.member import LIVE, MAX_BOOT, Member, MemberState, Meta, encode_meta, first_incarnation
-from gossip.messages import (
-    Ack,
-    Alive,
-    Dead,
-    Departed,
-    MemberRecord,
-    Message,
-    Nack,
-    Ping,
-    PingRequest,
-    Suspect,
-    Sync,
-)
+from gossip.messages import Ack, Alive, Dead, Departed, MemberRecord, Message, Nack, Ping, PingRequest, Suspect, Sync
 from gossip.probe import Prober
 from gossip.timers import Timer
 

@@ -10,15 +10,7 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin import (
-    AppendSink,
-    Batch,
-    Checkpoint,
-    CollectContext,
-    PluginOptions,
-    SinkContext,
-    Source,
-)
+from collect_node.plugin import AppendSink, Batch, Checkpoint, CollectContext, PluginOptions, SinkContext, Source
 from collect_node.plugin.options import about
 
 Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -31,14 +31,7 @@ from collect_node.plugin.data import (
     SinkHistory,
     Stream,
 )
-from collect_node.plugin.errors import (
-    CollectError,
-    Permanent,
-    PositionMoved,
-    RecordError,
-    RecordsRefused,
-    Retryable,
-)
+from collect_node.plugin.errors import CollectError, Permanent, PositionMoved, RecordError, RecordsRefused, Retryable
 from collect_node.plugin.options import InvalidOption, PluginOptions, Secret, about
 
 __all__ = [  # noqa: RUF022 -- by subject

@@ -16,16 +16,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    Permanent,
-    Position,
-    Record,
-    RecordError,
-    Rejected,
-    Source,
-)
+from collect_node.plugin import Batch, CollectContext, Permanent, Position, Record, RecordError, Rejected, Source
 from node.core.protocol.jobs import DeadLetter
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
 

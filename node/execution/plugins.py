@@ -37,13 +37,7 @@ from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate
 from node.problems import Refused
 from node.spec.effective import has_keys_in_all_sinks
 from node.spec.tenant_grants import explain_grant, may_use_secret
-from plugins.option_decoding import (
-    HOST_REMEDY,
-    OptionErrors,
-    check_recipients,
-    list_recipients,
-    resolve_options,
-)
+from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""

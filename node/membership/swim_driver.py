@@ -18,20 +18,7 @@ import msgspec
 from structlog import get_logger
 
 from gossip.config import SwimConfig
-from gossip.effects import (
-    Changed,
-    Conflict,
-    Contact,
-    Event,
-    Forget,
-    Lagged,
-    Leave,
-    Left,
-    Readmit,
-    Received,
-    Send,
-    Tick,
-)
+from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Leave, Left, Readmit, Received, Send, Tick
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, Meta
 from gossip.swim import Swim

@@ -6,15 +6,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import Source, ordering
-from collect_node.schema.spec import (
-    ErrorPolicy,
-    Expectations,
-    Limits,
-    PlacementSpec,
-    PluginTable,
-    Retry,
-    TaskSpec,
-)
+from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.option_decoding import build_converter
 from plugins.option_renames import has_renames
 from state.coverage import Interval, find_gaps

@@ -10,16 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
-from collect_node.plugin import (
-    CollectError,
-    Permanent,
-    PluginContext,
-    PluginOptions,
-    Record,
-    Retryable,
-    Source,
-    Stream,
-)
+from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source, Stream
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from plugins.net import explain_certificate_error, resolve_host

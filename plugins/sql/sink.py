@@ -31,14 +31,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.options import (
-    InvalidOption,
-    OptionProblem,
-    PluginUsage,
-    about,
-    formerly,
-    report_ignored,
-)
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import SchemaManager

@@ -6,13 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from collect_node.plugin import Erasure, Permanent
 from plugins.sql.columns import SchemaManager, index_columns
-from plugins.sql.constraints import (
-    EVERY_ROW,
-    check_foreign_key,
-    delete_rows,
-    find_references,
-    find_referring_table,
-)
+from plugins.sql.constraints import EVERY_ROW, check_foreign_key, delete_rows, find_references, find_referring_table
 from plugins.sql.database import PLACEHOLDER, Column, Database, ForeignKey, SqlCondition
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables

@@ -14,14 +14,7 @@ from typing import Annotated, Any
 import msgspec
 
 from collect_node.plugin import Batch, Permanent, PluginContext, PluginOptions, Record, Rejected, Transform
-from collect_node.plugin.options import (
-    InvalidOption,
-    OptionProblem,
-    PluginUsage,
-    Secret,
-    about,
-    report_ignored,
-)
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, Secret, about, report_ignored
 from plugins import formats
 from plugins.files.reading.casts import ColumnType
 from plugins.transforms.operations import (

@@ -14,8 +14,6 @@ from msgspec.json import encode
 
 from collect_node import Client, ProblemError
 from node import service
-from node.api import request
-from node.api.route import get
 from node.execution.shared_rate import TenantResources
 from node.problems import build_refusal
 from node.services import SERVICES

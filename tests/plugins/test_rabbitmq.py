@@ -7,15 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    CollectError,
-    Permanent,
-    RecordError,
-    ShardPlan,
-    SinkContext,
-)
+from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, RecordError, ShardPlan, SinkContext
 from collect_node.plugin.testing import make_context
 from plugins.net import NetworkRules
 from plugins.rabbitmq.sink import RabbitSink

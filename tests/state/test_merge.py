@@ -7,16 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from state import merge
-from state.commands import (
-    Command,
-    Pause,
-    ReplaceSpec,
-    RetryRun,
-    SetPriority,
-    Undelete,
-    decode_command,
-    encode_command,
-)
+from state.commands import Command, Pause, ReplaceSpec, RetryRun, SetPriority, Undelete, decode_command, encode_command
 from state.entries import RunFacts
 from state.envelope import Writer
 from state.facts import (

@@ -5,13 +5,7 @@ from datetime import UTC, datetime, timedelta
 import msgspec
 from aiohttp import web
 
-from collect_node.schema.alerts import (
-    Alert,
-    AlertStatus,
-    NewAlert,
-    NewSilence,
-    Silence,
-)
+from collect_node.schema.alerts import Alert, AlertStatus, NewAlert, NewSilence, Silence
 from node.api.context import Caller, record_change
 from node.api.request import IdempotencyKey, TenantFilter
 from node.api.route import delete, get, post

@@ -21,16 +21,7 @@ from node.service import ServiceHost
 from node.services.alerts import lifecycle
 from node.services.alerts.delivery import TIMEOUT, AlertSender, DeliveryError
 from node.services.alerts.messages import AlertMessage, summarize_alert
-from node.services.alerts.settings import (
-    INTERVAL,
-    LINK,
-    RECEIVERS,
-    REPEAT,
-    RESOLVE_AFTER,
-    RULES,
-    WAIT,
-    Receiver,
-)
+from node.services.alerts.settings import INTERVAL, LINK, RECEIVERS, REPEAT, RESOLVE_AFTER, RULES, WAIT, Receiver
 from node.services.alerts.store import AlertStore
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom, group_symptoms, merge_groups
 

@@ -33,10 +33,7 @@ from node.api.request import (
 from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import (
-    Call,
-    handles,
-)
+from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.scheduling.run_start import find_cursor

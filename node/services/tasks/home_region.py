@@ -22,9 +22,7 @@ from node.calls import Call, handles
 from node.core.machine import Core
 from node.problems import Refused
 from node.runtime.calls import Rpc
-from node.services.tasks.replicas import (
-    Replicas,
-)
+from node.services.tasks.replicas import Replicas
 from node.spec.check import CheckedSpec
 from node.spec.rules import MIN_PAUSE_REPLICAS
 from plugins.net import NetworkRules

@@ -15,26 +15,11 @@ from pyroaring import BitMap
 from collect_node.schema.tasks import TASK_STATES, TERMINAL, FailureGroup, FailureSummary, Task, TaskPage
 from gossip.identity import NodeId
 from node.api.context import Caller
-from node.api.request import (
-    PageSize,
-    TenantFilter,
-)
-from node.api.response import (
-    JSON,
-    NDJSON,
-    respond_json,
-    respond_list,
-    wants_ndjson,
-)
+from node.api.request import PageSize, TenantFilter
+from node.api.response import JSON, NDJSON, respond_json, respond_list, wants_ndjson
 from node.api.route import get
 from node.api.signature import From, Param
-from node.calls import (
-    ListSortedTasks,
-    R,
-    SortedTasks,
-    TaskSearch,
-    handles,
-)
+from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
 from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader
@@ -43,12 +28,7 @@ from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.compaction import Compactor
 from node.service import ServiceHost
-from node.services.tasks.replicas import (
-    CALL_TIMEOUT,
-    FindIdsByPrefix,
-    ListTasks,
-    Replicas,
-)
+from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, ListTasks, Replicas
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import format_slot
 from state.entries import TaskGroup

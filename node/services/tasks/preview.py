@@ -13,10 +13,7 @@ from gossip.identity import NodeId
 from node.api.context import Caller, record_change
 from node.api.request import decode_task, read_body
 from node.api.route import post
-from node.calls import (
-    Call,
-    handles,
-)
+from node.calls import Call, handles
 from node.core.scheduling.eligibility import explain_ineligible
 from node.core.scheduling.task import derive_requirements
 from node.execution.trial import TRIAL_TIMEOUT, Sample, build_trial_job
@@ -25,11 +22,7 @@ from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.control import STARTS_OVER_WARNING, extract_identity
 from node.services.tasks.read import ReadCoverage
-from node.services.tasks.replicas import (
-    ReadTask,
-    Replicas,
-    TaskRef,
-)
+from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, build_name_taken_error, needs_no_run, strip_range
 from node.spec.check import CheckedSpec
 from node.spec.effective import compute_lower_bound, find_ranges_to_collect

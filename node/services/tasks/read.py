@@ -34,11 +34,7 @@ from node.api.response import (
 )
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import (
-    Call,
-    R,
-    handles,
-)
+from node.calls import Call, R, handles
 from node.error_summary import describe_dead_letters, summarize_errors
 from node.problems import build_refusal
 from node.service import ServiceHost

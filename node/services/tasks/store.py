@@ -7,9 +7,7 @@ from node.core.user_facts import FactWrite
 from node.problems import Refused, build_problem, build_refusal
 from node.service import ServiceHost
 from sharding.ids import TaskId, parse_task_id
-from state.commands import (
-    Command,
-)
+from state.commands import Command
 
 
 class TaskStore:

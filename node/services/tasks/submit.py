@@ -11,24 +11,11 @@ from aiohttp import web
 from collect_node.schema.spec import TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
 from node.api.context import Caller
-from node.api.request import (
-    GivenKey,
-    decode_task,
-    read_body,
-)
-from node.api.response import (
-    JSON,
-    TOML,
-    respond_json,
-    respond_task,
-)
+from node.api.request import GivenKey, decode_task, read_body
+from node.api.response import JSON, TOML, respond_json, respond_task
 from node.api.route import post
 from node.api.signature import Param
-from node.calls import (
-    Call,
-    SubmitTaskFile,
-    handles,
-)
+from node.calls import Call, SubmitTaskFile, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
@@ -46,12 +33,7 @@ from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from sharding.ids import TaskId, derive_batch_name
 from sharding.slots import hash_task_name
-from state.commands import (
-    Command,
-    ReplaceSpec,
-    StartRun,
-    Undelete,
-)
+from state.commands import Command, ReplaceSpec, StartRun, Undelete
 from state.entries import TaskGroup
 
 Durability = Annotated[

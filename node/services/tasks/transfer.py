@@ -8,38 +8,23 @@ from typing import Literal
 from aiohttp import web
 
 from collect_node.schema.backup import MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
-from node.api.request import (
-    read_typed_body,
-)
+from node.api.request import read_typed_body
 from node.api.route import get, post
-from node.calls import (
-    Call,
-    handles,
-)
+from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.history import TaskGroupHistory
 from node.core.user_facts import FactWrite
 from node.problems import Refused, build_refusal, summarize_problems
 from node.service import ServiceHost
-from node.services.tasks.replicas import (
-    PathTask,
-    ReadTask,
-    Replicas,
-)
+from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.store import require_disks
 from node.services.tasks.submit import TaskSubmits
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse_task_id
 from state import facts as model
 from state import merge
-from state.commands import (
-    Command,
-    Pause,
-    ReplayLetters,
-    RetryRun,
-    Undelete,
-)
+from state.commands import Command, Pause, ReplayLetters, RetryRun, Undelete
 from state.snapshot import StoredFact
 from state.storage.archive import compress_facts, decompress_facts
 

@@ -9,11 +9,7 @@ from aiohttp import web
 from collect_node.schema.access import GRANTS, Tenant, TenantPolicy
 from collect_node.schema.tasks import ProblemItem
 from node.api.context import Caller, record_change
-from node.api.request import (
-    NameParam,
-    decode_json,
-    read_body,
-)
+from node.api.request import NameParam, decode_json, read_body
 from node.api.route import delete, get, patch, post
 from node.config.setting import TENANTS
 from node.problems import build_refusal, build_validation_error

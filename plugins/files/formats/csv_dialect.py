@@ -11,14 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
 from collect_node.plugin import Permanent
-from collect_node.plugin.options import (
-    InvalidOption,
-    OptionProblem,
-    PluginUsage,
-    about,
-    formerly,
-    report_ignored,
-)
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
 from plugins.files.reading.casts import DOMAINS, ColumnType
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import is_text_encoding

@@ -15,11 +15,7 @@ from gossip.identity import NodeId
 from node.security.keys import KeyPair, NodeKeys
 from node.security.roster import Roster, RosterEntry
 from node.transport.base import CannotBind, SyncContext, SyncSocket
-from node.transport.gate import (
-    InsecureLibzmq,
-    ZapHandler,
-    require_secure_libzmq,
-)
+from node.transport.gate import InsecureLibzmq, ZapHandler, require_secure_libzmq
 from node.transport.plane import ZmqPlane, close_connection
 from tests.node.transport.kit import make_roster, new_keys, open_gated_context, wait_until
 from tests.node.transport.strangers import is_admitted

@@ -9,15 +9,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import (
-    Batch,
-    Checkpoint,
-    CollectContext,
-    Permanent,
-    RecordError,
-    RunSummary,
-    SinkContext,
-)
+from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, RecordError, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.parquet import ParquetSink, ParquetSource
 from plugins.files.writing import parts

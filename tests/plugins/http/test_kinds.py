@@ -8,16 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    CollectRequest,
-    Permanent,
-    Range,
-    Retryable,
-    ShardPlan,
-    Since,
-)
+from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Range, Retryable, ShardPlan, Since
 from plugins.http import sign_in
 from plugins.http.template import render_template
 from tests.plugins.http_server import ITEMS, NOW, FakeApi, respond_with, serve_api
