@@ -593,9 +593,9 @@ def _add_catalog_details(column: Column, modifier: int, not_null: bool) -> Colum
     """Add the details that are known for a table's column but not for a query's."""
     changes: dict[str, Any] = {"nullable": not not_null}
     if column.kind == "decimal" and modifier >= 0:
-        changes["kind"], changes["json"] = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
+        changes["kind"], changes["to_json"] = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
     elif column.kind == "text" and modifier >= 0:
-        changes["room"] = modifier - 4
+        changes["max_length"] = modifier - 4
     return msgspec.structs.replace(column, **changes)
 
 
