@@ -9,7 +9,7 @@ A call is a struct. Its `name`, its fields and the shape of its answer are the w
     @handles
     async def read_shards(self, call: ReadShards) -> ShardPage: ...
 
-    page = await rpc.call(node, ReadShards(id=task), timeout=2.0)
+    page = await rpc.call_node(node, ReadShards(id=task), timeout=2.0)
 
 Nodes of different versions share a mesh. All fields are always sent, and unknown keys are ignored. So a new field of a
 call or of an answer needs a default. A call to the node itself is neither copied nor checked, so do not change a call

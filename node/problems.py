@@ -66,6 +66,10 @@ def build_refusal(
     return Refused(build_problem(status, kind, detail, errors=errors), retry_after=retry_after)
 
 
+def build_not_found(detail: str) -> Refused:
+    return build_refusal(404, "not-found", detail)
+
+
 def build_validation_error(errors: Sequence[ProblemItem], what: str = "the task") -> Refused:
     """Build the refusal of a request whose content has these errors."""
     return Refused(

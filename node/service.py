@@ -156,19 +156,17 @@ class ServiceHost:
 class Service:
     """A capability. Every part is optional.
 
-    Its methods with `@get`, `@post` and so on are HTTP operations; `tag` is their group in /openapi.json.
-    `route_owners`: further objects with such methods.
+    Its methods with `@get`, `@post` and so on are HTTP operations; `tag` is their group in /openapi.json. Its methods
+    with `@handles` answer calls. `parts`: further objects with methods of either kind.
     `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
     `shared_records`: its kinds of records that all members hold. It gets them from `host.shared`.
-    `calls`: the handlers of the calls that it answers, from `node.calls.find_handlers`.
     `guards`: may refuse any HTTP request. `response_hooks`: see each answer. `checks`: may refuse a submit.
     """
 
     tag: ClassVar[str]
-    route_owners: Sequence[object] = ()
+    parts: Sequence[object] = ()
     settings: ClassVar[Sequence[Setting[Any]]] = ()
     shared_records: ClassVar[Sequence[type[SharedRecords[Any]]]] = ()
-    calls: Mapping[str, CallHandler] = MappingProxyType({})
     guards: Sequence[Guard] = ()
     response_hooks: Sequence[ResponseHook] = ()
     checks: Sequence[SubmitCheck] = ()
@@ -176,9 +174,14 @@ class Service:
     def __init__(self, host: ServiceHost) -> None:
         self.host = host
 
+    @property
+    def calls(self) -> dict[str, CallHandler]:
+        """The handlers of the service and of its `parts`, by the name of their call."""
+        return find_handlers(self, *self.parts)
+
     def list_routes(self) -> list[Route]:
-        """List the HTTP operations of the service and of its `route_owners`."""
-        return [route for owner in (self, *self.route_owners) for route in find_routes(owner)]
+        """List the HTTP operations of the service and of its `parts`."""
+        return [route for owner in (self, *self.parts) for route in find_routes(owner)]
 
     async def collect_metrics(self) -> Iterable[Metric]:
         """Return this service's metrics for `GET /metrics`."""

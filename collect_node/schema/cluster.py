@@ -244,7 +244,7 @@ class SettingRevision(msgspec.Struct, kw_only=True):
     changes: list[SettingChange]
 
 
-class ResourceUse(msgspec.Struct, kw_only=True):
+class ResourceUse(msgspec.Struct):
     """One limit and its usage. Memory is in bytes, and a rate is in requests per second.
 
     - `setting`: the key of the setting that changes the limit.

@@ -74,7 +74,7 @@ class CoreDriver:
         self._flush_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[object]] = set()
         self.last_heard_at = float("-inf")
         """When another node last sent a message."""
 
@@ -107,7 +107,7 @@ class CoreDriver:
         self.spawn_task(self._transfer.run())
         self._tick()
 
-    def spawn_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def spawn_task(self, coroutine: Coroutine[Any, Any, object]) -> None:
         """Run `coroutine` in the background until the driver closes."""
         task = self._loop.create_task(coroutine)
         self._tasks.add(task)

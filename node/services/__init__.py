@@ -9,7 +9,7 @@ from node.services.cache.service import CacheService
 from node.services.cluster.service import ClusterService
 from node.services.doctor.service import DoctorService
 from node.services.enrollment import EnrollmentService
-from node.services.events import Events
+from node.services.events import EventService
 from node.services.locks import LockService
 from node.services.metrics.service import MetricsService
 from node.services.mirrors.service import MirrorService
@@ -21,7 +21,7 @@ from node.services.settings.service import SettingService
 from node.services.tasks.service import TaskService
 from node.services.tenants.service import TenantService
 from node.services.throughput import ThroughputService
-from node.services.verify.verifier import Verify
+from node.services.verify.verifier import VerifyService
 from node.services.warming import WarmingService
 
 SERVICES: tuple[type[Service], ...] = (
@@ -29,7 +29,7 @@ SERVICES: tuple[type[Service], ...] = (
     ClusterService,
     SettingService,
     ResourceService,
-    Events,
+    EventService,
     LockService,
     CacheService,
     WarmingService,
@@ -39,7 +39,7 @@ SERVICES: tuple[type[Service], ...] = (
     AuditService,
     SecretService,
     MirrorService,
-    Verify,
+    VerifyService,
     BackupService,
     RetentionService,
     DoctorService,

@@ -12,18 +12,18 @@ from msgspec import Meta
 from structlog import get_logger
 
 from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Revocation
+from collect_node.schema.tasks import ProblemItem
 from node.api.request import PathId
 from node.api.response import Reply
 from node.api.route import delete, get, post
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
-from node.problems import build_refusal, build_validation_error
+from node.problems import build_not_found, build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
 from node.security.join_tokens import MAX_TOKEN_TTL, MAX_USES, JoinTokenRecord
 from node.security.roster import BadRoster, RosterEntry
 from node.service import Metric, Service
 from node.spec.model import RequestBody
-from node.spec.problems import SpecProblems
 
 log = get_logger(__name__)
 
@@ -64,9 +64,9 @@ class EnrollmentService(Service):
         The answer is the only place where the token is ever shown.
         """
         if not MIN_LIFE <= body.expires <= MAX_TOKEN_TTL:
-            problems = SpecProblems()
-            problems.add("/expires", f"must be from 1s to {MAX_TOKEN_TTL // 86_400}d", value=body.expires)
-            raise build_validation_error(problems.items, "the request")
+            message = f"must be from 1s to {MAX_TOKEN_TTL // 86_400}d"
+            item = ProblemItem(pointer="/expires", message=message, value=body.expires)
+            raise build_validation_error([item], "the request")
         try:
             record, token = await run_enrollment(
                 self.host.membership, lambda enrollment: enrollment.issue_token(uses=body.uses, ttl=body.expires)
@@ -89,7 +89,7 @@ class EnrollmentService(Service):
         """Withdraw a one-time token, so that it admits no more nodes. Nodes that joined with it stay."""
         record = await run_enrollment(self.host.membership, lambda enrollment: enrollment.withdraw_token(token))
         if record is None:
-            raise build_refusal(404, "not-found", f"there is no join token {token!r}; `collect token list` names them")
+            raise build_not_found(f"there is no join token {token!r}; `collect token list` names them")
         log.info("a join token was withdrawn", token=token)
         return _describe_token(record)
 
@@ -143,7 +143,7 @@ def _find_entry(ref: str, entries: list[RosterEntry], kind: str = "") -> RosterE
         or [entry for entry in entries if ref and entry.id.startswith(ref)]
     )
     if not matches:
-        raise build_refusal(404, "not-found", f"there is no {kind}node {ref!r} on the roster of the mesh")
+        raise build_not_found(f"there is no {kind}node {ref!r} on the roster of the mesh")
     if len(matches) > 1:
         ids = ", ".join(entry.id for entry in matches)
         raise build_refusal(409, "ambiguous", f"more than one node is called {ref!r}: give an id of {ids}")

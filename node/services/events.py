@@ -25,7 +25,7 @@ from node.api.context import CONTEXT, Caller
 from node.api.response import EVENTS
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, find_handlers, handles
+from node.calls import Call, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.events import EventStream, StreamEvent
@@ -79,7 +79,7 @@ class MeshEvents:
         self._synced: dict[NodeId, asyncio.Event] = {}
 
     async def listen(self, *, after: int | None, task: str | None, mesh: bool) -> AsyncIterator[StreamEvent | None]:
-        """Like `EventStream.listen`. `mesh`: include the events of all nodes."""
+        """Yield events as `EventStream.listen` does. `mesh`: include the events of all nodes."""
         if not mesh:
             async for event in self.own.listen(after=after, task=task):
                 yield event
@@ -175,13 +175,13 @@ class MeshEvents:
         self.all.publish("reset", {"node": node, "reason": f"events of node {node} may be missing: {why}"})
 
 
-class Events(Service):
+class EventService(Service):
     tag = "mesh"
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._events = MeshEvents(host.events, secrets.token_hex(4), host.core.ownership.get_live_nodes, host.rpc)
-        self.calls = find_handlers(self._events)
+        self.parts = (self._events,)
 
     async def run(self) -> None:
         try:
@@ -223,7 +223,7 @@ class Events(Service):
         await response.prepare(request)
         source = self._events.listen(after=last_number, task=task, mesh=whole_mesh)
         if caller.tenant is not None:
-            source = _filter_by_tenant(caller.tenant, source)
+            source = (event async for event in source if event is None or _is_visible(event, caller.tenant))
         with contextlib.suppress(ConnectionError):  # the client went away
             if last_id and last_number is None:
                 reason = "the id is from another node or start"
@@ -232,12 +232,8 @@ class Events(Service):
         return response
 
 
-async def _filter_by_tenant(
-    tenant: str, source: AsyncIterator[StreamEvent | None]
-) -> AsyncIterator[StreamEvent | None]:
-    async for event in source:
-        if event is None or event[1] in PUBLIC_EVENT_KINDS or event[2].get("tenant") == tenant:
-            yield event
+def _is_visible(event: StreamEvent, tenant: str) -> bool:
+    return event[1] in PUBLIC_EVENT_KINDS or event[2].get("tenant") == tenant
 
 
 async def _forward_events(
@@ -250,8 +246,7 @@ async def _forward_events(
         while not stop.done():
             await asyncio.wait({following, stop}, timeout=HEARTBEAT_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
             if following.done():
-                item = following.result()
-                if item is END:
+                if (item := following.result()) is END:
                     return
                 await response.write(_encode_event(epoch, *item) if item else HEARTBEAT)
                 following = asyncio.ensure_future(anext(source, END))

@@ -55,7 +55,10 @@ class LockService(Service):
         resource must reject tokens below the largest it has seen, because a frozen holder may write after losing the
         lock.
         """
-        _check_ttl(body.ttl)
+        if not MIN_TTL <= body.ttl <= MAX_TTL:
+            message, remedy = "is not between 1s and 1h", "renew the lock to hold it longer"
+            item = ProblemItem(pointer="/ttl", message=message, value=body.ttl, allowed=["1s", "1h"], remedy=remedy)
+            raise build_validation_error([item], "the lock")
         locks = self.host.locks
         if body.token is None:
             lock = await locks.acquire(tenant, name, holder=body.holder, ttl=body.ttl, key=key)
@@ -77,15 +80,3 @@ class LockService(Service):
 
         """
         return await self.host.locks.release(tenant, name, token=token)
-
-
-def _check_ttl(ttl: float) -> None:
-    if not MIN_TTL <= ttl <= MAX_TTL:
-        item = ProblemItem(
-            pointer="/ttl",
-            message="is not between 1s and 1h",
-            value=ttl,
-            allowed=["1s", "1h"],
-            remedy="renew the lock to hold it longer",
-        )
-        raise build_validation_error([item], "the lock")

@@ -18,10 +18,10 @@ from node.api.context import Caller, record_change
 from node.api.request import read_typed_body
 from node.api.route import delete, get, put
 from node.api.signature import From, Param
-from node.calls import Call, find_handlers, handles
+from node.calls import Call, handles
 from node.execution.secrets import is_valid_name
-from node.problems import Refused, build_parameter_error, build_refusal, build_validation_error
-from node.service import Service, ServiceHost
+from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
+from node.service import Service
 from node.spec.model import RequestBody
 from node.spec.problems import MASK, SpecProblems
 from node.spec.tenant_grants import may_use_secret, owns_secret
@@ -42,8 +42,7 @@ _HOST_FORMS = [{"type": "string", "pattern": _HOST_NAME}, {"format": "ipv4"}, {"
 
 _Host = Annotated[str, Meta(extra_json_schema={"anyOf": _HOST_FORMS})]
 _NAME = Param(
-    "The name of the secret.",
-    shape=Annotated[str, Meta(pattern=r"^(?!.*(\.hosts|__HOSTS)$)[A-Za-z0-9_.-]{1,64}$")],
+    "The name of the secret.", shape=Annotated[str, Meta(pattern=r"^(?!.*(\.hosts|__HOSTS)$)[A-Za-z0-9_.-]{1,64}$")]
 )
 
 
@@ -73,9 +72,8 @@ def _check_name(name: Annotated[str, _NAME], caller: Caller) -> str:
         allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
         raise build_parameter_error("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
     if caller.tenant is not None and not owns_secret(caller.tenant, name):
-        raise build_refusal(
-            403, "tenant", f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
-        )
+        detail = f"the secrets of your tenant begin with its name: write {caller.tenant}.{name}"
+        raise build_refusal(403, "tenant", detail)
     return name
 
 
@@ -84,10 +82,6 @@ SecretName = Annotated[str, From(_check_name)]
 
 class SecretService(Service):
     tag = "secrets"
-
-    def __init__(self, host: ServiceHost) -> None:
-        super().__init__(host)
-        self.calls = find_handlers(self)
 
     @get("/v1/secrets", role="viewer", scope="tenant")
     async def list_secrets(self, caller: Caller) -> list[Secret]:
@@ -129,9 +123,7 @@ class SecretService(Service):
         """Delete a secret on all live nodes."""
         outcomes = await self.host.collect_outcomes(DeleteSecret(name), within=TIMEOUT)
         if all(outcome is False for _, outcome in outcomes):
-            raise build_refusal(
-                404, "not-found", f"no live node has the secret {name!r}; `collect secrets list` names them"
-            )
+            raise build_not_found(f"no live node has the secret {name!r}; `collect secrets list` names them")
         return self._summarize_change(name, outcomes)
 
     def _summarize_change(self, name: str, outcomes: list[tuple[str, bool | Exception]]) -> SecretChange:
@@ -180,9 +172,7 @@ async def _read_secret(request: web.Request) -> SecretBody:
         problems.add("/value", f"must have 1 to {MAX_VALUE_LENGTH} characters", value=MASK)
     if len(" ".join(body.hosts or ())) > MAX_HOSTS_LENGTH:
         problems.add(
-            "/hosts",
-            f"has more than {MAX_HOSTS_LENGTH} characters",
-            remedy="use a pattern such as *.example.com",
+            "/hosts", f"has more than {MAX_HOSTS_LENGTH} characters", remedy="use a pattern such as *.example.com"
         )
     if body.hosts == []:
         problems.add("/hosts", "is empty", remedy="name a host, or leave out hosts to allow any")

@@ -14,7 +14,7 @@ import msgspec
 
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, find_handlers, handles
+from node.calls import Call, handles
 from node.core.task_view import format_timestamp
 from node.service import Service, ServiceHost
 from state.storage.durable import replace_file
@@ -70,7 +70,6 @@ class ThroughputService(Service):
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self.calls = find_handlers(self)
         self._path = host.data / FILE
         self._rings = {span: RingBuffer(*shape) for span, shape in SPANS.items()}
         self._counted = [0] * len(SERIES)

@@ -9,11 +9,11 @@ import itertools
 from collections.abc import Iterator
 
 from gossip.identity import NodeId
-from node.calls import Call, find_handlers, handles
+from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.protocol.jobs import Job, JobKey
 from node.core.scheduling.task import LiveTask
-from node.service import Service, ServiceHost
+from node.service import Service
 from sharding.ownership import NO_TOKEN
 
 LEAD_SECONDS = 8.0
@@ -33,10 +33,6 @@ class WarmUp(Call[None], name="warm"):
 
 
 class WarmingService(Service):
-    def __init__(self, host: ServiceHost) -> None:
-        super().__init__(host)
-        self.calls = find_handlers(self)
-
     async def run(self) -> None:
         while True:
             await asyncio.gather(
@@ -45,10 +41,10 @@ class WarmingService(Service):
             )
 
     def _find_upcoming(self) -> Iterator[LiveTask]:
-        table, latest, now_ms = self.host.core.scheduler, read_boottime() + LEAD_SECONDS, read_wall_ms()
-        for task in table.tasks.values():
+        scheduler, latest, now_ms = self.host.core.scheduler, read_boottime() + LEAD_SECONDS, read_wall_ms()
+        for task in scheduler.tasks.values():
             waits = task.run is None and task.wake_at <= latest and task.scheduled and not task.desired.paused
-            allowed = waits and table.can_run_here(task) and not self.host.quotas.find_exhausted(task.tenant)
+            allowed = waits and scheduler.can_run_here(task) and not self.host.quotas.find_exhausted(task.tenant)
             if allowed and LEAD_SECONDS - SEARCH_INTERVAL < task.seconds_until_check(now_ms) <= LEAD_SECONDS:
                 yield task
 
@@ -56,7 +52,7 @@ class WarmingService(Service):
         await self.host.rpc.call_all(self._predict_nodes(task), WarmUp(str(task.id), task.tenant, task.effective.raw))
 
     def _predict_nodes(self, task: LiveTask) -> list[NodeId]:
-        """A steward prefers its own node. Shards are placed by a hash, so they mostly run where they ran last."""
+        """Guess where the run begins. A steward prefers its own node, and a hash puts shards where they ran last."""
         core, runs = self.host.core, task.facts.runs
         likely = {core.me, *(ended.node for ended in (runs[max(runs)].ended.values() if runs else ()))}
         eligible = core.steward.leasing.list_eligible_nodes(task.needs)

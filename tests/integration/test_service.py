@@ -12,7 +12,7 @@ import pytest
 from collect_node import Client, ProblemError
 from node.api.route import get
 from node.app import NodeApp
-from node.calls import Call, find_handlers, handles
+from node.calls import Call, handles
 from node.problems import build_refusal
 from node.security.shared_records import SharedRecords
 from node.service import Service, ServiceHost
@@ -53,7 +53,6 @@ class Notes(Service):
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self.calls = find_handlers(self)
         self.checks = (self._check,)
 
     @get("/v1/notes", role="viewer")

@@ -100,14 +100,14 @@ class OidcClient:
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
 
     def get_provider(self) -> OidcProvider:
-        """Raise Refused 404."""
+        """Return the provider of the settings. Raises Refused 404."""
         if (provider := self._settings.get(PROVIDER)) is None:
             remedy = f"use an access token, or have an admin set {PROVIDER.key} with `collect config set`"
             raise build_refusal(404, "no-provider", f"this mesh has no provider to sign in with; {remedy}")
         return provider
 
     async def begin_login(self, redirect_uri: str) -> LoginStart:
-        """The provider checks `redirect_uri`."""
+        """Build the URL at which a person signs in. The provider checks `redirect_uri`."""
         provider, verifier = self.get_provider(), secrets.token_urlsafe(48)
         url = URL((await self._fetch_metadata(provider)).authorization_endpoint).update_query(
             response_type="code",
@@ -136,9 +136,8 @@ class OidcClient:
         )
         if not issued.id_token:
             raise _build_login_error(f"the provider says {issued.error[:100]!r}")
-        claims = _verify_id_token(
-            issued.id_token, await self._request_json("GET", metadata.jwks_uri, dict[str, Any]), provider
-        )
+        keys = await self._request_json("GET", metadata.jwks_uri, dict[str, Any])
+        claims = _verify_id_token(issued.id_token, keys, provider)
         if claims["nonce"] != _hash_base64url(f"nonce {given.verifier}"):
             raise _build_login_error("the ID token is for another sign-in")
         claims, trouble = _drop_unverified_email(claims), ""
@@ -224,13 +223,13 @@ def _verify_id_token(token: str, keys: dict[str, Any], provider: OidcProvider) -
 
 
 def _drop_unverified_email(claims: dict[str, Any]) -> dict[str, Any]:
-    """An address counts only if the same answer of the provider says that it is verified."""
+    """Keep the address only if the same answer of the provider says that it is verified."""
     verified = claims.get("email_verified") in (True, "true")
     return {name: value for name, value in claims.items() if verified or name != "email"}
 
 
 def _build_auth_header(provider: OidcProvider) -> dict[str, str]:
-    """RFC 6749, 2.3.1."""
+    """Authenticate the client as in RFC 6749, 2.3.1."""
     pair = f"{quote(provider.client_id, safe='')}:{quote(provider.client_secret, safe='')}"
     return {"Authorization": f"Basic {base64.b64encode(pair.encode()).decode()}"} if provider.client_secret else {}
 

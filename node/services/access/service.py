@@ -29,7 +29,7 @@ class AccessService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._tokens, self._oidc = TokenManager(host), OidcClient(host.settings, host.config.network.ca_file)
-        self.route_owners = (self._tokens,)
+        self.parts = (self._tokens,)
 
     async def run(self) -> None:
         while True:

@@ -16,7 +16,7 @@ from node.api.response import Reply
 from node.api.route import delete, get, post
 from node.core.task_view import format_timestamp
 from node.membership.enrollment import Enrollment
-from node.problems import build_refusal, build_validation_error
+from node.problems import build_not_found, build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
 from node.security.access_tokens import NAME_PATTERN, AccessTokenRecord, generate_token, hash_access_token
 from node.security.roster import BadRoster
@@ -33,11 +33,7 @@ MAX_LIFE = 3650 * 86_400
 log = get_logger(__name__)
 
 Life = Annotated[
-    float,
-    Meta(
-        description='Seconds, or text such as "30d".',
-        extra_json_schema={"minimum": 1, "maximum": MAX_LIFE},
-    ),
+    float, Meta(description='Seconds, or text such as "30d".', extra_json_schema={"minimum": 1, "maximum": MAX_LIFE})
 ]
 
 
@@ -100,7 +96,7 @@ class TokenManager:
         login: bool = False,
         latest: int = 0,
     ) -> CreatedAccessToken:
-        """Raise Refused 404 for an unknown tenant, and 409 if a valid token of the same tenant has this name.
+        """Create a token. Raises Refused 404 for an unknown tenant, and 409 if it has a valid token of this name.
 
         `login`: the name belongs to a person, who may be signed in several times.
         `latest`: the latest allowed expiry in Unix seconds, or 0 for no limit.
@@ -111,23 +107,15 @@ class TokenManager:
                 409, "not-isolated", f"the tenant default is not isolated, so it has no tokens: {remedy}"
             )
         if tenant is not None and tenant not in self._host.quotas.tenants:
-            raise build_refusal(
-                404, "not-found", f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first"
-            )
+            raise build_not_found(f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first")
         now, text = time.time(), generate_token()
-        same_name = [
-            record for record in self._store.list_records(now) if (record.name, record.tenant) == (name, tenant)
-        ]
+        same_name = [record for record in self._list_records(tenant) if (record.name, record.tenant) == (name, tenant)]
         if login and len(same_name) >= MAX_TOKENS_PER_PERSON:
             detail = f"{name} has signed in {MAX_TOKENS_PER_PERSON} times in the last days"
             raise build_refusal(409, "too-many-tokens", f"{detail}: ask an admin for an access token")
         if not login and any(record.is_valid(now) for record in same_name):
-            raise build_refusal(
-                409,
-                "name-taken",
-                f"there is an access token {name!r} already: choose another name, or revoke it with "
-                f"`collect access revoke {name}`",
-            )
+            remedy = f"choose another name, or revoke it with `collect access revoke {name}`"
+            raise build_refusal(409, "name-taken", f"there is an access token {name!r} already: {remedy}")
         record = AccessTokenRecord(
             verifier=hash_access_token(text),
             name=name,
@@ -169,9 +157,7 @@ class TokenManager:
             ids = ", ".join(f"{record.id} of {record.tenant}" for record in revoked)
             raise build_refusal(409, "ambiguous", f"several tenants have a token {name!r}; give its id: {ids}")
         if not revoked:
-            raise build_refusal(
-                404, "not-found", f"there is no valid access token {name!r}; `collect access list` names them"
-            )
+            raise build_not_found(f"there is no valid access token {name!r}; `collect access list` names them")
         await self._host.share_records(self._store, *revoked)
         log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
         return list(map(self._describe_token, revoked))

@@ -7,7 +7,7 @@
     raised     the alerts of plugins
     lifecycle  when an alert fires and resolves, and when a message is due
     steward    gathers the groups of all nodes, and sends the messages
-    store      alerts, deliveries and silences in the commons
+    store      alerts, deliveries and silences as shared records
     messages   the bodies that receivers get
     delivery   webhook, Alertmanager, e-mail and Apprise
     routes     /v1/alerts and /v1/silences

@@ -55,7 +55,7 @@ class AlertSender:
         self._rules = NetworkRules(**rules.arguments | {"allow": [*rules.allow, *PRIVATE_NETWORKS]})
 
     async def deliver_message(self, receiver: Receiver, message: AlertMessage) -> None:
-        """Raise Undelivered."""
+        """Send the message. Raises DeliveryError."""
         url = password = ""
         try:
             url, password = self._read_credentials(receiver)
@@ -101,7 +101,7 @@ class AlertSender:
                 raise DeliveryError(f"{url.host} answered with the status {answer.status}; check url and password")
 
     def _send_email(self, receiver: Receiver, message: AlertMessage, *, url: URL, password: str) -> None:
-        """With a password, the server must offer TLS."""
+        """Send the mail. With a password, the server must offer TLS."""
         import smtplib
         from email.message import EmailMessage
         from email.utils import formatdate, make_msgid
@@ -126,9 +126,8 @@ class AlertSender:
 
 
 def _build_headers(user: str | None, password: str) -> dict[str, str]:
-    authorization = (
-        f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}" if user else f"Bearer {password}"
-    )
+    basic = base64.b64encode(f"{user}:{password}".encode()).decode()
+    authorization = f"Basic {basic}" if user else f"Bearer {password}"
     return {"Content-Type": "application/json"} | ({"Authorization": authorization} if password else {})
 
 

@@ -22,7 +22,6 @@ REFRESH_INTERVAL = 300.0
 """Seconds after which the examples of an alert are refreshed, and it is resent to an Alertmanager."""
 MAX_RETRY_DELAY = 300.0
 FAILURES_BEFORE_FALLBACK = 3
-"""Failed attempts."""
 
 
 def limit_causes(groups: Iterable[AlertGroup], known: Collection[str]) -> dict[str, AlertGroup]:

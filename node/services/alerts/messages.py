@@ -23,11 +23,8 @@ def summarize_alert(alert: AlertGroup) -> str:
     noun = "tasks" if first.task else "nodes"
     who = first.name if count == 1 else f"{count:,} {noun}"
     alike = alert.cause != OTHER_CAUSES and len({example.text for example in alert.examples}) == 1
-    what = (
-        first.text.partition("; ")[0]
-        if alike and alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
-        else alert.cause
-    )
+    quotable = alert.rule in ("failed", "blocked", "stalled", "dead_letters", "health", "plugin")
+    what = first.text.partition("; ")[0] if alike and quotable else alert.cause
     return f"{who}{' failed' if alert.rule == 'failed' else ''}: {what}"
 
 
@@ -66,7 +63,7 @@ class AlertMessage(NamedTuple):
         return "\n\n".join(filter(None, (self._summary, self._examples, since, self._link)))
 
     def to_webhook(self) -> dict[str, Any]:
-        """Alertmanager's webhook payload, version 4. The group appears as one alert, however many tasks it has."""
+        """Build Alertmanager's webhook payload, version 4. The group is one alert, however many tasks it has."""
         alert, entry = self.alert, self._build_alert(NO_END)
         return {
             "version": "4",
@@ -82,20 +79,16 @@ class AlertMessage(NamedTuple):
         }
 
     def to_alertmanager(self, now: datetime) -> list[dict[str, Any]]:
-        """For POST /api/v2/alerts. Alertmanager expires an alert unless it is sent again."""
+        """Build the body for POST /api/v2/alerts. Alertmanager expires an alert unless it is sent again."""
         return [self._build_alert(now + timedelta(seconds=4 * REFRESH_INTERVAL))]
 
     def _build_alert(self, open_end: datetime | str) -> dict[str, Any]:
         alert = self.alert
         labels = {"alertname": alert.rule, "id": alert.id, "severity": alert.severity, "mesh": self.mesh}
-        notes = {
-            "summary": self._summary,
-            "description": self._examples,
-            "count": str(alert.count - alert.muted),
-        }
+        annotations = {"summary": self._summary, "description": self._examples, "count": str(alert.count - alert.muted)}
         return {
             "labels": labels | ({"tenant": alert.tenant} if alert.tenant else {}),
-            "annotations": notes | ({"repeat": REPEAT_NOTE} if self.repeat else {}),
+            "annotations": annotations | ({"repeat": REPEAT_NOTE} if self.repeat else {}),
             "startsAt": alert.since,
             "endsAt": alert.ends_at if alert.state == "resolved" else open_end,
             "generatorURL": self._link,

@@ -54,9 +54,5 @@ class PluginAlerts:
 
     def list_symptoms(self) -> Iterator[Symptom]:
         oldest = read_boottime() - ALERT_TTL - self._host.settings.get(WAIT)
-        return (
-            symptom
-            for entries in self._by_tenant.values()
-            for raised_at, symptom in entries.values()
-            if raised_at > oldest
-        )
+        for entries in self._by_tenant.values():
+            yield from (symptom for raised_at, symptom in entries.values() if raised_at > oldest)

@@ -9,7 +9,7 @@ from collect_node.schema.alerts import Alert, AlertStatus, NewAlert, NewSilence,
 from node.api.context import Caller, record_change
 from node.api.request import IdempotencyKey, TenantFilter
 from node.api.route import delete, get, post
-from node.problems import build_refusal
+from node.problems import build_not_found, build_refusal
 from node.services.alerts.lifecycle import mark_resolved
 from node.services.alerts.store import Acknowledgement, AlertStore
 from node.services.alerts.symptoms import derive_id
@@ -28,9 +28,8 @@ class AlertRoutes:
     @get("/v1/alerts", role="viewer", scope="tenant")
     async def list_alerts(self, caller: Caller, tenant: TenantFilter) -> list[AlertStatus]:
         """List the alerts, one for each cause. Firing alerts come first. A resolved alert is listed for a day."""
-        return [
-            _redact_status(alert, caller) for alert in self._store.list_statuses() if tenant in (None, alert.tenant)
-        ]
+        alerts = self._store.list_statuses()
+        return [_redact_status(alert, caller) for alert in alerts if tenant in (None, alert.tenant)]
 
     @post("/v1/alerts", role="operator", scope="tenant", status=201, problems=(409, 503))
     async def send_alert(self, body: NewAlert, caller: Caller) -> AlertStatus:
@@ -85,14 +84,7 @@ class AlertRoutes:
         """List the silences that are in force."""
         return [silence for silence in self._store.list_active_silences() if tenant in (None, silence.tenant)]
 
-    @post(
-        "/v1/silences",
-        role="operator",
-        scope="tenant",
-        status=201,
-        body_required=True,
-        problems=(404, 409, 503),
-    )
+    @post("/v1/silences", role="operator", scope="tenant", status=201, body_required=True, problems=(404, 409, 503))
     async def create_silence(
         self, body: NewSilence, caller: Caller, key: IdempotencyKey, request: web.Request
     ) -> Silence:
@@ -101,7 +93,7 @@ class AlertRoutes:
         if sum(silence.tenant == tenant for silence in self._store.silences.get_all().values()) >= MAX_PER_TENANT:
             raise build_refusal(409, "too-many", f"there are {MAX_PER_TENANT} silences; wait until one expires")
         if body.rule not in (None, *(rules := self._store.list_rules())):
-            raise build_refusal(404, "not-found", f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
+            raise build_not_found(f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
         silence = Silence(
             id=derive_id(tenant, key),
             ends_at=datetime.now(UTC) + timedelta(seconds=body.expires),
@@ -121,9 +113,7 @@ class AlertRoutes:
         """End a silence now."""
         current = self._store.silences.get(silence)
         if current is None or caller.tenant not in (None, current.tenant):
-            raise build_refusal(
-                404, "not-found", f"there is no silence {silence!r}; `collect alert silences` lists them"
-            )
+            raise build_not_found(f"there is no silence {silence!r}; `collect alert silences` lists them")
         ended = msgspec.structs.replace(current, ends_at=datetime.now(UTC))
         await self._store.silences.put({silence: ended})
         return ended
@@ -131,7 +121,7 @@ class AlertRoutes:
     def _find_alert(self, name: str, caller: Caller) -> Alert:
         alert = self._store.alerts.get(name)
         if alert is None or caller.tenant not in (None, alert.tenant):
-            raise build_refusal(404, "not-found", f"there is no alert {name!r}; `collect alert list` shows their ids")
+            raise build_not_found(f"there is no alert {name!r}; `collect alert list` shows their ids")
         return alert
 
 

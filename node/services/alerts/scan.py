@@ -62,41 +62,41 @@ class SymptomScanner:
         name = self._host.config.node.name
         for service in self._host.services:
             for warning in service.list_warnings():
-                text = warning[:MAX_TEXT_LENGTH]
-                yield Symptom(None, "health", normalize_error(warning)[:MAX_TEXT_LENGTH], AlertExample(name, text))
+                example = AlertExample(name, warning[:MAX_TEXT_LENGTH])
+                yield Symptom(None, "health", normalize_error(warning)[:MAX_TEXT_LENGTH], example)
+        try:
+            free = shutil.disk_usage(self._host.data).free
+        except OSError:  # the node is not ready then, which is an alert too
+            return
         for title, rule in self._host.settings.get_all(RULES).items():
-            with contextlib.suppress(OSError):  # the node is not ready then, which is an alert too
-                if (
-                    rule.metric == "disk_free"
-                    and rule.compute_excess(free := shutil.disk_usage(self._host.data).free) > 0
-                ):
-                    example = AlertExample(name, f"{free >> 20:,} MiB are free")
-                    yield Symptom(None, title, rule.condition, example, rule.severity)
+            if rule.metric == "disk_free" and rule.compute_excess(free) > 0:
+                example = AlertExample(name, f"{free >> 20:,} MiB are free")
+                yield Symptom(None, title, rule.condition, example, rule.severity)
 
     def _scan_tasks(self) -> Iterator[list[Symptom]]:
         """Yield the symptoms in small steps, so that the caller can let other work run in between."""
-        settings, table = self._host.settings, self._core.scheduler
+        settings, scheduler = self._host.settings, self._core.scheduler
         rules, linger = settings.get_all(RULES), 3 * settings.get(WAIT) + 3
         behind: dict[str, list[TaskLag]] = {}
-        # Not `table.mine`: it lacks the slots whose tasks are all in the archive.
+        # Not `scheduler.owned_slots`: it lacks the slots whose tasks are all in the archive.
         for slot, ledger in list(self._core.replicator.ledgers.items()):
             if not ledger.heads or self._core.find_steward(slot) != self._core.me:
                 self._ended.pop(slot, None)
                 continue
-            live = {key[1:]: table.tasks[key] for key in table.tasks.list_slot_keys(slot)}
+            live = {key[1:]: scheduler.tasks[key] for key in scheduler.tasks.list_slot_keys(slot)}
             for task in live.values():
                 _record_lag(task, behind.setdefault(task.tenant, []))
                 watched = task.facts.runs or task.scheduled or task.effective.spec.expect.deadline
                 yield list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger)) if watched else []
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]
             yield from self._scan_ended(ledger, frozenset(live))
-        for group in [group for groups in table.bulk.values() for group in groups]:
-            if group in table.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
+        for group in [group for groups in scheduler.bulk.values() for group in groups]:
+            if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
                 yield list(self.stalls.check_group(group))
         self._lagging = behind
 
     def _scan_ended(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
-        """A slot is read again when it has changed, and once an hour."""
+        """Yield the symptoms of ended tasks. A slot is read again when it has changed, and once an hour."""
         state = (dict(ledger.heads), live, read_wall_ms() // 3_600_000)
         read_in, cached = self._ended.get(ledger.slot, (None, []))
         if read_in != state:
@@ -118,9 +118,8 @@ class SymptomScanner:
                 is_recent = has_ended and any(f.finished_ms > since and (entry.name or f.error) for f in facts)
                 symptoms: list[Symptom] = []
                 if is_recent or (has_ended and merge.collect_letter_ids(task)):
-                    live_task = TaskReader(
-                        self._core, TaskId(ledger.slot, batch, index), read_wall_ms(), holder
-                    ).live_task
+                    task_id = TaskId(ledger.slot, batch, index)
+                    live_task = TaskReader(self._core, task_id, read_wall_ms(), holder).live_task
                     symptoms += find_dead_letters(live_task)
                     symptoms += find_symptoms(live_task, {}, now_ms=read_wall_ms(), linger=0) if is_recent else ()
                 yield symptoms
@@ -143,7 +142,5 @@ def _record_lag(live_task: LiveTask, heap: list[TaskLag]) -> None:
     now, task = read_wall_ms(), str(live_task.id)
     if (lag := live_task.measure_lag(now)) is not None:
         push = heapq.heappush if len(heap) < MAX_LAGGING_TASKS else heapq.heappushpop
-        push(
-            heap,
-            TaskLag(late_s=live_task.measure_lateness(now) or 0, lag_s=lag, id=task, name=live_task.group.name or task),
-        )
+        late = live_task.measure_lateness(now) or 0
+        push(heap, TaskLag(late_s=late, lag_s=lag, id=task, name=live_task.group.name or task))

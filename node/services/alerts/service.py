@@ -9,7 +9,7 @@ from structlog import get_logger
 
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
-from node.calls import ListLaggingTasks, find_handlers, handles
+from node.calls import ListLaggingTasks, handles
 from node.service import Metric, Service, ServiceHost
 from node.services.alerts.lifecycle import limit_causes
 from node.services.alerts.messages import to_concern
@@ -33,8 +33,7 @@ class AlertService(Service):
         super().__init__(host)
         self._store, self._scan = AlertStore(host), SymptomScanner(host)
         self._steward = AlertSteward(host, self._store)
-        self.route_owners = (AlertRoutes(self._store), self._steward)
-        self.calls = find_handlers(self, self._steward, self._scan.raised, self._scan.stalls)
+        self.parts = (AlertRoutes(self._store), self._steward, self._scan.raised, self._scan.stalls)
 
     def list_warnings(self) -> Iterable[str]:
         return self._steward.list_warnings()
@@ -76,15 +75,14 @@ class AlertService(Service):
             await asyncio.gather(*self._steward.sending.values(), return_exceptions=True)
 
     async def _repeat_step(self, step: Callable[[], Awaitable[float | None]]) -> None:
-        """`step` may return the minimum pause before its next call. A new `alerts.wait` ends the pause."""
+        """Call `step` for ever. It may return the minimum pause until its next call; a new `alerts.wait` ends that."""
         changed, min_pause = asyncio.Event(), 0.0
         self.host.settings.add_listener(WAIT.key, changed.set)
         while True:
             changed.clear()
+            pause = max(min_pause, MIN_ROUND_INTERVAL, min(MAX_ROUND_INTERVAL, self.host.settings.get(WAIT) / 6))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(
-                    max(min_pause, MIN_ROUND_INTERVAL, min(MAX_ROUND_INTERVAL, self.host.settings.get(WAIT) / 6))
-                ):
+                async with asyncio.timeout(pause):
                     await changed.wait()
             try:
                 min_pause = await step() or 0.0

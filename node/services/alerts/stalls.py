@@ -70,8 +70,8 @@ class StallDetector:
         self._mesh_busy_at = max(self._mesh_busy_at, self._busy_at)
         if self._previous and read_boottime() - self._mesh_busy_at > self._limit / 2:
             answers = await self._host.ask_live_nodes(ReadIdleTime())
-            idle_times = [seconds for seconds in answers.values() if seconds is not None]
-            self._mesh_busy_at = max([self._mesh_busy_at, *(read_boottime() - seconds for seconds in idle_times)])
+            busy_times = [read_boottime() - idle for idle in answers.values() if idle is not None]
+            self._mesh_busy_at = max([self._mesh_busy_at, *busy_times])
 
     def check_task(self, task: LiveTask) -> Iterator[Symptom]:
         name = task.group.name or str(task.id)

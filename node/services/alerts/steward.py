@@ -15,7 +15,7 @@ from gossip.identity import NodeId
 from node.api.route import get, post
 from node.calls import Call, ListConcerns, handles
 from node.clock import read_boottime
-from node.problems import Refused, build_refusal
+from node.problems import Refused, build_not_found
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.alerts import lifecycle
@@ -87,11 +87,10 @@ class AlertSteward:
 
     async def _gather_groups(self) -> tuple[dict[str, AlertGroup], bool]:
         """Return the groups of the mesh, and whether they cover all tasks. A silent node's last response counts."""
-        rpc = self._host.rpc
         answers = await self._host.ask_live_nodes(ListAlertGroups())
         fresh = {node: groups for node, groups in answers.items() if groups is not None}
         self._answers = {node: fresh.get(node, self._answers.get(node, [])) for node in answers}
-        concerns = await rpc.call_node(rpc.me, ListConcerns(), timeout=1.0)
+        concerns = await self._host.rpc.call_local(ListConcerns())
         parts = [group_symptoms(map(_concern_to_symptom, concerns), ()), *self._answers.values()]
         complete = len(fresh) == len(answers) and not any(concern.failing for concern in concerns)
         return merge_groups(group for part in parts for group in part), complete
@@ -107,10 +106,9 @@ class AlertSteward:
         limit = read_boottime() - self._settings.get(RESOLVE_AFTER) if complete else -math.inf
         lingering = {name for name, since in self._smaller_since.items() if since > limit}
         after: dict[str, Alert | None] = {
-            name: lifecycle.update_present(
-                before.get(name), groups[name], now=now, wait=self._get_wait_seconds(groups[name])
-            )
-            for name in groups.keys() - lingering
+            name: lifecycle.update_present(before.get(name), group, now=now, wait=self._get_wait_seconds(group))
+            for name, group in groups.items()
+            if name not in lingering
         }
         for name in before.keys() - groups.keys():
             after[name] = lifecycle.update_absent(before[name], now=now, settled=name not in lingering)
@@ -144,10 +142,8 @@ class AlertSteward:
         )
 
     async def _send_and_record(self, name: str, receiver: Receiver, alert: AlertStatus) -> None:
-        key, begun = (
-            f"{alert.id} {name}",
-            lifecycle.begin_delivery(alert, alert.deliveries.get(name), datetime.now(UTC)),
-        )
+        key = f"{alert.id} {name}"
+        begun = lifecycle.begin_delivery(alert, alert.deliveries.get(name), datetime.now(UTC))
         with contextlib.suppress(Refused):
             await self._store.deliveries.put({key: begun})
         if self._store.deliveries.get(key) != begun:  # this node stops, or another has taken over
@@ -202,11 +198,7 @@ class AlertSteward:
         self._settings.refresh()
         name, receivers = call.name, self._settings.get_all(RECEIVERS)
         if name not in receivers:
-            raise build_refusal(
-                404,
-                "not-found",
-                f"there is no receiver {name!r}; there are: {', '.join(receivers) or 'none'}",
-            )
+            raise build_not_found(f"there is no receiver {name!r}; there are: {', '.join(receivers) or 'none'}")
         error = await self._try_deliver(name, receivers[name], _build_test_alert())
         return None if error is None else str(error)
 

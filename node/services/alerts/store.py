@@ -1,4 +1,4 @@
-"""Alerts, deliveries, acknowledgements and silences, as all members hold them in the commons."""
+"""Alerts, deliveries, acknowledgements and silences, as records that all members share."""
 
 import contextlib
 import time
@@ -82,6 +82,7 @@ class AlertTable(Generic[T]):
 
     def __init__(self, host: ServiceHost, kind: str, shape: type[T], *, days: int) -> None:
         self._host, self._kind, self._shape, self._days = host, kind, shape, days
+        self._log = host.get_shared_records(AlertLog)
 
     def get(self, name: str) -> T | None:
         if (entry := self._get_entry(name)) is not None and time.time() < entry.kept_until:
@@ -90,16 +91,12 @@ class AlertTable(Generic[T]):
         return None
 
     def get_all(self) -> dict[str, T]:
-        names = (
-            entry.name
-            for entry in self._host.get_shared_records(AlertLog).list_records(time.time())
-            if entry.kind == self._kind
-        )
+        names = (entry.name for entry in self._log.list_records(time.time()) if entry.kind == self._kind)
         return {name: value for name in names if (value := self.get(name)) is not None}
 
     async def put(self, values: Mapping[str, T | None], *, longer: float = 0) -> None:
-        """None removes an entry. `longer`: extra seconds to keep the entries. Raises Refused as `keep` does."""
-        now, log = time.time(), self._host.get_shared_records(AlertLog)
+        """Share the values; None removes one. `longer`: extra seconds to keep them. Raises Refused."""
+        now = time.time()
         entries = [
             AlertEntry(
                 kind=self._kind,
@@ -111,10 +108,10 @@ class AlertTable(Generic[T]):
             for name, value in values.items()
         ]
         if entries:
-            await self._host.share_records(log, *entries)
+            await self._host.share_records(self._log, *entries)
 
     def _get_entry(self, name: str) -> AlertEntry | None:
-        return self._host.get_shared_records(AlertLog).get(f"{self._kind} {name}".encode(errors="replace"))
+        return self._log.get(f"{self._kind} {name}".encode(errors="replace"))
 
 
 class AlertStore:
@@ -137,12 +134,11 @@ class AlertStore:
         return [silence for silence in self.silences.get_all().values() if silence.ends_at > datetime.now(UTC)]
 
     def list_statuses(self) -> list[AlertStatus]:
-        """Firing alerts first; within a state, critical first, then newest first."""
+        """List firing alerts first; within a state, critical first, then newest first."""
         silences = self.list_active_silences()
-        result = [self.build_status(alert, silences) for alert in self.alerts.get_all().values()]
-        return sorted(
-            result, key=lambda entry: (STATE_ORDER.index(entry.state), entry.severity, -entry.since.timestamp())
-        )
+        alerts = [self.build_status(alert, silences) for alert in self.alerts.get_all().values()]
+        alerts.sort(key=lambda alert: (STATE_ORDER.index(alert.state), alert.severity, -alert.since.timestamp()))
+        return alerts
 
     def build_status(self, alert: Alert, silences: list[Silence] | None = None) -> AlertStatus:
         silences = self.list_active_silences() if silences is None else silences

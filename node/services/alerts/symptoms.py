@@ -41,7 +41,7 @@ def derive_id(*parts: str | None) -> str:
 
 
 def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
-    """`linger`: seconds for which an unusual run counts although later runs were normal."""
+    """Check one task. `linger`: seconds for which an unusual run counts although later runs were normal."""
     name = task.group.name or str(task.id)
 
     def build_symptom(rule: str, cause: str, text: str, weight: float = 0, severity: Severity = "warning") -> Symptom:
@@ -133,9 +133,5 @@ def _sum_groups(parts: list[AlertGroup]) -> AlertGroup:
         example for index in range(MAX_EXAMPLES) for part in unmuted for example in part.examples[index : index + 1]
     ]
     count, muted = sum(part.count for part in parts), sum(part.muted for part in parts)
-    return replace(
-        min(parts, key=lambda part: part.severity != "critical"),
-        count=count,
-        muted=muted,
-        examples=examples[:MAX_EXAMPLES],
-    )
+    leading = min(parts, key=lambda part: part.severity != "critical")
+    return replace(leading, count=count, muted=muted, examples=examples[:MAX_EXAMPLES])

@@ -47,7 +47,6 @@ class ChainLink(msgspec.Struct):
 
 _decode_link = msgspec.json.Decoder(ChainLink).decode
 _decode_entry = msgspec.json.Decoder(AuditEntry).decode
-_encode = msgspec.json.Encoder().encode
 
 
 class LogTampered(Exception):
@@ -71,14 +70,12 @@ class AuditChain:
                 self._first = _read_link(last, self.number).first or int(files[0].stem)
 
     def append(self, entries: Sequence[AuditEntry]) -> None:
-        """Durable on return. If it raises OSError, nothing was written."""
+        """Append the entries durably. If it raises OSError, nothing was written."""
         path, outdated = self._choose_files()
-        first = self._first
-        if outdated:
-            first = int(self._list_files()[len(outdated)].stem)
+        first = int(self._list_files()[len(outdated)].stem) if outdated else self._first
         number, last, lines = self.number, self.hash, []
         for entry in entries:
-            content = f',"first":{first},'.encode() + _encode(entry)[1:]
+            content = f',"first":{first},'.encode() + msgspec.json.encode(entry)[1:]
             digest = f',"digest":"{_digest_bytes(content)}"' if entry.tenant else ""
             line = f'{{"previous":"{last}"{digest}'.encode() + content
             lines.append(line + b"\n")
@@ -99,19 +96,10 @@ class AuditChain:
             count += new - old
             if new > old and not plan:
                 changes = {"/tenant": (None, tenant), "/before": (None, before), "/stubs": (old, new)}
-                self.append(
-                    [
-                        AuditEntry(
-                            at=now,
-                            who="retention",
-                            address="",
-                            operation=EXPIRE_OPERATION,
-                            on=path.name,
-                            status=200,
-                            changes=changes,
-                        )
-                    ]
+                entry = AuditEntry(
+                    at=now, who="retention", address="", operation=EXPIRE_OPERATION, on=path.name, status=200
                 )
+                self.append([msgspec.structs.replace(entry, changes=changes)])
                 _replace_first_lines(path, kept)
         return count
 
@@ -121,7 +109,7 @@ class AuditChain:
             yield from filter(None, map(_parse_entry, reversed(_read_lines(path))))
 
     def verify(self, heads: Mapping[int, str]) -> int:
-        """Return how many entries there are. Raises Changed. `heads`: number -> hash, as members remember them."""
+        """Return how many entries there are. Raises LogTampered. `heads`: number -> hash, as members remember them."""
         files, count = self._list_files(), 0
         number = int(files[0].stem) - 1 if files else 0
         self._check_beginning(files, heads)
@@ -149,7 +137,7 @@ class AuditChain:
         return sorted(self._folder.glob(f"{'[0-9]' * 12}.jsonl"))
 
     def _check_beginning(self, files: Sequence[Path], heads: Mapping[int, str]) -> None:
-        """Raise Changed if the oldest entries were removed before their time."""
+        """Raise LogTampered if the oldest entries were removed before their time."""
         expected = self._first
         # The last entry may be forged too. But the entries after a head are younger than that head, so only a short
         # retention or a large log explains their absence.
@@ -160,7 +148,7 @@ class AuditChain:
             raise LogTampered(f"entries {expected} to {first - 1} were removed before their time")
 
     def _choose_files(self) -> tuple[Path, list[Path]]:
-        """The file for the next entries, a new one each day, and the files that are then too old to keep."""
+        """Choose the file for the next entries, a new one each day, and the files that are then too old to keep."""
         files = self._list_files()
         if files and _is_of_today(files[-1]) and files[-1].stat().st_size < MAX_FILE_BYTES:
             return files[-1], []
@@ -236,16 +224,13 @@ def _is_stub(line: bytes) -> bool:
 
 
 def _check_stubs(files: Sequence[Path]) -> None:
-    """Raise Changed if a file has more stubs than the log has recorded."""
+    """Raise LogTampered if a file has more stubs than the log has recorded."""
     stubs, recorded = Counter[str](), Counter[str]()
     for path in files:
         for line in _read_lines(path):
             stubs[path.name] += _is_stub(line)
-            if (
-                EXPIRE_OPERATION.encode() in line
-                and (entry := _parse_entry(line))
-                and entry.operation == EXPIRE_OPERATION
-            ):
+            entry = _parse_entry(line) if EXPIRE_OPERATION.encode() in line else None
+            if entry and entry.operation == EXPIRE_OPERATION:
                 recorded[entry.on] = entry.changes.get("/stubs", (0, 0))[1]
     if unrecorded := stubs - recorded:
         raise LogTampered(f"entries in {min(unrecorded)} were deleted, but not by a rule of retention")

@@ -17,7 +17,7 @@ from structlog import get_logger
 from collect_node.schema.access import AuditEntry
 from node.api.context import CALLER, CHANGE
 from node.api.route import get_route
-from node.calls import Call
+from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.services.audit.chain import AuditChain, LogTampered
@@ -70,7 +70,7 @@ class _Allowance:
     full_at: float = 0.0
     latest: AuditEntry | None = None
 
-    def take(self, now: float) -> bool:
+    def take_one(self, now: float) -> bool:
         if self.full_at - now > (BURST - 1) * INTERVAL:
             return False
         self.full_at = max(self.full_at, now) + INTERVAL
@@ -104,7 +104,7 @@ class AuditJournal:
         if caller is None or caller.role == "viewer" or 400 <= response.status < 500:
             allowance = self._allowances[entry.tenant, entry.who]
             entry.skipped = 0 if allowance.latest is None else allowance.latest.skipped + 1
-            allowance.latest = None if allowance.take(read_boottime()) else entry
+            allowance.latest = None if allowance.take_one(read_boottime()) else entry
             if allowance.latest is not None:
                 return
         self._entries.append(entry)
@@ -114,7 +114,7 @@ class AuditJournal:
         """Record the last skipped request of each token that is allowed one again, so that its count is not lost."""
         now = read_boottime()
         for key, allowance in list(self._allowances.items()):
-            if allowance.latest is not None and (stopping or allowance.take(now)):
+            if allowance.latest is not None and (stopping or allowance.take_one(now)):
                 self._entries.append(msgspec.structs.replace(allowance.latest, at=format_timestamp(read_wall_ms())))
                 allowance.latest = None
             elif allowance.full_at < now:
@@ -137,6 +137,7 @@ class AuditJournal:
                 self._entries.extendleft(reversed(entries))
                 log.error("the audit log cannot be written", error=error.strerror, waiting=len(entries))
 
+    @handles
     async def read_latest(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
         """Return the newest matching entries, oldest first."""
         await self.flush()
@@ -153,7 +154,7 @@ class AuditJournal:
         return entries[::-1]
 
     async def expire_tenant(self, tenant: str, before: str, *, plan: bool) -> int:
-        """As `AuditChain.expire_tenant`."""
+        """Delete old entries of a tenant, as `AuditChain.expire_tenant` does."""
 
         async def expire_under_lock() -> int:
             await self.flush()
@@ -169,5 +170,5 @@ class AuditJournal:
         async with self._lock:
             try:
                 return await asyncio.to_thread(self.chain.verify, heads), ""
-            except LogTampered as changed:
-                return self.chain.number, str(changed)
+            except LogTampered as error:
+                return self.chain.number, str(error)

@@ -11,12 +11,12 @@ import msgspec
 from msgspec import Meta
 from structlog import get_logger
 
-from collect_node.schema.access import AuditCheck, AuditEntry, AuditPage
+from collect_node.schema.access import AuditCheck, AuditPage
 from node.api.request import PageSize, TenantFilter
 from node.api.response import JSON, NDJSON
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, ExpireAuditEntries, find_handlers, handles
+from node.calls import Call, ExpireAuditEntries, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.problems import Refused, build_parameter_error, build_refusal
@@ -57,11 +57,11 @@ class AuditService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._journal = AuditJournal(AuditChain(host.data / "audit", host.config.state.audit_retention))
+        self._heads, self.parts = host.get_shared_records(AuditHeads), (self._journal,)
         self._process = secrets.token_hex(4)
         self._shared: AuditHead | None = None
         self._shared_at = -math.inf
         self.response_hooks = (self._journal.record_request,)
-        self.calls = find_handlers(self)
 
     @get("/v1/audit", role="admin", scope="tenant")
     async def read_audit(
@@ -90,7 +90,7 @@ class AuditService(Service):
         start = "" if since is None else _subtract_age(since)
         call = ReadAuditEntries(
             who=who, operation=operation, on=on, refused=refused, since=start, until=until, tenant=tenant, limit=limit
-        )  # fmt: skip
+        )
         entries, missing = [], {}
         for node, outcome in self._add_dead_nodes(await self.host.collect_outcomes(call, within=READ_TIMEOUT)):
             if isinstance(outcome, Exception):
@@ -116,14 +116,8 @@ class AuditService(Service):
         return sorted([*outcomes, *dead], key=lambda pair: pair[0])
 
     @handles
-    async def _read_entries(self, call: ReadAuditEntries) -> list[AuditEntry]:
-        return await self._journal.read_latest(call)
-
-    @handles
     async def _verify_log(self, _: VerifyAuditLog) -> tuple[int, str]:
-        return await self._journal.verify_chain(
-            self.host.get_shared_records(AuditHeads).get_hashes(self.host.core.me, time.time())
-        )
+        return await self._journal.verify_chain(self._heads.get_hashes(self.host.core.me, time.time()))
 
     @handles
     async def _expire_entries(self, call: ExpireAuditEntries) -> int:
@@ -153,14 +147,13 @@ class AuditService(Service):
 
         An unchanged head is sent again each day, because members forget it after a week.
         """
-        chain, heads = self._journal.chain, self.host.get_shared_records(AuditHeads)
-        node, day = f"{self.host.core.me}/{self._process}", int(time.time() // DAY)
+        chain, node, day = self._journal.chain, f"{self.host.core.me}/{self._process}", int(time.time() // DAY)
         head = AuditHead(node=node, day=day, number=chain.number, hash=chain.hash)
         if not chain.number or head == self._shared:
             return
         self._shared, self._shared_at = head, read_boottime()
         try:
-            await self.host.share_records(heads, head)
+            await self.host.share_records(self._heads, head)
         except Refused as refused:
             log.warning("the head of the audit log was not saved", error=str(refused))
 

@@ -11,7 +11,7 @@ from structlog import get_logger
 
 from collect_node.schema.backup import BackupStatus, DrillResult, SettingsBackup
 from node.api.route import get, post
-from node.calls import Call, find_handlers, handles
+from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.membership.enrollment import Enrollment
@@ -49,7 +49,6 @@ class BackupService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self.shipper = BackupShipper(host) if host.config.backup.url else None
-        self.calls = find_handlers(self)
         self.drill: DrillResult | None = None
         self._next_drill = read_boottime() + DRILL_RETRY_DELAY
         self._error: str | None = None
@@ -94,7 +93,7 @@ class BackupService(Service):
                 await self._run_drill(DrillBackup())
 
     def list_warnings(self) -> Iterator[str]:
-        """Warnings contain no changing numbers, because a warning is identified by its text."""
+        """List warnings without changing numbers, because a warning is identified by its text."""
         name, more = self.host.config.node.name, "`collect backup status` says why"
         if self.shipper is not None and self.shipper.lag > MAX_LAG:
             yield f"the backup of node {name} is more than {MAX_LAG:g} s behind; {more}"
@@ -139,12 +138,19 @@ class BackupService(Service):
     @get("/v1/backup", role="viewer")
     async def read_backup(self) -> list[BackupStatus]:
         """Get the state of the backup of each live node."""
-        return _list_statuses(await self.host.collect_outcomes(ReadBackupStatus(), within=DRILL_TIMEOUT))
+        return await self._collect_statuses(ReadBackupStatus())
 
     @post("/v1/backup/drill", role="operator", body=None)
     async def drill_backup(self) -> list[BackupStatus]:
         """Have each live node read a slot from its backup, and compare it."""
-        return _list_statuses(await self.host.collect_outcomes(DrillBackup(), within=DRILL_TIMEOUT))
+        return await self._collect_statuses(DrillBackup())
+
+    async def _collect_statuses(self, call: Call[BackupStatus]) -> list[BackupStatus]:
+        statuses = [
+            BackupStatus(node=node, error=str(outcome)) if isinstance(outcome, Exception) else outcome
+            for node, outcome in await self.host.collect_outcomes(call, within=DRILL_TIMEOUT)
+        ]
+        return sorted(statuses, key=lambda status: status.node)
 
     @post("/v1/backup/settings", role="admin", body_required=True, problems=(503,))
     async def restore_settings(self, body: SettingsBackup) -> list[str]:
@@ -161,17 +167,9 @@ class BackupService(Service):
 
     async def _merge_records(self, records: Mapping[str, str], enrollment: Enrollment) -> list[str]:
         kinds = []
-        for commons in self.host.membership.shared_records:
-            given = records.get(commons.name) if commons.backed_up else None
-            if given and (changed := commons.merge_encoded(base64.b64decode(given), time.time())):
-                await enrollment.share_records(commons, *changed)
-                kinds.append(commons.label)
+        for kind in self.host.membership.shared_records:
+            given = records.get(kind.name) if kind.backed_up else None
+            if given and (changed := kind.merge_encoded(base64.b64decode(given), time.time())):
+                await enrollment.share_records(kind, *changed)
+                kinds.append(kind.label)
         return kinds
-
-
-def _list_statuses(outcomes: list[tuple[str, BackupStatus | Exception]]) -> list[BackupStatus]:
-    statuses = (
-        BackupStatus(node=node, error=str(outcome)) if isinstance(outcome, Exception) else outcome
-        for node, outcome in outcomes
-    )
-    return sorted(statuses, key=lambda status: status.node)

@@ -109,23 +109,21 @@ class BackupShipper:
                     yield BackupEntry(read_wall_ms(), slot, row.data)
 
     async def ship_changes(self) -> None:
-        """Write everything that the store lacks. Raises OSError, Rotten; the next call then continues."""
+        """Write everything that the store lacks. Raises OSError, ValueError; the next call then continues."""
         async with self._busy:
             await self._ship_locked()
 
     async def _ship_locked(self) -> None:
         await self._upload_pending()
         if self._series.day != objects.format_day(read_wall_ms()):
-            self._build_next_object()
-            await self._upload_pending()
+            await self._ship_next_object()
             self._begin_series(safe=self._series.copied)
         new, left = not self._series.length, None
         while left is None or left:
             began = read_boottime()
             left = await self._copy_new_slots()
             self._uncopied = len(left - self._safe)
-            self._build_next_object()
-            await self._upload_pending()
+            await self._ship_next_object()
             if not self._uncopied:
                 self._complete_at = began
         self._safe = set()
@@ -147,8 +145,8 @@ class BackupShipper:
             await asyncio.sleep(0)
         return stewarded - series.copied
 
-    def _build_next_object(self) -> None:
-        """Build the next object from the waiting entries."""
+    async def _ship_next_object(self) -> None:
+        """Build the next object from the waiting entries, and upload it. The one before must be in the store."""
         series, shared = self._series, self._encode_changed_records()
         if not (self._waiting or shared) and series.length and read_boottime() < self._sent_at + HEARTBEAT_INTERVAL:
             return
@@ -165,13 +163,14 @@ class BackupShipper:
             shared=shared,
         )
         self._waiting, self._bytes = [], 0
+        await self._upload_pending()
 
     def _encode_changed_records(self) -> dict[str, bytes]:
         now, changed = time.time(), {}
-        for commons in self._host.membership.shared_records:
-            if commons.backed_up and (digest := commons.compute_digest(now)) != self._series.digests.get(commons.name):
-                self._series.digests[commons.name] = digest
-                changed[commons.name] = msgspec.msgpack.encode(commons.list_records(now))
+        for kind in self._host.membership.shared_records:
+            if kind.backed_up and (digest := kind.compute_digest(now)) != self._series.digests.get(kind.name):
+                self._series.digests[kind.name] = digest
+                changed[kind.name] = msgspec.msgpack.encode(kind.list_records(now))
         return changed
 
     async def _upload_pending(self) -> None:
@@ -193,14 +192,13 @@ class BackupShipper:
     # ---- drills
 
     async def run_drill(self) -> DrillResult:
-        """Read a random slot back, and compare it. If it differs, a new series begins. Raises OSError, Rotten."""
+        """Read a random slot back, and compare it. If it differs, a new series begins. Raises OSError, ValueError."""
         async with self._busy:
             await self._ship_locked()
             series = self._series
             slot = random.choice([*series.copied] or [None])
             expected = [] if slot is None else list(self._snapshot_slot(slot))
-            self._build_next_object()
-            await self._upload_pending()
+            await self._ship_next_object()
             numbers = [series.length] if slot is None else list(series.objects[slot])
             length = series.length
         facts, problems = await asyncio.to_thread(self._compare_with_store, series, length, numbers, expected)
@@ -237,7 +235,7 @@ class BackupShipper:
 
 
 def _is_same_fact(local: StoredFact, restored: StoredFact | None) -> bool:
-    """Two versions of the program may encode one fact differently. The backup still has erased dead letters."""
+    """Compare facts. Two versions of the program may encode one differently, and the backup keeps erased letters."""
     return restored is not None and (
         local.value == restored.value
         or (local.key[0] in "lw" and len(local.value) < len(restored.value))

@@ -47,9 +47,8 @@ class DiskCache:
         with self._transaction() as db:
             max_bytes = self._size
             if not self._durable:
-                max_bytes = min(
-                    max_bytes, self._path.stat().st_size + shutil.disk_usage(self._path).free - RESERVED_BYTES
-                )
+                free = shutil.disk_usage(self._path).free - RESERVED_BYTES
+                max_bytes = min(max_bytes, self._path.stat().st_size + free)
             db.executemany("REPLACE INTO entries VALUES (?, ?)", entries.items())
             oldest = "DELETE FROM entries WHERE rowid IN (SELECT rowid FROM entries ORDER BY rowid LIMIT 16)"
             while db.execute(_USED).fetchone()[0] > max_bytes and db.execute(oldest).rowcount:
@@ -63,7 +62,7 @@ class DiskCache:
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
-        """A damaged file is removed, so the next write starts a new one."""
+        """Open a transaction. A damaged file is removed, so the next write starts a new one."""
         with self._lock:
             try:
                 with self._db or self._open() as db:

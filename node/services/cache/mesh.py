@@ -49,7 +49,7 @@ class MeshLevel:
         return entries
 
     async def put(self, entries: Mapping[str, bytes]) -> bool:
-        """Whether any node has stored its part."""
+        """Store the entries, and return whether any node has stored its part."""
         writes = (
             self._call_node(node, self._call_type(write={name: entries[name] for name in names}))
             for node, names in self._assign_nodes(entries).items()
@@ -69,10 +69,8 @@ class MeshLevel:
         return holders
 
     async def _read_from_nodes(self, wanted: Mapping[NodeId, Sequence[str]]) -> dict[str, bytes]:
-        answers = await asyncio.gather(
-            *(self._call_node(node, self._call_type(read=names)) for node, names in wanted.items())
-        )
-        return {name: value for answer in answers if answer for name, value in answer.items()}
+        reads = (self._call_node(node, self._call_type(read=names)) for node, names in wanted.items())
+        return {name: value for answer in await asyncio.gather(*reads) if answer for name, value in answer.items()}
 
     async def _call_node(self, node: NodeId, call: AccessDisk) -> dict[str, bytes] | None:
         try:

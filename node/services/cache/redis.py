@@ -27,11 +27,8 @@ class RedisLevel:
         self.failure: str | None = None
 
     async def get(self, names: Sequence[str]) -> dict[str, bytes]:
-        values = (
-            None
-            if self.failure
-            else await self._run_command(lambda redis: redis.mget([PREFIX + name for name in names]))
-        )
+        keys = [PREFIX + name for name in names]
+        values = None if self.failure else await self._run_command(lambda redis: redis.mget(keys))
         return {name: value for name, value in zip(names, values or (), strict=False) if value is not None}
 
     async def put(self, entries: Mapping[str, bytes]) -> None:

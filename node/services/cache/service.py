@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 
-from node.calls import find_handlers, handles
+from node.calls import handles
 from node.execution.plugin_calls import ReadCache, WriteCache
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
@@ -28,7 +28,6 @@ class CacheService(Service):
             self._levels["redis"] = self._redis = RedisLevel(store)
         self._levels["mesh"] = self._mesh
         self._lookups: Counter[tuple[str, str, str]] = Counter()
-        self.calls = find_handlers(self)
 
     @handles
     async def _access_disk(self, call: AccessDisk | AccessDurableDisk) -> dict[str, bytes]:
@@ -80,14 +79,8 @@ class CacheService(Service):
     async def collect_metrics(self) -> Iterable[Metric]:
         about = "Look-ups in the cache, by the level that had the entry: memory, redis, mesh, or miss."
         return [
-            Metric(
-                "collect_cache_lookups_total",
-                "counter",
-                about,
-                count,
-                {"tenant": tenant, "kind": kind, "level": level},
-            )
-            for (tenant, kind, level), count in self._lookups.items()
+            Metric("collect_cache_lookups_total", "counter", about, n, {"tenant": tenant, "kind": kind, "level": level})
+            for (tenant, kind, level), n in self._lookups.items()
         ]
 
     def list_warnings(self) -> Iterable[str]:

@@ -16,11 +16,7 @@ from node.service import ServiceHost
 from node.services.cluster.warnings import format_node_ref, list_absence_concerns, list_shortage_concerns
 from state.replication.copies import MissingCopies
 
-SUMMARIES = {
-    "good": "all nodes work",
-    "impaired": "tasks run, but {}",
-    "failing": "some tasks cannot continue: {}",
-}
+SUMMARIES = {"good": "all nodes work", "impaired": "tasks run, but {}", "failing": "some tasks cannot continue: {}"}
 FORGET_AFTER_MS = 60_000
 """A concern that reappears after this long counts as new."""
 
@@ -43,7 +39,7 @@ class HealthReport:
         self._seen: dict[str, tuple[int, int]] = {}
 
     def assess_health(self, answers: Mapping[NodeId, NodeStatus | None]) -> MeshHealth:
-        """`answers`: the status of each node that was asked; None if it did not answer."""
+        """Judge the mesh. `answers`: the status of each node that was asked; None if it did not answer."""
         concerns = [*self._gather_warnings(answers), *self.list_shared_concerns(answers)]
         self._set_start_times(concerns)
         return judge_health([*concerns, *self.list_task_concerns(None)])
@@ -64,10 +60,15 @@ class HealthReport:
 
     def list_shared_concerns(self, answers: Mapping[NodeId, NodeStatus | None]) -> list[Concern]:
         """List the concerns that every node can detect on its own."""
-        return [*self._check_members(answers), *self._check_mesh(answers)]
+        return [
+            *self._check_members(answers),
+            *self._check_mesh(),
+            *list_absence_concerns(self._core),
+            *list_shortage_concerns(self._core, [answer.short for answer in answers.values() if answer]),
+        ]
 
     def _gather_warnings(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
-        """The warnings of the services of all nodes. Equal warnings are listed once."""
+        """Yield the warnings of the services of all nodes. Equal warnings are listed once."""
         own, members = self.list_own_warnings(), self._core.ownership.members
         yield from (Concern(id=warning, what=warning) for warning in own)
         seen = set(map(normalize_error, own))
@@ -99,13 +100,9 @@ class HealthReport:
                 )
             elif not self._core.ownership.is_ready(node):
                 reason = f": {member.meta.reason}" if member.meta.reason else ""
-                yield Concern(
-                    id=f"unready {node}",
-                    what=f"node {name} is not ready{reason}",
-                    effect="it takes no work",
-                )
+                yield Concern(id=f"unready {node}", what=f"node {name} is not ready{reason}", effect="it takes no work")
 
-    def _check_mesh(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
+    def _check_mesh(self) -> Iterator[Concern]:
         stewards = self._core.list_stewards()
         if None in stewards:
             yield Concern(
@@ -115,11 +112,6 @@ class HealthReport:
                 remedy="start the nodes that are missing",
                 failing=True,
             )
-        yield from self._check_versions_and_names()
-        yield from list_absence_concerns(self._core)
-        yield from list_shortage_concerns(self._core, [answer.short for answer in answers.values() if answer])
-
-    def _check_versions_and_names(self) -> Iterator[Concern]:
         live = sorted(self._core.ownership.get_live_nodes())
         metas = [self._core.ownership.members[node].meta for node in live]
         if len({meta.protocol for meta in metas}) > 1:
@@ -153,5 +145,4 @@ def judge_health(concerns: list[Concern]) -> MeshHealth:
 
 
 def format_concern(concern: Concern) -> str:
-    """For `collect cluster`."""
     return "; ".join(filter(None, (f"{concern.what} (since {concern.since})", concern.effect, concern.remedy)))

@@ -19,8 +19,7 @@ def collect_node_metrics(host: ServiceHost, health: HealthState) -> Iterator[Met
         yield Metric("collect_health", "gauge", about, word == health, {"state": word})
     members = Counter(member.state for member in host.core.ownership.members.values())
     for state in MemberState:
-        labels = {"state": str(state)}
-        yield Metric("collect_members", "gauge", "Nodes of the mesh by state.", members[state], labels)
+        yield Metric("collect_members", "gauge", "Nodes of the mesh by state.", members[state], {"state": str(state)})
     for name, (about, value) in _read_gauges(host).items():
         yield Metric(name, "gauge", about, value)
     about = "Writes of other nodes that were refused as damaged."

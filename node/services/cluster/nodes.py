@@ -150,17 +150,12 @@ class NodeControl:
         self.overview = ClusterOverview(host, self._drain.measure_progress)
 
     def run_checks(self) -> None:
-        """Called every few seconds: log state changes, and record the history."""
+        """Log state changes, and record the history. Call it every few seconds."""
         self._drain.log_completion()
         self._copies.check()
         self.overview.record_sample()
 
-    @post(
-        "/v1/nodes/{id}/{action:pause|resume}",
-        name="{action}_node",
-        role="admin",
-        problems=(404, 409, 503, 507),
-    )
+    @post("/v1/nodes/{id}/{action:pause|resume}", name="{action}_node", role="admin", problems=(404, 409, 503, 507))
     async def pause_or_resume_node(self, node: PathId, action: str) -> Node:
         """Have a node {action} its work.
 
@@ -221,9 +216,8 @@ class NodeControl:
         member = self._core.ownership.members[target]
         if member.state in LIVE:
             detail = f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten"
-            raise build_refusal(
-                409, "alive", f"{detail}; stop it first, or empty it with `collect drain {member.meta.name}`"
-            )
+            remedy = f"stop it first, or empty it with `collect drain {member.meta.name}`"
+            raise build_refusal(409, "alive", f"{detail}; {remedy}")
         self._retire_node(target)
         end = read_boottime() + FORGET_TIMEOUT
         while self._core.ownership.members[target].state is MemberState.DEAD and read_boottime() < end:

@@ -4,10 +4,10 @@ import asyncio
 import heapq
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import zip_longest
-from typing import Any
 
+import msgspec
 import psutil
 
 from collect_node.schema.cluster import (
@@ -26,7 +26,7 @@ from gossip.member import MemberState
 from node.calls import Call, ListConcerns, ListLaggingTasks, handles
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
-from node.problems import build_refusal
+from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.cluster.health import HealthReport, NodeStatus, format_concern
 
@@ -103,12 +103,10 @@ class ClusterOverview:
             self._samples.popleft()
         then, runs_then, written_then = self._samples[0]
         seconds = max(now - then, 0.001)
-        if len(self._samples) < 2:
-            return 0.0, 0.0
         return round((runs - runs_then) / seconds, 1), round((written - written_then) / seconds, 1)
 
     def record_sample(self) -> None:
-        """Called every `HISTORY_STEP` seconds."""
+        """Extend the history. Call it every `HISTORY_STEP` seconds."""
         self._rate_history.append(self._measure_rates()[1])
         self.judge_locally()
 
@@ -122,23 +120,17 @@ class ClusterOverview:
 
     # ---- the cluster
 
-    async def fetch_cluster(self) -> Cluster:
-        return Cluster(**await self._fetch_cluster_fields())
-
     async def fetch_overview(self) -> MeshOverview:
-        cluster, parts = await asyncio.gather(
-            self._fetch_cluster_fields(), self._host.ask_live_nodes(ReadRecordRates())
-        )
-        newest_first = zip_longest(*(reversed(part) for part in parts.values() if part), fillvalue=0.0)
-        history = [round(sum(each), 1) for each in newest_first][::-1]
-        return MeshOverview(**cluster, history=history, history_step=HISTORY_STEP)
+        cluster, parts = await asyncio.gather(self.fetch_cluster(), self._host.ask_live_nodes(ReadRecordRates()))
+        history = [round(rate, 1) for rate in sum_histories(filter(None, parts.values()))]
+        return MeshOverview(**msgspec.structs.asdict(cluster), history=history, history_step=HISTORY_STEP)
 
     async def fetch_lagging_tasks(self, tenant: str | None) -> list[TaskLag]:
-        """The tasks that are furthest behind. Each node finds its own while it scans for alerts."""
+        """Fetch the tasks that are furthest behind. Each node finds its own while it scans for alerts."""
         answers = await self._host.ask_live_nodes(ListLaggingTasks(tenant))
         return heapq.nlargest(MAX_LAGGING_TASKS, (task for tasks in answers.values() for task in tasks or ()))
 
-    async def _fetch_cluster_fields(self) -> dict[str, Any]:
+    async def fetch_cluster(self) -> Cluster:
         answers = await self._host.ask_live_nodes(ReadNodeStatus())
         tasks = Counter[str]()
         for answer in filter(None, answers.values()):
@@ -147,29 +139,27 @@ class ClusterOverview:
         nodes = [self._build_node(node, answers.get(node), slot_counts) for node in sorted(self.core.ownership.members)]
         nodes = [node for node in nodes if node.state != MemberState.LEFT]
         health = self.report.assess_health(answers)
-        return {
-            "id": self._host.mesh_id,
-            "node": self.core.me,
-            "nodes": nodes,
-            "slots": self.core.config.slots,
-            "tasks": dict(tasks),
-            "tasks_per_s": round(sum(node.load.get("tasks_per_s", 0.0) for node in nodes), 1),
-            "records_per_s": round(sum(node.load.get("records_per_s", 0.0) for node in nodes), 1),
-            "backlog": tasks["pending"],
-            "as_of": format_timestamp(read_wall_ms()),
-            "warnings": list(map(format_concern, health.concerns)),
-            "health": health,
-        }
+        return Cluster(
+            id=self._host.mesh_id,
+            node=self.core.me,
+            nodes=nodes,
+            slots=self.core.config.slots,
+            tasks=dict(tasks),
+            tasks_per_s=round(sum(node.load.get("tasks_per_s", 0.0) for node in nodes), 1),
+            records_per_s=round(sum(node.load.get("records_per_s", 0.0) for node in nodes), 1),
+            backlog=tasks["pending"],
+            as_of=format_timestamp(read_wall_ms()),
+            warnings=list(map(format_concern, health.concerns)),
+            health=health,
+        )
 
     def describe_node(self, node: NodeId, answer: NodeStatus | None) -> Node:
         return self._build_node(node, answer, self._count_stewarded_slots())
 
     def _count_stewarded_slots(self) -> Counter[NodeId | None]:
-        """How many slots each node stewards now, across all regions. The key None counts slots without a steward."""
-        slot_counts: Counter[NodeId | None] = Counter()
-        for region in {member.meta.region for member in self.core.ownership.members.values()}:
-            slot_counts.update(self.core.list_region_stewards(region))
-        return slot_counts
+        """Count the slots that each node stewards, in all regions. The key None counts slots without a steward."""
+        regions = {member.meta.region for member in self.core.ownership.members.values()}
+        return Counter(steward for region in regions for steward in self.core.list_region_stewards(region))
 
     def _build_node(self, node: NodeId, answer: NodeStatus | None, slot_counts: Mapping[NodeId | None, int]) -> Node:
         member = self.core.ownership.members[node]
@@ -197,7 +187,7 @@ class ClusterOverview:
         )
 
     def find_node(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:
-        """The member with this id, unique id prefix or name. `also`: departed members that a name may also match.
+        """Find the member with this id, unique id prefix or name. `also`: departed members that a name may also match.
         Raises Refused 404, 409.
         """
         members = self.core.ownership.members
@@ -208,7 +198,12 @@ class ClusterOverview:
         ]
         matches = exact or [node for node in members if node.startswith(ref)]
         if not matches:
-            raise build_refusal(404, "not-found", f"there is no node {ref!r}")
+            raise build_not_found(f"there is no node {ref!r}")
         if len(matches) > 1:
             raise build_refusal(409, "ambiguous", f"more than one node is called {ref!r}: {', '.join(sorted(matches))}")
         return matches[0]
+
+
+def sum_histories(histories: Iterable[list[float]]) -> list[float]:
+    """Add up histories that all end now, and may differ in length."""
+    return [sum(rates) for rates in zip_longest(*map(reversed, histories), fillvalue=0.0)][::-1]

@@ -9,7 +9,6 @@ from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOvervie
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
-from node.calls import find_handlers
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cluster.metrics import collect_node_metrics
@@ -28,8 +27,7 @@ class ClusterService(Service):
         super().__init__(host)
         self._nodes = NodeControl(host)
         self._tenants = TenantView(host, self._nodes.overview)
-        self.route_owners = (self._nodes,)
-        self.calls = find_handlers(self._nodes, self._nodes.overview, self._tenants)
+        self.parts = (self._nodes, self._nodes.overview, self._tenants)
         if "api" not in host.config.node.roles:
             self.guards = (self._only_probes,)
 

@@ -5,7 +5,7 @@ Node load and the reasons behind the mesh's health are left out, because they re
 
 import asyncio
 from collections import Counter, deque
-from itertools import pairwise, zip_longest
+from itertools import pairwise
 from typing import NamedTuple
 
 import msgspec
@@ -15,11 +15,8 @@ from node.calls import Call, handles
 from node.clock import read_boottime
 from node.service import ServiceHost
 from node.services.cluster.health import judge_health
-from node.services.cluster.overview import ClusterOverview
+from node.services.cluster.overview import HISTORY_LENGTH, HISTORY_STEP, ClusterOverview, sum_histories
 
-SAMPLE_INTERVAL = 5.0
-HISTORY_LENGTH = 120
-"""The length of the history: ten minutes."""
 SUMMARIES = {
     "good": "all nodes work",
     "impaired": "tasks run, but the mesh needs its admin",
@@ -61,7 +58,7 @@ class TenantView:
         return CounterSample(read_boottime(), runs, counters.records["written"].copy())
 
     def record_sample(self) -> None:
-        """Call it every `SAMPLE_INTERVAL` seconds."""
+        """Extend the history. Call it every `HISTORY_STEP` seconds."""
         self._samples.append(self._take_sample())
 
     @handles
@@ -79,7 +76,6 @@ class TenantView:
         )
         parts = {str(node): answer for node, answer in answers.items() if answer}
         tasks = sum((Counter(part.tasks) for part in parts.values()), Counter[str]())
-        newest_first = zip_longest(*(reversed(part.history) for part in parts.values()), fillvalue=0.0)
         health = self._assess_health(tenant, mesh.health)
         return MeshOverview(
             id=mesh.id,
@@ -93,8 +89,8 @@ class TenantView:
             as_of=mesh.as_of,
             warnings=[concern.what for concern in health.concerns],
             health=health,
-            history=[sum(each) for each in newest_first][::-1],
-            history_step=SAMPLE_INTERVAL,
+            history=sum_histories(part.history for part in parts.values()),
+            history_step=HISTORY_STEP,
             tenant=tenant,
         )
 

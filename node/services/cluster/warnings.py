@@ -62,9 +62,8 @@ def list_shortage_concerns(core: Core, reports: Iterable[MissingCopies]) -> list
     copies = core.copies.get_target_copies(make_slot(core.config.region, 0))
     what = f"{slots:,} slots with data have fewer than {copies} copies"
     details = [_describe_lost_copies(core, node, count) for node, count in sorted(dead.items())]
-    details += [
-        f"{count:,} are being copied to node {_get_node_name(core, node)}" for node, count in sorted(copying.items())
-    ]
+    for node, count in sorted(copying.items()):
+        details.append(f"{count:,} are being copied to node {_get_node_name(core, node)}")
     return [Concern(id="copies", what=what, effect="; ".join(details))]
 
 

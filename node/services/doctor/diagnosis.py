@@ -1,6 +1,7 @@
 """Finds what is wrong with the hosts of a mesh, and what differs between them. Each finding has a remedy."""
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 import msgspec
 
@@ -48,9 +49,8 @@ def _check_ports(nodes: Examinations) -> Findings:
 
 
 def _check_clocks(nodes: Examinations) -> Findings:
-    skew, ahead, behind = max(
-        ((by, name, node.name) for node in nodes for name, by in node.skew.items()), default=(0, "", "")
-    )
+    skews = ((seconds, name, node.name) for node in nodes for name, seconds in node.skew.items())
+    skew, ahead, behind = max(skews, default=(0, "", ""))
     if skew > MAX_CLOCK_SKEW:
         yield f"the clock of {ahead} is {skew:,.1f} s ahead of {behind}", "run NTP on all hosts"
 
@@ -58,19 +58,14 @@ def _check_clocks(nodes: Examinations) -> Findings:
 def _check_disks(nodes: Examinations) -> Findings:
     for node in nodes:
         if node.free_bytes < MIN_FREE_BYTES:
-            yield (
-                f"{node.name} has only {node.free_bytes >> 20} MiB free",
-                "free some space on the disk of its data directory",
-            )
+            remedy = "free some space on the disk of its data directory"
+            yield f"{node.name} has only {node.free_bytes >> 20} MiB free", remedy
 
 
 def _check_open_files(nodes: Examinations) -> Findings:
     for node in nodes:
         if 0 < node.most_files < MIN_OPEN_FILES:
-            yield (
-                f"{node.name} may open only {node.most_files} files",
-                "raise `ulimit -Hn` or LimitNOFILE to 8192",
-            )
+            yield (f"{node.name} may open only {node.most_files} files", "raise `ulimit -Hn` or LimitNOFILE to 8192")
 
 
 def _check_certificates(nodes: Examinations) -> Findings:
@@ -93,7 +88,7 @@ def _check_versions(nodes: Examinations) -> Findings:
         yield ", ".join(f"{node.name} runs {node.version}" for node in nodes), "upgrade the older nodes"
 
 
-def _check_same_names(nodes: Examinations, field: str, remedy: str) -> Findings:
+def _check_same_names(field: str, remedy: str, nodes: Examinations) -> Findings:
     known = {name for node in nodes for name in getattr(node, field)}
     for node in nodes:
         if missing := known - getattr(node, field):
@@ -122,14 +117,8 @@ CHECKS: dict[str, tuple[Callable[[Examinations], Findings], str]] = {
     "certificates": (_check_certificates, f"none expires within {MIN_CERTIFICATE_DAYS} days"),
     "discovery": (_check_discovery, "the mesh has seeds or mDNS, or only one node"),
     "versions": (_check_versions, "all nodes run the same"),
-    "plugins": (
-        lambda nodes: _check_same_names(nodes, "plugins", "install the same packages there"),
-        "all nodes have the same",
-    ),
-    "secrets": (
-        lambda nodes: _check_same_names(nodes, "secrets", "repeat `collect secrets set`"),
-        "all nodes have the same",
-    ),
+    "plugins": (partial(_check_same_names, "plugins", "install the same packages there"), "all nodes have the same"),
+    "secrets": (partial(_check_same_names, "secrets", "repeat `collect secrets set`"), "all nodes have the same"),
     "roots": (_check_roots, "shared roots are the same folder on all nodes"),
 }
 """Name -> the check, and what to say if it finds nothing."""

@@ -1,7 +1,6 @@
 """/v1/doctor: has every live node examine its host and its connections."""
 
 import asyncio
-import contextlib
 import resource
 import shutil
 import time
@@ -11,10 +10,10 @@ from pathlib import Path
 from collect_node.schema.cluster import Diagnosis
 from gossip.identity import NodeId
 from node.api.route import get
-from node.calls import Call, find_handlers, handles
+from node.calls import Call, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
-from node.service import Service, ServiceHost
+from node.service import Service
 from node.services.doctor.diagnosis import ROOT_REMEDY, Examination, diagnose_nodes
 
 PROBE_TIMEOUT = 3.0
@@ -33,10 +32,6 @@ class ReadClock(Call[float], name="time"):
 
 class DoctorService(Service):
     tag = "mesh"
-
-    def __init__(self, host: ServiceHost) -> None:
-        super().__init__(host)
-        self.calls = find_handlers(self)
 
     def list_warnings(self) -> Iterable[str]:
         for root, cause in self.host.health.root_errors.items():
@@ -77,19 +72,18 @@ class DoctorService(Service):
             shared_roots={name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id},
             root_errors=facts.root_errors,
         )
-        await asyncio.gather(
-            *(self._probe_peer(node, examination) for node in host.core.ownership.get_live_nodes() - {host.core.me})
-        )
+        peers = host.core.ownership.get_live_nodes() - {host.core.me}
+        await asyncio.gather(*(self._probe_peer(node, examination) for node in peers))
         return examination
 
     async def _probe_peer(self, node: NodeId, examination: Examination) -> None:
-        """The other node reads its clock before this one does, so a slow answer never looks like a wrong clock."""
+        """Compare clocks. The other node reads its clock first, so a slow answer never looks like a wrong clock."""
         member = self.host.core.ownership.members[node]
         try:
-            with contextlib.suppress(Refused):  # the node is reachable, but did not report its time
-                examination.skew[member.meta.name] = (
-                    await self.host.rpc.call_node(node, ReadClock(), timeout=PROBE_TIMEOUT) - time.time()
-                )
+            peer_time = await self.host.rpc.call_node(node, ReadClock(), timeout=PROBE_TIMEOUT)
+            examination.skew[member.meta.name] = peer_time - time.time()
+        except Refused:  # the node is reachable, but did not report its time
+            pass
         except NoAnswer:
             examination.unreached[member.meta.name] = member.address
 

@@ -3,5 +3,5 @@
 service.py      /metrics, and /metrics/tasks for single named tasks
 exposition.py   collects the metrics, and limits the number of series
 
-A new metric goes into `metrics()` of the service that knows the number.
+A new metric goes into `collect_metrics()` of the service that knows the number.
 """

@@ -6,7 +6,7 @@ decrease.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -61,23 +61,19 @@ class Exposition:
 
 def build_registry(metrics: Iterable[Metric]) -> CollectorRegistry:
     """Build a registry with one family per name. Metrics that share a series are summed; ratios take the maximum."""
-    kinds: dict[str, Metric] = {}
-    series: dict[str, defaultdict[tuple[str, ...], float]] = {}
+    families: dict[str, Family] = {}
+    values = defaultdict[tuple[str, tuple[str, ...]], float](float)
     for metric in metrics:
-        kinds.setdefault(metric.name, metric)
-        values, key = series.setdefault(metric.name, defaultdict(float)), tuple(metric.labels.values())
+        if metric.name not in families:
+            kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
+            families[metric.name] = kind(metric.name, metric.about, labels=tuple(metric.labels))
+        key = metric.name, tuple(metric.labels.values())
         values[key] = max(values[key], metric.value) if metric.name.endswith("_ratio") else values[key] + metric.value
+    for (name, labels), value in values.items():
+        families[name].add_metric(labels, value)
     registry = CollectorRegistry()
-    registry.register(_Snapshot([_build_family(kinds[name], samples) for name, samples in series.items()]))
+    registry.register(_Snapshot(list(families.values())))
     return registry
-
-
-def _build_family(metric: Metric, series: Mapping[tuple[str, ...], float]) -> Family:
-    kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
-    family = kind(metric.name, metric.about, labels=tuple(metric.labels))
-    for values, value in series.items():
-        family.add_metric(values, value)
-    return family
 
 
 class _Snapshot(Collector):

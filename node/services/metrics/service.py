@@ -15,7 +15,6 @@ from node.service import Metric, Service, ServiceHost
 from node.services.metrics.exposition import Exposition, build_registry
 
 MAX_TASKS = 1000
-LIST_TIMEOUT = 10.0
 MEDIA = ("text/plain", "application/openmetrics-text")
 
 
@@ -37,11 +36,9 @@ class MetricsService(Service):
         return await make_aiohttp_handler(build_registry(await self._measure_tasks(tenant)))(request)
 
     async def _measure_tasks(self, tenant: str | None) -> list[Metric]:
-        core = self.host.core
-        call = ListSortedTasks(
-            slots=list(core.scheduler.owned_slots), tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS
-        )
-        answer = await self.host.rpc.call_node(core.me, call, timeout=LIST_TIMEOUT)
+        slots = list(self.host.core.scheduler.owned_slots)
+        call = ListSortedTasks(slots=slots, tenant=tenant, name="?*", sort="-lag", limit=MAX_TASKS)
+        answer = await self.host.rpc.call_local(call)
         tasks, more = answer.tasks, answer.more or len(answer.tasks) > MAX_TASKS
         return [
             Metric("collect_task_list_truncated", "gauge", "1 if the node has more tasks than it lists.", more),

@@ -121,29 +121,22 @@ class Mirror:
         return findings, None
 
     async def _verify_slot(self, store: MirrorStore, slot: int, *, repair: bool) -> list[Finding]:
-        """A task that is waiting to be written does not count as a difference; it is written now."""
+        """Compare one slot. A task that is waiting to be written is no difference; it is written now."""
         findings = []
         for rows in self._chunk_rows(self._select_all_tasks([slot]), store):
             for table in store.tables:
                 unequal = [mismatch for mismatch in await _compare_rows(store, table, rows) if mismatch.how]
-                late = {
-                    mismatch.id: mismatch
-                    for mismatch in unequal
-                    if mismatch.how != AHEAD and self._is_pending(mismatch.task)
-                }
+                late = [row for row in unequal if row.how != AHEAD and self._is_pending(row.task)]
+                late_ids = {row.id for row in late}
                 findings += [
-                    self._build_finding(table, mismatch, repair=repair)
-                    for mismatch in unequal
-                    if mismatch.id not in late
+                    self._build_finding(table, row, repair=repair) for row in unequal if row.id not in late_ids
                 ]
-                await _apply_differences(store, table, unequal if repair else [*late.values()], force=repair)
+                await _apply_differences(store, table, unequal if repair else late, force=repair)
         return findings
 
     def _build_finding(self, table: str, mismatch: RowDifference, *, repair: bool) -> Finding:
-        what, remedy = (
-            f"{self._name}: {mismatch.id} in {table} {mismatch.how}",
-            "" if repair else "collect verify --repair",
-        )
+        what = f"{self._name}: {mismatch.id} in {table} {mismatch.how}"
+        remedy = "" if repair else "collect verify --repair"
         return Finding(kind="store", task=mismatch.task, what=what, repaired=repair, remedy=remedy)
 
     # ---- what has to be written
@@ -173,9 +166,8 @@ class Mirror:
     def _is_pending(self, task: str) -> bool:
         task_id = parse_task_id(task)
         assert task_id is not None
-        return task_id.slot in self._unswept or task_id.group_index in self._changed.get(
-            (task_id.slot, task_id.batch), ()
-        )
+        slot, batch, index = task_id
+        return slot in self._unswept or index in self._changed.get((slot, batch), ())
 
     def _select_all_tasks(self, slots: Iterable[int]) -> TaskSelection:
         archive, replicator = self._host.driver.compactor.batches.archive, self._core.replicator
@@ -191,11 +183,8 @@ class Mirror:
         for rows in self._chunk_rows(tasks, store):
             for table in store.tables:
                 compared = await _compare_rows(store, table, rows)
-                await _apply_differences(
-                    store,
-                    table,
-                    [entry for entry in compared if entry.how or (changed and entry.row and may_change(entry.row))],
-                )
+                stale = [entry for entry in compared if entry.how or (changed and entry.row and may_change(entry.row))]
+                await _apply_differences(store, table, stale)
 
     def _chunk_rows(self, tasks: TaskSelection, store: MirrorStore) -> Iterator[list[MirrorRow]]:
         """Yield the rows in chunks. All rows of a task are in the same chunk."""
@@ -217,7 +206,7 @@ class Mirror:
             return
         present = ledger.batches[batch].present
         for index in present & (indexes or present):
-            # the batch may move into the archive while a portion is written
+            # the batch may move into the archive while a chunk is written
             if batch not in ledger.batches and (ledger := self._find_ledger(slot, batch)) is None:
                 return
             yield TaskReader(self._core, TaskId(slot, batch, index), read_wall_ms(), ledger)
@@ -248,18 +237,16 @@ def _list_affected_indexes(key: str, fact: object) -> Iterable[int]:
 
 
 async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow]) -> list[RowDifference]:
-    """Run stay in the store as history. A dead letter is removed once it has been delivered."""
+    """Compare rows with the store. Old runs stay there as history; a delivered dead letter is removed."""
     versions = {row.values["task"]: row.values["version"] for row in rows}
     async with asyncio.timeout(STORE_TIMEOUT):
         read = await store.read(table, [*versions], ("id", "task", "version", *COMPARED_COLUMNS[table]))
     stored = {values["id"]: values for values in read}
-    compared = [
-        RowDifference(
-            row.values["id"], row.values["task"], row, describe_difference(row, stored.pop(row.values["id"], None))
-        )
-        for row in rows
-        if row.table == table
-    ]
+    compared = []
+    for row in rows:
+        if row.table == table:
+            how = describe_difference(row, stored.pop(row.values["id"], None))
+            compared.append(RowDifference(row.values["id"], row.values["task"], row, how))
     return compared + [
         RowDifference(name, values["task"], None, "is not in the mesh")
         for name, values in stored.items()
@@ -270,7 +257,7 @@ async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow
 async def _apply_differences(
     store: MirrorStore, table: str, differences: Sequence[RowDifference], *, force: bool = False
 ) -> None:
-    """`force`: also replace rows that have a higher version."""
+    """Write and delete rows. `force`: also replace rows that have a higher version."""
     for start in range(0, len(differences), ROWS_PER_CHUNK):
         chunk = differences[start : start + ROWS_PER_CHUNK]
         async with asyncio.timeout(STORE_TIMEOUT):

@@ -45,12 +45,10 @@ class MongoStore:
         return [{**dict.fromkeys(columns), **document, "id": document["_id"]} for document in documents]
 
     async def write(self, table: str, rows: Sequence[MirrorRow]) -> None:
-        """If the stored version is higher, the filter finds nothing, and the server refuses a second `_id`."""
+        """Upsert rows. If a stored version is higher, the filter misses, and the server refuses a second `_id`."""
         writes = [
             ReplaceOne(
-                {"_id": row.values["id"], "version": {"$lte": row.values["version"]}},
-                _build_document(row),
-                upsert=True,
+                {"_id": row.values["id"], "version": {"$lte": row.values["version"]}}, _build_document(row), upsert=True
             )
             for row in rows
         ]
@@ -80,7 +78,7 @@ def _build_document(row: MirrorRow) -> dict[str, Any]:
 
 
 def _make_storable(value: Any, depth: int = 0) -> Any:
-    """Values that MongoDB would refuse become JSON text. Otherwise one odd record would stop the whole mirror."""
+    """Turn values that MongoDB would refuse into JSON text. Otherwise one odd record would stop the whole mirror."""
     match value:
         case dict() if depth < MAX_DEPTH and not any(key.startswith("$") or "\0" in key for key in value):
             return {key: _make_storable(inner, depth + 1) for key, inner in value.items()}

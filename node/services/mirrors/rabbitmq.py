@@ -22,7 +22,7 @@ from node.api.app import MAX_BODY
 from node.api.response import JSON, TOML
 from node.calls import SubmitTaskFile
 from node.config.stores import StoreConfig
-from node.problems import Refused, build_refusal
+from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import run_concurrently
 from node.runtime.events import StreamEvent
 from node.service import ServiceHost
@@ -81,16 +81,11 @@ class Broker:
                 await rabbit.close()
 
     async def _consume_tasks(self, channel: AbstractChannel, arrived: asyncio.Queue[DeliveredMessage]) -> None:
-        rpc = self._host.rpc
         while True:
             message = await arrived.get()
             assert message.delivery_tag is not None
             try:
-                await rpc.call_node(
-                    rpc.me,
-                    SubmitTaskFile(_parse_task(message), _derive_idempotency_key(message)),
-                    timeout=RESPONSE_TIMEOUT,
-                )
+                await self._host.rpc.call_local(SubmitTaskFile(_parse_task(message), _derive_idempotency_key(message)))
             except Refused as refused:
                 if _should_requeue(refused):
                     await asyncio.sleep(REQUEUE_DELAY)
@@ -98,9 +93,7 @@ class Broker:
                     continue
                 await _publish_refusal(channel, message, refused.problem)
             except Exception as error:  # noqa: BLE001 -- otherwise the message would come back for ever
-                await _publish_refusal(
-                    channel, message, build_refusal(500, "internal", f"the node failed: {error!r}").problem
-                )
+                await _publish_refusal(channel, message, build_problem(500, "internal", f"the node failed: {error!r}"))
             await channel.basic_ack(message.delivery_tag)
 
     async def _publish_events(self, channel: AbstractChannel) -> None:
@@ -144,7 +137,7 @@ async def _wait_until_closed(channel: Any) -> None:
 
 
 def _should_requeue(refused: Refused) -> bool:
-    """Whether to requeue the message. It blocks those behind it, so it must not wait for a tenant's daily quota."""
+    """Decide whether to requeue a message. It blocks those behind it, so it must not wait for a daily quota."""
     if refused.problem.status == 429 and refused.problem.errors:
         return any(item.value == "submit_rate" for item in refused.problem.errors)
     return refused.problem.status > 500 or refused.retry_after is not None

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Run
+from collect_node.schema.tasks import TERMINAL, Run
 from node.core.task_view import TaskReader
 
 TASKS, RUNS, LETTERS = "collect_tasks", "collect_runs", "collect_dead_letters"
@@ -64,7 +64,7 @@ class MirrorStore(Protocol):
         """Connect, and create the tables that are missing."""
 
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:
-        """These columns of all rows of the tasks."""
+        """Read these columns of all rows of the tasks."""
 
     async def write(self, table: str, rows: Sequence[MirrorRow]) -> None:
         """Add or replace rows. A stored row with a higher version stays."""
@@ -91,31 +91,17 @@ def build_rows(reader: TaskReader, version: int, tables: Sequence[str]) -> Itera
         schedule=task.spec.get("schedule"),
     )
     for run in reader.list_runs():
-        yield build_row(
-            RUNS,
-            run,
-            partial(_build_run_details, reader, run),
-            id=f"{task.id}/{run.id}",
-            run=run.id,
-            **_build_count_columns(run),
-        )
+        counts = {f"records_{what}": getattr(run.records, what) for what in ("read", "written", "skipped", "dead")}
+        counts["records_dropped"] = sum(run.records.dropped.values())
+        details = partial(_build_run_details, reader, run)
+        yield build_row(RUNS, run, details, id=f"{task.id}/{run.id}", run=run.id, **counts)
     for letter in reader.list_dead_letters() if LETTERS in tables else ():
-        yield build_row(
-            LETTERS, letter, partial(_build_letter_details, letter), id=f"{task.id}/{letter.run}/{letter.id}"
-        )
-
-
-def _build_count_columns(run: Run) -> dict[str, int]:
-    counts = {f"records_{what}": getattr(run.records, what) for what in ("read", "written", "skipped", "dead")}
-    return {**counts, "records_dropped": sum(run.records.dropped.values())}
+        details = partial(dict, position=letter.position, record=letter.record)
+        yield build_row(LETTERS, letter, details, id=f"{task.id}/{letter.run}/{letter.id}")
 
 
 def _build_run_details(reader: TaskReader, run: Run) -> Values:
     return {"shards": reader.list_shards(run.id, slice(MAX_LISTED_ITEMS)), "dropped": run.records.dropped}
-
-
-def _build_letter_details(letter: DeadLetterItem) -> Values:
-    return {"position": letter.position, "record": letter.record}
 
 
 def may_change(row: MirrorRow) -> bool:

@@ -2,14 +2,14 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
 from structlog import get_logger
 
 from collect_node.plugin import CollectError
-from node.calls import MirrorFindings, VerifyMirror, find_handlers, handles
+from node.calls import MirrorFindings, VerifyMirror, handles
 from node.config.stores import MIRRORS
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
@@ -35,7 +35,6 @@ class MirrorService(Service):
 
             self._stores["rabbitmq"] = rabbitmq.Broker(host, stores["rabbitmq"])
         self._failures: dict[str, str] = {}
-        self.calls = find_handlers(self)
 
     async def run(self) -> None:
         running = {asyncio.create_task(self._serve_forever(name)) for name in self._stores}
@@ -55,22 +54,20 @@ class MirrorService(Service):
         samples = []
         for name, store in self._stores.items():
             up, labels = int(name not in self._failures), {"store": name}
-            samples += [
-                Metric("collect_store_up", "gauge", "0 while this node cannot use the store.", up, labels),
-                Metric(
-                    "collect_store_backlog",
-                    "gauge",
-                    "Tasks or events waiting for the store.",
-                    store.waiting,
-                    labels,
-                ),
-            ]
+            samples.append(Metric("collect_store_up", "gauge", "0 while this node cannot use the store.", up, labels))
+            about = "Tasks or events waiting for the store."
+            samples.append(Metric("collect_store_backlog", "gauge", about, store.waiting, labels))
         return samples
 
     async def _serve_forever(self, name: str) -> None:
+        handler, on_success = self._stores[name], partial(self._mark_recovered, name)
         while True:
             try:
-                await self._serve_store(name, partial(self._mark_recovered, name))
+                if isinstance(handler, Mirror):
+                    async with self._connect_store(name) as store:
+                        await handler.sync_forever(store, on_success)
+                else:
+                    await handler.serve(on_success)
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 -- drivers also cancel calls
                 if (task := asyncio.current_task()) and task.cancelling():
                     raise asyncio.CancelledError from None
@@ -78,14 +75,6 @@ class MirrorService(Service):
                     log.warning("a store cannot be used", store=name, error=_describe_error(error))
                 self._failures[name] = _describe_error(error)
             await asyncio.sleep(RECONNECT_DELAY)
-
-    async def _serve_store(self, name: str, on_success: Callable[[], None]) -> None:
-        handler = self._stores[name]
-        if isinstance(handler, Mirror):
-            async with self._connect_store(name) as store:
-                await handler.sync_forever(store, on_success)
-        else:
-            await handler.serve(on_success)
 
     def _mark_recovered(self, name: str) -> None:
         if self._failures.pop(name, None):
@@ -112,12 +101,10 @@ class MirrorService(Service):
 
     @handles
     async def _verify_mirror(self, call: VerifyMirror) -> MirrorFindings:
-        name = call.store
-        mirror = self._stores.get(name)
+        name, mirror = call.store, self._stores.get(call.store)
         if not isinstance(mirror, Mirror):
-            raise build_refusal(
-                409, "no-store", f"it has no [stores.{name}], so its tasks are missing there; add the section"
-            )
+            detail = f"it has no [stores.{name}], so its tasks are missing there; add the section"
+            raise build_refusal(409, "no-store", detail)
         try:
             async with self._connect_store(name) as store:
                 return MirrorFindings(*await mirror.verify_slots(store, call.after, repair=call.repair))

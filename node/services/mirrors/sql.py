@@ -34,18 +34,14 @@ class SqlStore:
 
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:
         listed = ", ".join(map(self._db.quote_name, columns))
-        rows = await self._db.fetch_rows(
-            f"SELECT {listed} FROM {table} WHERE task IN ({_format_placeholders(tasks)})", *tasks
-        )
-        return [dict(zip(columns, row, strict=True)) for row in rows]
+        query = f"SELECT {listed} FROM {table} WHERE task IN ({_format_placeholders(tasks)})"
+        return [dict(zip(columns, row, strict=True)) for row in await self._db.fetch_rows(query, *tasks)]
 
     async def write(self, table: str, rows: Sequence[MirrorRow]) -> None:
         db, wanted = self._db, {row.values["id"]: row.values for row in rows}
         async with db.transaction():
-            versions = (
-                f"SELECT id, version FROM {table} WHERE id IN ({_format_placeholders(rows)}) ORDER BY id{db.for_update}"
-            )
-            for name, version in await db.fetch_rows(versions, *wanted):
+            query = f"SELECT id, version FROM {table} WHERE id IN ({_format_placeholders(rows)}) ORDER BY id"
+            for name, version in await db.fetch_rows(query + db.for_update, *wanted):
                 if (version or 0) > wanted[name]["version"]:
                     del wanted[name]
             columns = {
@@ -67,5 +63,5 @@ def _format_placeholders(values: Sequence[object]) -> str:
 
 
 def _replace_nul(value: Any) -> Any:
-    """An error may quote a NUL character, which PostgreSQL refuses."""
+    """Replace NUL characters, which an error may quote and PostgreSQL refuses."""
     return value.replace("\0", "\N{REPLACEMENT CHARACTER}") if isinstance(value, str) else value

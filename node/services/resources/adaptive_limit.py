@@ -109,7 +109,7 @@ class AdaptiveLimit:
                 self._end_round(ceiling)
 
     def _detect_sudden_queue(self, seconds: float, now: float) -> None:
-        """A queue that has formed suddenly shows its whole length only with its last answer."""
+        """Count late answers. A queue that has formed suddenly shows its whole length only with its last answer."""
         if seconds <= self._base.late_threshold * self._slack:
             if self._late >= OVERLOAD_COUNT and self._phase != "restart":
                 self._stalled = True
@@ -142,10 +142,8 @@ class AdaptiveLimit:
             self._phase, self._step, limit = "drain", 2 * MIN_STEP, int(DRAIN_SHARE * served / slack)
         elif self._phase == "climb" and self._current.is_slower_than(self._base, QUEUE_FACTOR * slack):
             limit = math.ceil(served - 0.2)
-            self._phase, self._rounds_to_wait = (
-                "hold",
-                min(MAX_HOLD_ROUNDS if self._current.precise else 2, 2 * limit - 1),
-            )
+            self._phase = "hold"
+            self._rounds_to_wait = min(MAX_HOLD_ROUNDS if self._current.precise else 2, 2 * limit - 1)
         elif not self._rounds_to_wait:
             limit, self._step = math.ceil(limit * (1 + self._step)), min(MAX_STEP, 1.2 * self._step)
         self._begin_round(min(limit, ceiling))

@@ -19,7 +19,7 @@ from node.clock import read_boottime
 from node.execution.plugin_calls import ReadTargetLimits, RequestPermit
 from node.execution.plugin_context import Unlimited
 from node.execution.shared_rate import SharedRate, explain_missing_limit, qualify_rate_key
-from node.problems import Refused, build_refusal
+from node.problems import Refused, build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.resources.permits import CLIENT_PREFIX, SharedPermits
 from node.spec.model import RequestBody
@@ -108,12 +108,11 @@ class Allocations:
 
     async def _require_limits(self, key: str) -> tuple[bool, bool]:
         if not any(limits := await self._permits.read_limits(ReadTargetLimits(key))):
-            raise build_refusal(404, "not-found", explain_missing_limit(key))
+            raise build_not_found(explain_missing_limit(key))
         return limits
 
     async def _broadcast_expiry(self, key: str, holder: str, ttl: float) -> None:
-        nodes = self._host.core.ownership.get_live_nodes()
-        await self._host.rpc.call_all(nodes, RecordPermit(key, holder, ttl))
+        await self._host.ask_live_nodes(RecordPermit(key, holder, ttl))
 
     async def _notify_coordinator(self, key: str, holder: str, action: str) -> None:
         with contextlib.suppress(Refused):  # renewals are repeated, and permits expire anyway

@@ -65,7 +65,7 @@ class PermitQueue:
         return [request[1:] for request in self.open if request[0] == CLIENT_PREFIX]
 
     def compute_limit(self, setting: Concurrency) -> int:
-        """Clients report no latency. If they could use up an adaptive limit, it would never grow again."""
+        """Add the permits of clients to an adaptive limit. They report no latency, so it could never grow again."""
         return min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
 
     def claim_permit(self, request: str, now: float) -> asyncio.Event:
@@ -78,7 +78,7 @@ class PermitQueue:
         self.open.setdefault(request, _Claim()).until = now + LOCK_TTL
 
     def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float) -> None:
-        """`outcome`: the request's duration in seconds, and whether the target was overloaded."""
+        """End a request. `outcome`: its duration in seconds, and whether the target was overloaded."""
         self.waiting.pop(request, None)
         claim = self.open.pop(request, None)
         if setting.adaptive and outcome and claim:

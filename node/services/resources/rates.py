@@ -23,10 +23,7 @@ from node.service import ServiceHost
 from sharding.placement import choose_node
 
 RATES: Setting[float | None] = Setting(
-    "rates.*",
-    PerSecond,
-    None,
-    'Requests that all tasks with this `rate_key` may send together, such as "50/s".',
+    "rates.*", PerSecond, None, 'Requests that all tasks with this `rate_key` may send together, such as "50/s".'
 )
 LOCK_TTL = 4.0
 """The lock's lifetime in seconds. After its holder dies, no request is sent for about this long."""
@@ -95,10 +92,6 @@ class SharedRates:
     def is_coordinator(self, key: str) -> bool:
         """Check whether this node grants the tokens of the key."""
         return self._find_coordinator(key) == self._host.core.ownership.me
-
-    def measure_rates(self, now: float) -> None:
-        for schedule in self.schedules.values():
-            schedule.measure_rate(now)
 
     async def call_coordinator(self, key: str, call: Call[R]) -> R:
         """Call the node that gives the turns of the key. Raises Refused."""

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Source
-from node.calls import find_handlers
 from node.clock import read_boottime
 from node.execution.shared_rate import RENEWAL_INTERVAL, qualify_rate_key
 from node.problems import build_refusal
@@ -28,8 +27,7 @@ class ResourceService(Service):
         self._permits = SharedPermits(host, self._rates)
         self._allocations = Allocations(host, self._permits)
         status = ResourceStatus(host, self._rates, self._permits)
-        self.route_owners = (self._allocations, status)
-        self.calls = find_handlers(self._rates, self._permits, self._allocations, status)
+        self.parts = (self._rates, self._permits, self._allocations, status)
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
@@ -56,6 +54,7 @@ class ResourceService(Service):
 
     async def run(self) -> None:
         while True:
-            self._rates.measure_rates(read_boottime())
+            for schedule in self._rates.schedules.values():
+                schedule.measure_rate(read_boottime())
             self._permits.drop_unused(read_boottime())
             await asyncio.gather(self._allocations.renew_all(), asyncio.sleep(RENEWAL_INTERVAL))

@@ -33,7 +33,7 @@ class ResourceStatus:
 
     @handles
     async def _list_mesh_resources(self, call: ListResources) -> list[ResourceUse]:
-        answers = await self._host.rpc.call_all(self._host.core.ownership.get_live_nodes(), ListNodeResources())
+        answers = await self._host.ask_live_nodes(ListNodeResources())
         uses = [*self._list_tenant_usage(), *(use for answer in answers.values() for use in answer or ())]
         uses.sort(key=lambda use: (use.scope, use.name, use.resource, use.node or ""))
         return [use for use in uses if call.tenant in (None, _get_owning_tenant(use))]
@@ -46,70 +46,29 @@ class ResourceStatus:
         quotas = self._host.quotas
         for name, policy in quotas.tenants.items():
             if policy.running is not None:
-                yield ResourceUse(
-                    scope="tenant",
-                    name=name,
-                    resource="shards",
-                    used=quotas.used[name]["running"],
-                    limit=policy.running,
-                    setting=f"tenants.{name}",
-                )
+                running = quotas.used[name]["running"]
+                yield ResourceUse("tenant", name, "shards", running, policy.running, f"tenants.{name}")
 
     def _list_node_usage(self) -> Iterator[ResourceUse]:
-        name, executor, memory = self._host.config.node.name, self._host.core.executor, self._host.memory
-        yield ResourceUse(
-            scope="node",
-            name=name,
-            resource="shards",
-            used=executor.running_count,
-            limit=executor.concurrency,
-            setting=NODE_CONCURRENCY.prefix + name,
-            node=name,
-        )
-        yield ResourceUse(
-            scope="node",
-            name=name,
-            resource="memory",
-            used=memory.largest,
-            limit=memory.worker_limit or 0,
-            setting=MEMORY.key,
-            node=name,
-        )
+        node, executor, memory = self._host.config.node.name, self._host.core.executor, self._host.memory
+        setting = NODE_CONCURRENCY.prefix + node
+        yield ResourceUse("node", node, "shards", executor.running_count, executor.concurrency, setting, node)
+        yield ResourceUse("node", node, "memory", memory.largest, memory.worker_limit or 0, MEMORY.key, node)
         for scope, limit in memory.limits.items():
-            yield ResourceUse(
-                scope=scope.kind,
-                name=scope.name,
-                resource="memory",
-                used=memory.used.get(scope, 0),
-                limit=limit,
-                setting=scope.setting,
-                node=name,
-            )
+            yield ResourceUse(scope.kind, scope.name, "memory", memory.used.get(scope, 0), limit, scope.setting, node)
 
     def _list_target_usage(self) -> Iterator[ResourceUse]:
         for key, rate in self._host.settings.get_all(RATES).items():
             if self._rates.is_coordinator(key):
-                yield ResourceUse(
-                    scope="target",
-                    name=key,
-                    resource="rate",
-                    used=self._rates.schedules.get(key, TokenSchedule()).per_second,
-                    limit=rate,
-                    setting=RATES.prefix + key,
-                )
+                used = self._rates.schedules.get(key, TokenSchedule()).per_second
+                yield ResourceUse("target", key, "rate", used, rate, RATES.prefix + key)
         for key, setting in self._host.settings.get_all(TARGET_CONCURRENCY).items():
             if self._rates.is_coordinator(key):
-                permits = self._permits.permits.get(key, PermitQueue())
-                yield ResourceUse(
-                    scope="target",
-                    name=key,
-                    resource="permits",
-                    used=len(permits.open),
-                    limit=permits.compute_limit(setting),
-                    setting=TARGET_CONCURRENCY.prefix + key,
-                    waiting=len(permits.waiting),
-                    holders=permits.holders,
-                )
+                queue = self._permits.permits.get(key, PermitQueue())
+                limit, name = queue.compute_limit(setting), TARGET_CONCURRENCY.prefix + key
+                use = ResourceUse("target", key, "permits", len(queue.open), limit, name)
+                use.waiting, use.holders = len(queue.waiting), queue.holders
+                yield use
 
 
 def _get_owning_tenant(use: ResourceUse) -> str | None:

@@ -14,7 +14,7 @@ _SHARDS, _CURSOR, _ERRORS = "the shard bounds and positions", "the cursor", "the
 
 
 def describe_remains(places: Sequence[str]) -> str:
-    """The text does not repeat the value, because it may be logged."""
+    """Name the places but not the value, because the text may be logged."""
     return f"a value stays in {', '.join(places)}"
 
 
@@ -30,10 +30,8 @@ def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:
 
 
 def _search_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
-    shards: list[ShardProgress | EndedShard] = [
-        shard for progress in run.live.values() for shard in progress.shards.values()
-    ]
-    shards += run.ended.values()
+    live = [shard for progress in run.live.values() for shard in progress.shards.values()]
+    shards: list[ShardProgress | EndedShard] = [*live, *run.ended.values()]
     positions = [shard.position for shard in shards] + [letter.position for letter in run.letters.values()]
     positions += [[shard.start, shard.end] for plan in run.plans.values() for shard in plan.shards]
     ranges = [shard.covers for plan in run.plans.values() for shard in plan.shards]

@@ -51,6 +51,6 @@ RUNS = Setting(
 
 
 def find_rule(rules: Mapping[str, RetentionRule | None], tenant: str, name: str | None) -> RetentionRule | None:
-    """A task's own rule replaces its tenant's rule."""
+    """Find the rule for a task. Its own rule replaces its tenant's rule."""
     own = (f"{tenant}:{name}", f"{tenant}:{name.partition('.')[0]}") if name else ()
     return next((rules[key] for key in (*own, tenant) if key in rules), None)

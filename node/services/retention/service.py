@@ -48,7 +48,7 @@ class RetentionService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._sweeps = Sweeper(host)
-        self.calls = self._sweeps.calls
+        self.parts = (self._sweeps, self._sweeps.sinks)
         self._failed = False
         host.settings.add_listener(RUNS.key, self._apply_run_limit)
 
@@ -86,15 +86,9 @@ class RetentionService(Service):
             await asyncio.sleep(SWEEP_INTERVAL)
             slots = [slot for slot in core.replicator.ledgers if core.find_steward(slot) == core.me]
             try:
-                deletions = await self._sweeps.expire_audit_logs([core.me], SweepRequest())
-                deletions += [
-                    deletion async for deletion in self._sweeps.sweep_slots(slots, SweepRequest()) if deletion.problem
-                ]
-                problems = [
-                    f"{deletion.task or deletion.tenant}: {deletion.problem}"
-                    for deletion in deletions
-                    if deletion.problem
-                ]
+                reports = await self._sweeps.expire_audit_logs([core.me], SweepRequest())
+                reports += [report async for report in self._sweeps.sweep_slots(slots, SweepRequest())]
+                problems = [f"{report.task or report.tenant}: {report.problem}" for report in reports if report.problem]
                 self.host.driver.compactor.rotate_log()
             except (CorruptData, OSError) as error:
                 problems = [str(error)]

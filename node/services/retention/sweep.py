@@ -6,6 +6,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from fnmatch import fnmatchcase
+from itertools import chain
 
 import msgspec
 from structlog import get_logger
@@ -15,7 +16,7 @@ from collect_node.plugin.exact_json import to_text
 from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.calls import Call, ExpireAuditEntries, find_handlers, handles
+from node.calls import Call, ExpireAuditEntries, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.counts import find_batch_end
@@ -65,8 +66,7 @@ class Sweeper:
 
     def __init__(self, host: ServiceHost) -> None:
         self._host, self._core, self._compactor = host, host.core, host.driver.compactor
-        self._sinks = SinkErasures(host)
-        self.calls = find_handlers(self, self._sinks)
+        self.sinks = SinkErasures(host)
         self.deleted = Counter(tasks=0, runs=0, records=0, dead_letters=0, audit=0)
 
     async def sweep_mesh(self, request: SweepRequest) -> list[DeletionReport]:
@@ -76,12 +76,9 @@ class Sweeper:
                 slots.setdefault(steward, []).append(slot)
         answers = await asyncio.gather(*(self._request_sweep(node, group, request) for node, group in slots.items()))
         members = self._core.ownership.members.values()
-        answers.append(
-            await self.expire_audit_logs([item.id for item in members if item.state is not MemberState.LEFT], request)
-        )
-        return sorted(
-            (item for group in answers for item in group), key=lambda item: (item.tenant or "", item.name or "")
-        )
+        nodes = [member.id for member in members if member.state is not MemberState.LEFT]
+        reports = chain(*answers, await self.expire_audit_logs(nodes, request))
+        return sorted(reports, key=lambda report: (report.tenant or "", report.name or ""))
 
     async def expire_audit_logs(self, nodes: list[NodeId], request: SweepRequest) -> list[DeletionReport]:
         """Have these nodes delete the old entries of tenants from their audit logs."""
@@ -94,9 +91,8 @@ class Sweeper:
             if name:
                 result.problem = f"audit is kept by tenant; move it from retention.{key} to retention.{tenant}"
             else:
-                await asyncio.gather(
-                    *(self._expire_audit_log(node, _compute_cutoff(rule.audit), result) for node in nodes)
-                )
+                cutoff = _compute_cutoff(rule.audit)
+                await asyncio.gather(*(self._expire_audit_log(node, cutoff, result) for node in nodes))
             results.append(result)
         return [result for result in results if result.audit or result.problem]
 
@@ -169,10 +165,9 @@ class Sweeper:
 
     def _open_readers(self, first: TaskId, request: SweepRequest, *, plain: bool = True) -> list[TaskReader]:
         """Open the tasks of a batch that the request selects. `plain`: also tasks that ended without incident."""
-        ledger = self._compactor.read_archived(first.slot, first.batch) or self._core.replicator.ensure_ledger(
-            first.slot
-        )
-        entry = ledger.batches.get(first.batch)
+        slot, batch, _ = first
+        ledger = self._compactor.read_archived(slot, batch) or self._core.replicator.ensure_ledger(slot)
+        entry = ledger.batches.get(batch)
         indexes = [] if entry is None else [index for index in entry.present if plain or index in entry.tasks]
         if only := parse_task_id(request.task or ""):
             indexes = [index for index in indexes if index == only.group_index]
@@ -208,7 +203,7 @@ class Sweeper:
         result.runs += len(names)
 
     def _accumulates_records(self, first: TaskId, request: SweepRequest) -> bool:
-        """Whether the task's runs accumulate records. If it were deleted, its next submit would replace them all."""
+        """Check whether the runs accumulate records. After a deletion, the next submit would replace them all."""
         return any(reader.effective.spec.mode != "full" for reader in self._open_readers(first, request))
 
     async def _erase_records(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:
@@ -216,13 +211,11 @@ class Sweeper:
             return
         runs, running = set(reader.facts.runs), reader.get_state()[0] == "running"
         if running or runs or reader.id.group_index in reader.group.done:
-            count, problem = await self._sinks.erase_records(
-                reader.live_task, msgspec.structs.replace(erasure, task=str(reader.id))
-            )
+            erasure = msgspec.structs.replace(erasure, task=str(reader.id))
+            count, problem = await self.sinks.erase_records(reader.live_task, erasure)
             if erasure.values and (running or reader.facts.runs.keys() - runs):
                 _add_problem(
-                    result,
-                    "a run is under way; repeat the command when the task is paused or the run has ended",
+                    result, "a run is under way; repeat the command when the task is paused or the run has ended"
                 )
             result.records += count
             _add_problem(result, problem)
@@ -257,13 +250,10 @@ class Sweeper:
         indexes = [reader.id.group_index for reader in self._open_readers(first, request) if not reader.desired.deleted]
         if not result.plan:
             self._compactor.restore_batch(slot, batch)
-            writer, key = self._core.writer, uuid.uuid4().hex
-            await self._write_facts(
-                slot,
-                user_facts.build_command_fact(
-                    ledger, batch, indexes, Delete(), writer=writer, key=key, now_ms=read_wall_ms()
-                ),
+            fact = user_facts.build_command_fact(
+                ledger, batch, indexes, Delete(), writer=self._core.writer, key=uuid.uuid4().hex, now_ms=read_wall_ms()
             )
+            await self._write_facts(slot, fact)
         result.tasks = len(indexes)
 
     async def _write_facts(self, slot: int, *facts: user_facts.FactWrite) -> None:
@@ -272,7 +262,7 @@ class Sweeper:
 
 
 def _add_problem(result: DeletionReport, problem: str | None) -> None:
-    """The tasks of a bulk submit share one result, which shows the first few different problems."""
+    """Note a problem. The tasks of a bulk submit share one result, which shows the first few different problems."""
     known = result.problem or ""
     if problem and problem not in known and len(known) < MAX_PROBLEM_LENGTH:
         result.problem = f"{known}; {problem}" if known else problem
@@ -284,7 +274,7 @@ def _compute_cutoff(retention: float | None) -> int:
 
 
 def _contains_value(letter: LetterFact, erasure: Erasure, *, renames: bool) -> bool:
-    """A dead letter may be a broken line, or a record before its transforms. In that case a value matches anywhere.
+    """Search a dead letter. If it is a broken line, or a record before its transforms, a value matches anywhere.
 
     `renames`: the field may have a different name in the sink than in the dead letter.
     """

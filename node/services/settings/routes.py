@@ -140,10 +140,7 @@ class SettingRoutes:
         if not change.plan:
             revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
             edits = SettingsView(self._host, admin=False).describe_revision(revision).changes
-            before, after = (
-                {edit.key: edit.before for edit in edits},
-                {edit.key: edit.after for edit in edits},
-            )
+            before, after = {edit.key: edit.before for edit in edits}, {edit.key: edit.after for edit in edits}
             record_change(change.request, before, after)
         return self._add_etag(self._open_view(change.caller).describe_revision(revision))
 

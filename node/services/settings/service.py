@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from structlog import get_logger
 
-from node.calls import find_handlers, handles
+from node.calls import handles
 from node.config.setting import Setting
 from node.execution.plugin_calls import ReadPluginSetting
 from node.security.revisions import Revision, find_conflicts
@@ -18,11 +18,7 @@ from node.services.settings.view import SettingsView
 POLL_INTERVAL = 0.25
 """Seconds between two checks for revisions that have arrived or ended."""
 PLUGINS: Setting[Any] = Setting(
-    "plugins.*",
-    Any,
-    None,
-    "`plugins.PLUGIN.NAME` is any value that a plugin of your own reads.",
-    private=True,
+    "plugins.*", Any, None, "`plugins.PLUGIN.NAME` is any value that a plugin of your own reads.", private=True
 )
 
 log = get_logger(__name__)
@@ -33,8 +29,7 @@ class SettingService(Service):
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self.route_owners = (SettingRoutes(host),)
-        self.calls = find_handlers(self, *self.route_owners)
+        self.parts = (SettingRoutes(host),)
 
     @handles
     async def _read_plugin_setting(self, call: ReadPluginSetting) -> bytes:
@@ -63,8 +58,7 @@ class SettingService(Service):
         for revision in after:
             if revision.stamp not in known:
                 events.publish(
-                    "settings",
-                    {"revision": revision.number, "who": revision.who, "keys": list(revision.edits)},
+                    "settings", {"revision": revision.number, "who": revision.who, "keys": list(revision.edits)}
                 )
         for conflict in find_conflicts(after):
             if not known.issuperset((conflict.lost.stamp, conflict.won.stamp)):

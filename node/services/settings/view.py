@@ -28,7 +28,7 @@ class SettingsView:
         return [self._build_value(key) for key in sorted(keys)]
 
     def get_value(self, key: str) -> SettingValue:
-        """Raise Refused 404."""
+        """Describe one setting. Raises Refused 404."""
         errors = self._settings.validate_changes({key: None}).items
         if errors and key not in self._settings.declared:
             raise build_refusal(404, "not-found", f"there is no setting {key[:200]!r}", errors=errors)
@@ -40,11 +40,8 @@ class SettingsView:
         result = SettingValue(key=key, value=default, default=default, about=setting.about if setting else UNKNOWN)
         if revision := self._find_revision(key):
             result.value, result.revision = self._decode_or_mask(key, revision.edits[key].value), revision.number
-            result.who, result.at, result.until = (
-                revision.who,
-                format_timestamp(revision.at_ms),
-                _format_expiry(revision),
-            )
+            result.who, result.at = revision.who, format_timestamp(revision.at_ms)
+            result.until = _format_expiry(revision)
         return result
 
     def list_history(self, key: str | None) -> list[SettingRevision]:
@@ -66,13 +63,8 @@ class SettingsView:
         """Describe a conflict as the data of an event."""
 
         def describe_side(revision: Revision) -> dict[str, Any]:
-            value = self._describe_change(revision, conflict.key).after
-            return {
-                "revision": revision.number,
-                "node": self._get_node_name(revision),
-                "who": revision.who,
-                "value": value,
-            }
+            node, value = self._get_node_name(revision), self._describe_change(revision, conflict.key).after
+            return {"revision": revision.number, "node": node, "who": revision.who, "value": value}
 
         return {"key": conflict.key, "won": describe_side(conflict.won), "lost": describe_side(conflict.lost)}
 
@@ -86,7 +78,7 @@ class SettingsView:
         )
 
     def _find_revision(self, key: str) -> Revision | None:
-        """None if the key is not set."""
+        """Find the revision that set the key; None if it is not set."""
         revision = self._settings.current.get(key)
         return revision if revision and revision.edits[key].value != UNSET else None
 
@@ -105,7 +97,7 @@ def _format_expiry(revision: Revision) -> str | None:
 
 
 def _expand_defaults(default: Any) -> Any:
-    """A struct may leave out the fields that have their defaults."""
+    """List all fields of a struct. Encoding it may leave out those that have their defaults."""
     if not isinstance(default, msgspec.Struct):
         return default
     return {field.encode_name: getattr(default, field.name) for field in msgspec.structs.fields(default)}

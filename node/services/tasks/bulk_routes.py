@@ -18,7 +18,7 @@ from node.api.context import Caller
 from node.api.request import BODY_TIMEOUT, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
-from node.problems import Refused, build_problem, build_refusal, summarize_problems
+from node.problems import Refused, build_refusal, build_validation_error
 from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import CheckedSpec
 from node.spec.problems import InvalidSpec
@@ -48,13 +48,9 @@ TRANSIENT_STATUSES = frozenset({429, 503, 507})
 class BulkSubmit:
     """The lines of one request, and the outcome of each."""
 
-    def __init__(
-        self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, own: str | None = None
-    ) -> None:
+    def __init__(self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, own: str | None) -> None:
         self._tasks, self._checker = tasks, tasks.build_checker(own)
-        self._key = key
-        self._durability = durability
-        self._force = force
+        self._key, self._durability, self._force = key, durability, force
         self._ids: list[str | None] = []
         self._rejected: list[RejectedLine] = []
         self._achieved: list[int] = []
@@ -73,8 +69,8 @@ class BulkSubmit:
                 try:
                     checked.append((index, self._checker.check_line(line)))
                 except InvalidSpec as error:
-                    self._reject_line(index, _build_invalid_problem(error))
-                    await asyncio.sleep(0)  # an invalid line may take as long as TURN good ones
+                    self._reject_line(index, build_validation_error(error.items).problem)
+                    await asyncio.sleep(0)  # an invalid line may take as long as many good ones
         for suffix, specs in split_group(checked):
             key = f"{self._key}/{start // GROUP_SIZE}{suffix}"
             self._pending.add(asyncio.create_task(self._submit_group(specs, key)))
@@ -84,7 +80,7 @@ class BulkSubmit:
             await self._await_pending(asyncio.FIRST_COMPLETED)
 
     async def collect_results(self) -> BulkSubmitResult:
-        """The outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
+        """Return the outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
         while self._pending:
             await self._await_pending(asyncio.ALL_COMPLETED)
         accepted = len(self._ids) - self._ids.count(None)
@@ -131,17 +127,12 @@ class BulkSubmit:
 
 
 def split_group(checked: Iterable[tuple[int, CheckedSpec]]) -> list[tuple[str, list[tuple[int, CheckedSpec]]]]:
-    """The submits of one group, each with a suffix for its key: one per tenant, and one for each named task."""
+    """Split a group into submits, each with a suffix for its key: one per tenant, and one for each named task."""
     parts: defaultdict[str, list[tuple[int, CheckedSpec]]] = defaultdict(list)
     for index, spec in checked:
         part = "" if spec.name is None else f"/{index}"
         parts[f"/{spec.tenant}{part}"].append((index, spec))
     return list(parts.items())
-
-
-def _build_invalid_problem(error: InvalidSpec) -> Problem:
-    detail = summarize_problems(error.items, "the task")
-    return build_problem(422, "invalid", detail, errors=error.items, title="Invalid request")
 
 
 class BulkSubmits:
@@ -150,14 +141,7 @@ class BulkSubmits:
     def __init__(self, submits: TaskSubmits) -> None:
         self._submits = submits
 
-    @post(
-        "/v1/tasks/batch",
-        role="operator",
-        scope="tenant",
-        body=str,
-        media=(NDJSON,),
-        problems=(415, 429, 503, 507),
-    )
+    @post("/v1/tasks/batch", role="operator", scope="tenant", body=str, media=(NDJSON,), problems=(415, 429, 503, 507))
     async def create_tasks(
         self,
         request: web.Request,
@@ -184,7 +168,7 @@ class BulkSubmits:
 
 
 async def read_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
-    """The body's lines in groups of GROUP, as they arrive; the last one may be smaller."""
+    """Yield the body's lines in groups of `GROUP_SIZE`, as they arrive; the last one may be smaller."""
     lines: list[bytes] = []
     rest, size, count = b"", 0, 0
     now, left = asyncio.get_running_loop().time, BATCH_TIMEOUT
@@ -210,7 +194,7 @@ async def read_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]
 
 
 async def _read_chunk(request: web.Request, left: float) -> bytes:
-    """b"" at the end of the body. `left`: seconds that the sender still has."""
+    """Read the next bytes, or b"" at the end of the body. `left`: seconds that the sender still has."""
     wait = max(0.0, min(BODY_TIMEOUT, left))
     try:
         async with asyncio.timeout(wait):
@@ -222,10 +206,7 @@ async def _read_chunk(request: web.Request, left: float) -> bytes:
 
 def _check_size(size: int, count: int, rest: bytes) -> None:
     if size > MAX_BATCH_BYTES or count > MAX_LINES:
-        raise build_refusal(
-            413,
-            "too-large",
-            f"a batch is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests",
-        )
+        detail = f"a batch is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests"
+        raise build_refusal(413, "too-large", detail)
     if len(rest) > MAX_LINE_BYTES:
         raise build_refusal(413, "too-large", f"a line is at most {MAX_LINE_BYTES} bytes")

@@ -138,16 +138,12 @@ class _Change(NamedTuple):
     """A request that changes one task."""
 
     request: web.Request
-    task: TaskRef
-    key: str
-    if_match: int | None
+    task: PathTask
+    key: IdempotencyKey
+    if_match: IfMatch
 
 
-def _read_change(request: web.Request, task: PathTask, key: IdempotencyKey, if_match: IfMatch) -> _Change:
-    return _Change(request, task, key, if_match)
-
-
-Change = Annotated[_Change, From(_read_change)]
+Change = Annotated[_Change, From(_Change)]
 _ACTION_BODIES: dict[str, type[RequestBody]] = {"run": RunBody, "retry": RetryBody}
 _CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 412, 503, 507)}
 _CHANGE_WITH_BODY: dict[str, Any] = {**_CHANGE, "problems": (404, 409, 412, 422, 503, 507)}
@@ -167,12 +163,7 @@ class TaskControls:
         """Ask one task to {action}."""
         return await self._apply_change(change, action, await _read_options(change.request, action))
 
-    @post(
-        "/v1/tasks:{action:pause|resume|cancel|delete}",
-        name="{action}_tasks",
-        body=Nothing,
-        **_CHANGE_WITH_BODY,
-    )
+    @post("/v1/tasks:{action:pause|resume|cancel|delete}", name="{action}_tasks", body=Nothing, **_CHANGE_WITH_BODY)
     @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **_CHANGE_WITH_BODY)
     @post("/v1/tasks:{action:retry}", name="retry_tasks", body=RetryBody, **_CHANGE_WITH_BODY)
     async def control_tasks(
@@ -195,10 +186,7 @@ class TaskControls:
         return await self._change_matching(request, action, selection, key)
 
     @post(
-        "/v1/tenants/{tenant}/{action:pause|resume|cancel}",
-        name="{action}_tenant",
-        body=Nothing,
-        **_CHANGE_WITH_BODY,
+        "/v1/tenants/{tenant}/{action:pause|resume|cancel}", name="{action}_tenant", body=Nothing, **_CHANGE_WITH_BODY
     )
     @post("/v1/tenants/{tenant}/{action:run}", name="run_tenant", body=RunBody, **_CHANGE_WITH_BODY)
     @post("/v1/tenants/{tenant}/{action:retry}", name="retry_tenant", body=RetryBody, **_CHANGE_WITH_BODY)
@@ -333,6 +321,8 @@ class TaskChanger:
         options, state, run_key = call.arguments, reader.get_state()[0], f"{reader.id}|{call.key}"
         commands: list[Command]
         match call.action:
+            case "discard":
+                commands = []
             case "cancel" if state == "cancelled":
                 commands = []
             case "pause" | "cancel" if state in TERMINAL:
@@ -358,8 +348,6 @@ class TaskChanger:
                 commands = [_set_cursor(reader, options.cursor, self._registry)]
             case "normal" | "unusual":
                 commands = [_mark_run(reader, call.action, options.run or None)]
-            case "discard":
-                commands = []
             case _:
                 raise build_refusal(400, "action", f"unknown action {call.action!r}")
         return commands
@@ -372,10 +360,7 @@ def _start_run(reader: TaskReader, options: ControlOptions, run_key: str, regist
     if not options.full_refresh:
         return [StartRun(run, accept_sink=options.accept_sink)]
     refresh = _start_over(reader, registry)
-    return [
-        refresh,
-        StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation),
-    ]
+    return [refresh, StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)]
 
 
 def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
@@ -498,9 +483,8 @@ def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Regi
         raise build_refusal(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
     cursor = msgspec.json.decode(encoded_cursor)
     if spec.incremental is not None:
-        return ReplaceSpec(
-            canonical, cursor=_normalize_cursor(find_cursor(reader.live_task, reader.effective.generation), cursor)
-        )
+        before = find_cursor(reader.live_task, reader.effective.generation)
+        return ReplaceSpec(canonical, cursor=_normalize_cursor(before, cursor))
     if not source.resumes_last_run:
         raise build_refusal(409, "no-state", "the task has no cursor; `collect state reset` makes it start over")
     return ReplaceSpec(canonical, cursor=cursor)
@@ -522,20 +506,18 @@ def _start_over(reader: TaskReader, registry: Registry) -> ReplaceSpec:
 
 
 def _require_idle(reader: TaskReader) -> None:
-    if reader.live_task.run is not None or any(
-        run.started_at and run.state not in TERMINAL for run in reader.list_runs()
-    ):
+    open_runs = (run for run in reader.list_runs() if run.started_at and run.state not in TERMINAL)
+    if reader.live_task.run is not None or any(open_runs):
         raise build_refusal(409, "running", "the task is in the middle of a run; wait until the run has ended")
 
 
 def _normalize_cursor(before: Any, cursor: Any) -> Any:
-    """The cursor in its stored form. It must be comparable with the one before."""
+    """Return the cursor in its stored form. It must be comparable with the one before."""
     if ordering.is_text_cursor(before) and isinstance(cursor, str | int) and not ordering.is_text(cursor):
         return {"text": str(cursor)}
     old, new = ordering.to_sort_key(before), ordering.to_sort_key(cursor)
     if new is None or (old is not None and old[0] != new[0]):
         example = "" if old is None else f", such as {ordering.unwrap_cursor(before)!r}"
-        raise build_refusal(
-            409, "cursor", f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
-        )
+        detail = f"the cursor {cursor!r:.100} is not a value of the incremental field{example}"
+        raise build_refusal(409, "cursor", detail)
     return ordering.from_sort_key(new) if new[0] == ordering.NUMBER else cursor

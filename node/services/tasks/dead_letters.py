@@ -61,17 +61,14 @@ class LetterWrites:
             raise build_refusal(409, "ended", f"the run {run} has ended")
         if is_lease_lost(reader, job, node=call.node, token=call.token):
             raise build_refusal(409, "ended", f"the lease of shard {job.shard} has ended")
-        await self._write_fact(reader, run, call.letters)
-
-    async def _write_fact(self, reader: TaskReader, run: str, letters: list[LetterFact]) -> None:
         (slot, batch, index), driver = reader.id, self._host.driver
         key = make_key("l", batch, index, run, driver.core.writer, uuid.uuid4().hex)
         driver.compactor.restore_batch(slot, batch)
-        require_disks(await driver.write_facts(slot, [(batch, key, LetterList(letters))]), None)
+        require_disks(await driver.write_facts(slot, [(batch, key, LetterList(call.letters))]), None)
 
 
 def is_lease_lost(reader: TaskReader, job: JobKey, *, node: str, token: Token) -> bool:
-    """Whether the shard has ended, or its steward has leased it to a node other than `node`.
+    """Check whether the shard has ended, or its steward has leased it to a node other than `node`.
 
     The token alone is not enough. A steward uses one token for all leases of a slot, and a job continues under the next
     steward. But a larger token comes from a later steward, which may have leased the shard again.

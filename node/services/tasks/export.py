@@ -56,10 +56,7 @@ class Exporter:
     """Serves chunks of the files that are published below this node's roots."""
 
     def __init__(
-        self,
-        registry: Registry,
-        roots: FolderRoots,
-        policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
+        self, registry: Registry, roots: FolderRoots, policy_of: Callable[[str], TenantPolicy | None] = lambda _: None
     ) -> None:
         self._registry, self._roots, self._policy_of = registry, roots, policy_of
 
@@ -84,9 +81,8 @@ async def stream_export(
     sink = next((sink for sink in sinks if registry.locate_output(sink)), None)
     if sink is None or "://" in sink["path"]:
         where = "where the sink put it" if sink is None else f"at {sink['path']}"
-        raise build_refusal(
-            409, "not-a-file", f"no sink of this task writes files below a root; read its result {where}"
-        )
+        detail = f"no sink of this task writes files below a root; read its result {where}"
+        raise build_refusal(409, "not-a-file", detail)
     if (output := registry.locate_output(sink)) and output.export_obstacle:
         raise build_refusal(409, "not-one-file", output.export_obstacle)
     node = next((node.id for node in placement.nodes if node.eligible), None)

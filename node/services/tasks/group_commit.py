@@ -47,7 +47,7 @@ class _Group(NamedTuple):
 
 
 def can_join_group(checked: CheckedSpec) -> bool:
-    """A batch stays in memory until all its tasks have ended. So a task that runs forever gets its own batch."""
+    """Keep out tasks that run forever, because a batch stays in memory until all its tasks have ended."""
     return checked.name is None and checked.spec.schedule is None and checked.spec.mode == "full"
 
 

@@ -28,7 +28,6 @@ from node.spec.rules import MIN_PAUSE_REPLICAS
 from plugins.net import NetworkRules
 
 HostPort = tuple[str, int]
-"""Host and port."""
 
 CONNECT_TIMEOUT = 1.0
 """Seconds; a target that takes longer is not near."""
@@ -57,22 +56,16 @@ class LatencyProbe:
         return await self.measure_connect(call.host, call.port)
 
     async def measure_connect(self, host: str, port: int) -> float | None:
-        """Time one TCP connect. Returns None if it fails, times out or is not allowed."""
+        """Time one TCP connect, without the name look-up. Returns None if it fails, times out or is not allowed."""
         with contextlib.suppress(OSError, ValueError):
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                return await self._time_connect(host, port)
-        return None
-
-    async def _time_connect(self, host: str, port: int) -> float | None:
-        """The name is looked up before the clock starts."""
-        loop = asyncio.get_running_loop()
-        for _, _, _, _, (address, *_) in await loop.getaddrinfo(host, port):
-            if self._rules.find_block_reason(str(address)) is None:
-                began = time.monotonic()
-                _, writer = await asyncio.open_connection(str(address), port)
-                elapsed = time.monotonic() - began
-                writer.close()
-                return elapsed
+                for _, _, _, _, (address, *_) in await asyncio.get_running_loop().getaddrinfo(host, port):
+                    if self._rules.find_block_reason(str(address)) is None:
+                        began = time.monotonic()
+                        _, writer = await asyncio.open_connection(str(address), port)
+                        elapsed = time.monotonic() - began
+                        writer.close()
+                        return elapsed
         return None
 
 
@@ -86,7 +79,7 @@ class NearestRegions:
         self._due: asyncio.Queue[HostPort] = asyncio.Queue()
 
     def get_region(self, target: HostPort) -> str:
-        """The nearest region, or this node's if the target is not measured yet. Queues a measurement when due."""
+        """Return the nearest region, or this node's if the target is not measured yet. Queue a measurement if due."""
         region, until = self._known.get(target, (self._core.config.region, float("-inf")))
         if until <= self._core.now:
             self._cache_region(target, region)
@@ -106,7 +99,7 @@ class NearestRegions:
             del self._known[next(iter(self._known))]
 
     async def _measure_regions(self, target: HostPort) -> str:
-        """One ready node of each region is asked, all at once."""
+        """Ask one ready node of each region, all at once."""
         ownership, own = self._core.ownership, self._core.config.region
         probes = {own: self._core.me}
         for node in sorted(ownership.get_live_nodes()):
@@ -121,12 +114,11 @@ class HomeRegions:
         self.core, self._replicas, self._nearest = core, replicas, nearest
 
     async def choose_region(self, specs: Sequence[CheckedSpec], *, tied: bool = False) -> str:
-        """`tied`: the tasks need folders of this machine."""
+        """Apply the rules of this module. `tied`: the tasks need folders of this machine."""
         own = self.core.config.region
         if pin := get_pinned_region(specs):
             return pin
-        elsewhere = self._replicas.routes.list_other_regions()
-        if not elsewhere:
+        if not self._replicas.routes.list_other_regions():
             return own
         name, tenant = specs[0].name, specs[0].tenant
         if name is not None:

@@ -175,9 +175,8 @@ class TaskLists:
         if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
             raise _refuse_cursor()
         end = int(cursor) + limit
-        answers, missing = await self._search_mesh(
-            ListSortedTasks(slots=[], limit=end, sort=sort, **selection._asdict())
-        )
+        call = ListSortedTasks(slots=[], limit=end, sort=sort, **selection._asdict())
+        answers, missing = await self._search_mesh(call)
         tasks = sort_tasks([task for answer in answers for task in answer.tasks], sort)
         return TaskPage(
             items=tasks[int(cursor) : end],
@@ -256,15 +255,8 @@ class SlotSearch:
                 yield None
                 ledger, row = self.core.replicator.ensure_ledger(slot), outline
                 if row is None and batch not in ledger.batches:
-                    row = next(
-                        (
-                            candidate
-                            for candidate in self.compactor.batches.list_row_headers(slot)
-                            if candidate.batch == batch
-                        ),
-                        None,
-                    )
-                    if row is None:
+                    rows = self.compactor.batches.list_row_headers(slot)
+                    if (row := next((header for header in rows if header.batch == batch), None)) is None:
                         continue
                 about = row or ledger.batches[batch]
                 if (tenant and about.tenant != tenant) or (name and not _matches_name(about.name or "", name)):
@@ -288,15 +280,9 @@ class SlotSearch:
         return sorted(batches.items())
 
     def _iter_batch_tasks(
-        self,
-        ledger: Ledger,
-        batch: str,
-        states: frozenset[str],
-        after: tuple[Any, ...],
-        last_run: str | None,
+        self, ledger: Ledger, batch: str, states: frozenset[str], after: tuple[int, str, int], last_run: str | None
     ) -> Iterable[Task | None]:
-        slot = ledger.slot
-        entry = ledger.batches[batch]
+        slot, entry = ledger.slot, ledger.batches[batch]
         candidates = self._select_candidates(slot, batch, entry, states)
         if last_run:
             candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
@@ -313,9 +299,7 @@ class SlotSearch:
             yield reader.describe_task() if wanted else None
 
     def _select_candidates(self, slot: int, batch: str, entry: TaskGroup, states: frozenset[str]) -> BitMap:
-        """The tasks that may be in one of the states. Tasks that have only a spec and an end are judged together,
-        without reading each.
-        """
+        """Select the tasks that may be in one of the states. Those with only a spec and an end are not read singly."""
         if not states:
             return BitMap(entry.present)
         live = self.core.scheduler.tasks
@@ -325,9 +309,8 @@ class SlotSearch:
         if not states.isdisjoint(("pending", "scheduled")):
             candidates |= left
         elif live or "running" in states:
-            leased = BitMap().union(
-                *[BitMap(group.leased) for group in self.core.scheduler.bulk.get((slot, batch), ())]
-            )
+            groups = self.core.scheduler.bulk.get((slot, batch), ())
+            leased = BitMap(index for group in groups for index in group.leased)
             candidates |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
         for outcome in entry.outcomes:
             if outcome.group.state in states:
@@ -336,8 +319,7 @@ class SlotSearch:
 
     @handles
     async def _find_ids_by_prefix(self, call: FindIdsByPrefix) -> list[str]:
-        prefix, tenant = call.prefix, call.tenant
-        found = []
+        prefix, tenant, matches = call.prefix, call.tenant, []
         for slot in call.slots:
             stem = f"{format_slot(slot)}-"
             if not (stem.startswith(prefix) or prefix.startswith(stem)):
@@ -348,8 +330,8 @@ class SlotSearch:
                     if tenant and ledger.batches[batch].tenant != tenant:
                         continue
                     ids = (f"{stem}{batch}{index:03x}" for index in ledger.batches[batch].present)
-                    found += [i for i in ids if i.startswith(prefix)][:3]
-        return found[:3]
+                    matches += [task for task in ids if task.startswith(prefix)][:3]
+        return matches[:3]
 
 
 async def _take_tasks(examined: Iterable[Task | None], max_tasks: int, max_examined: float) -> tuple[list[Task], bool]:
@@ -371,5 +353,5 @@ def _has_state(reader: TaskReader, states: frozenset[str]) -> bool:
 
 
 def _matches_name(name: str, pattern: str) -> bool:
-    """A pattern also finds the tasks NAME.SINK by NAME."""
+    """Match a name. A pattern also finds the tasks NAME.SINK by NAME."""
     return fnmatchcase(name, pattern) or fnmatchcase(name.partition(".")[0], pattern)

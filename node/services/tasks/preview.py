@@ -36,11 +36,18 @@ KILL_TIMEOUT = 2 * TRIAL_TIMEOUT
 """Seconds after which the worker is killed."""
 
 
-class SubmitPlans:
+class RunTrial(Call[Sample], name="try"):
+    """Any node -> a node that could run the task: read its first records in a worker."""
+
+    spec: bytes
+
+
+class TaskPreviews:
     tag = "tasks"
 
     def __init__(self, host: ServiceHost, replicas: Replicas, submits: TaskSubmits) -> None:
         self._host, self._replicas, self._submits = host, replicas, submits
+        self._running = Counter[str]()
 
     @post("/v1/tasks/plan", problems=(404, 409, 422, 429, 503), **TASK_FILE)
     async def plan_task(self, request: web.Request, caller: Caller, *, force: Force = False) -> list[SubmitPlan]:
@@ -62,30 +69,27 @@ class SubmitPlans:
                 raise build_name_taken_error(name, several=bool(several))
 
     async def _plan_task(self, checked: CheckedSpec, *, force: bool) -> SubmitPlan:
-        spec, folders = checked.spec, self._submits.build_checker().get_plugin_checker(checked.spec).context.folders
+        spec = checked.spec
         plan = SubmitPlan(
             name=checked.name,
             tenant=checked.tenant,
-            sinks=describe_destinations(spec, folders),
+            sinks=self._describe_sinks(spec),
             warnings=[*self._submits.roots.list_warnings(spec), *checked.hints],
         )
-        existing = await self._find_existing(checked)
         collected = None
-        if existing is not None:
+        if checked.name and (task := await self._replicas.find_named(checked.name, checked.tenant)):
+            existing = await self._replicas.read(task.slot, ReadTask(str(task)))
             if not force:
                 collected = await self._replicas.read_about(TaskRef(existing.id), ReadCoverage)
             self._compare_with_existing(plan, existing, spec, force=force)
         elif spec.schedule is not None:
-            plan.runs_at = _format_time(find_first_start(spec, dt.datetime.now(dt.UTC)))
+            plan.runs_at = find_first_start(spec, dt.datetime.now(dt.UTC)).isoformat().replace("+00:00", "Z")
         if plan.does in ("create", "run"):
             _add_extent(plan, spec, collected)
         return plan
 
-    async def _find_existing(self, checked: CheckedSpec) -> Task | None:
-        if checked.name is None:
-            return None
-        task = await self._replicas.find_named(checked.name, checked.tenant)
-        return None if task is None else await self._replicas.read(task.slot, ReadTask(str(task)))
+    def _describe_sinks(self, spec: TaskSpec) -> list[str]:
+        return describe_destinations(spec, self._submits.build_checker().get_plugin_checker(spec).context.folders)
 
     def _compare_with_existing(self, plan: SubmitPlan, existing: Task, spec: TaskSpec, *, force: bool) -> None:
         before = msgspec.convert(existing.spec, TaskSpec)
@@ -98,33 +102,6 @@ class SubmitPlans:
                 plan.anew = True
         else:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
-
-
-def _add_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None) -> None:
-    """Add the ranges or the cursor from which the run would collect."""
-    if spec.range is not None:
-        covered = [] if collected is None else [(low, high) for low, high in collected.covered]
-        plan.ranges = find_ranges_to_collect(spec, covered, force=False)
-    elif spec.incremental is not None:
-        plan.since = compute_lower_bound(spec, None if collected is None else collected.cursor)[0]
-
-
-def _format_time(at: dt.datetime) -> str:
-    return at.isoformat().replace("+00:00", "Z")
-
-
-class RunTrial(Call[Sample], name="try"):
-    """Any node -> a node that could run the task: read its first records in a worker."""
-
-    spec: bytes
-
-
-class Trials:
-    tag = "tasks"
-
-    def __init__(self, host: ServiceHost, submits: TaskSubmits) -> None:
-        self._host, self._submits = host, submits
-        self._running = Counter[str]()
 
     @post("/v1/tasks/try", problems=(409, 422, 429, 503), **TASK_FILE)
     async def try_task(self, request: web.Request, caller: Caller) -> Sample:
@@ -145,8 +122,7 @@ class Trials:
             )
         except NoAnswer as silence:
             raise build_refusal(503, "unanswered", f"{silence}; try again") from None
-        folders = self._submits.build_checker().get_plugin_checker(first.spec).context.folders
-        sample.sinks = [line for checked in specs for line in describe_destinations(checked.spec, folders)]
+        sample.sinks = [line for checked in specs for line in self._describe_sinks(checked.spec)]
         hints = dict.fromkeys(hint for checked in specs for hint in checked.hints)
         sample.note = "\n".join(filter(None, [sample.note, *hints]))
         return sample
@@ -180,3 +156,12 @@ class Trials:
         if report.state != "done":
             raise build_refusal(422, "source-failed", report.error)
         return msgspec.convert(report.notes, Sample)
+
+
+def _add_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None) -> None:
+    """Add the ranges or the cursor from which the run would collect."""
+    if spec.range is not None:
+        covered = [] if collected is None else [(low, high) for low, high in collected.covered]
+        plan.ranges = find_ranges_to_collect(spec, covered, force=False)
+    elif spec.incremental is not None:
+        plan.since = compute_lower_bound(spec, None if collected is None else collected.cursor)[0]

@@ -36,7 +36,7 @@ from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, R, handles
 from node.error_summary import describe_dead_letters, summarize_errors
-from node.problems import build_refusal
+from node.problems import build_not_found
 from node.service import ServiceHost
 from node.services.tasks.listing import PageCursor
 from node.services.tasks.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
@@ -207,7 +207,7 @@ class TaskReads:
     async def _check_tenant(self, call: CheckTenant) -> None:
         """Refuse a task of another tenant with the same message as a missing task."""
         if self._store.open_even_if_deleted(call.id).group.tenant != call.tenant:
-            raise build_refusal(404, "not-found", f"there is no task {call.id}")
+            raise build_not_found(f"there is no task {call.id}")
 
     @handles
     async def _answer_task(self, call: ReadTask) -> Task:
@@ -223,7 +223,7 @@ class TaskReads:
         reader = self._store.open_task(call.id)
         if call.run and not reader.has_run(call.run):
             detail = f"task {call.id} has no run {call.run!r}; `collect show {call.id} --runs` lists them"
-            raise build_refusal(404, "not-found", detail)
+            raise build_not_found(detail)
         return ShardPage(reader.list_shards(call.run, slice(*call.page), by_state=call.by_state))
 
     @handles
@@ -285,14 +285,13 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
 def _explain_state(task: Task) -> list[str]:
     state, reason = task.state, task.reason
     if state == "scheduled":
-        held = [NO_STEWARD] if task.steward is None else []
-        next_run = f"it runs next at {task.next_run_at}"
         if reason and reason.startswith(NO_NODE):
             return [reason, f"its next run is due at {task.next_run_at}"]
-        return [*held, next_run, *([reason] if reason else []), *_suggest_retry(task)]
+        reasons = (NO_STEWARD if task.steward is None else None, f"it runs next at {task.next_run_at}", reason)
+        return [*filter(None, reasons), *_suggest_retry(task)]
     if state == "paused":
         return [f"it is {reason or 'paused'}; `collect resume {task.id}` continues it"]
-    if state in ("succeeded", "partial", "failed", "cancelled"):
+    if state in TERMINAL:
         return [f"it has ended: {state}" + (f" ({reason})" if reason else ""), *_suggest_retry(task)]
     if task.steward is None:
         return [NO_STEWARD]

@@ -15,7 +15,7 @@ from node.api.request import PathId, TenantFilter
 from node.api.signature import From
 from node.calls import Call, R, TaskSearch
 from node.core.machine import Core
-from node.problems import Refused, build_refusal
+from node.problems import Refused, build_not_found, build_refusal
 from node.runtime.calls import NoAnswer, Rpc, SlotRouter, run_concurrently
 from node.runtime.health import NodeHealth
 from sharding.ids import TaskId, derive_batch_name, parse_task_id
@@ -91,9 +91,8 @@ class Replicas:
         timeout = READ_TIMEOUT if self._core.me in nodes else CALL_TIMEOUT
         misses: list[NoAnswer | Refused] = []
         for group in (nodes[:1], nodes[1:]):
-            async with run_concurrently(
-                *(self._rpc.call_node(node, call, timeout=timeout) for node in group)
-            ) as answers:
+            requests = (self._rpc.call_node(node, call, timeout=timeout) for node in group)
+            async with run_concurrently(*requests) as answers:
                 for answer in answers:
                     try:
                         return await answer
@@ -188,21 +187,16 @@ class Replicas:
 
     async def _find_by_prefix(self, prefix: str, tenant: str | None) -> TaskId:
         if not any(prefix.startswith(f"{region}-") for region in self.routes.list_regions()):
-            raise build_refusal(
-                404, "not-found", f"there is no task {prefix!r}; give an id, the beginning of one, or a name"
-            )
+            raise build_not_found(f"there is no task {prefix!r}; give an id, the beginning of one, or a name")
         by_node, _ = self.routes.group_slots_by_node()
         call = FindIdsByPrefix(prefix, [slot for slots in by_node.values() for slot in slots], tenant)
         answers = await self._rpc.call_all(self._core.ownership.get_live_nodes(), call)
         ids = sorted({task for answer in answers.values() for task in answer or ()})
         if not ids:
-            raise build_refusal(404, "not-found", f"{prefix!r} is the beginning of no task")
+            raise build_not_found(f"{prefix!r} is the beginning of no task")
         if len(ids) > 1:
-            raise build_refusal(
-                409,
-                "ambiguous",
-                f"{prefix!r} is the beginning of more than one task ({', '.join(ids[:3])} …)",
-            )
+            detail = f"{prefix!r} is the beginning of more than one task ({', '.join(ids[:3])} …)"
+            raise build_refusal(409, "ambiguous", detail)
         task = parse_task_id(ids[0])
         assert task is not None
         return task

@@ -49,11 +49,8 @@ class TaskRoots:
         """Check whether a live node lacks this folder of this node."""
         shared, fingerprint = self._health.roots.get(name, (True, ""))
         facts, live = self._core.steward.leasing.node_facts, self._core.ownership.get_live_nodes()
-        return not shared and any(
-            node_facts.roots.get(name, (False, ""))[1] != fingerprint
-            for node, node_facts in facts.items()
-            if node in live
-        )
+        views = (facts[node].roots.get(name, (False, ""))[1] for node in live if node in facts)
+        return not shared and any(view != fingerprint for view in views)
 
     def _list_root_names(self, spec: TaskSpec) -> set[str]:
         return {split_root(path)[0] for path in list_plugin_paths(self._registry, spec)}

@@ -5,7 +5,6 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from collect_node.schema.spec import Retry
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
-from node.calls import find_handlers
 from node.config.setting import Setting
 from node.core.scheduling.results import RunCounters
 from node.problems import build_refusal
@@ -16,7 +15,7 @@ from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.export import Exporter, TaskExports
 from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.listing import SlotSearch, TaskLists
-from node.services.tasks.preview import SubmitPlans, Trials
+from node.services.tasks.preview import TaskPreviews
 from node.services.tasks.read import TaskReads
 from node.services.tasks.replicas import Replicas
 from node.services.tasks.roots import TaskRoots
@@ -45,19 +44,15 @@ class TaskService(Service):
         self._nearest = NearestRegions(host.core, host.rpc)
         self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), roots)
         self.reads, self.lists = TaskReads(host, replicas, store, roots), TaskLists(host, replicas)
-        self.route_owners = (
+        self.parts = (
             self.submits,
             self.reads,
             self.lists,
             BulkSubmits(self.submits),
-            SubmitPlans(host, replicas, self.submits),
-            Trials(host, self.submits),
+            TaskPreviews(host, replicas, self.submits),
             TaskControls(replicas, self.submits, self.lists),
             TaskExports(host.registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
-        )
-        self.calls = find_handlers(
-            *self.route_owners,
             TaskCreator(store),
             TaskChanger(store, host.registry),
             SlotSearch(host.core, host.driver.compactor),
@@ -85,18 +80,16 @@ class TaskService(Service):
 
 
 def collect_run_metrics(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
-    """`tasks`: (tenant, state) -> count. Zeros are reported too: an alert would miss a series that starts at 1."""
+    """Report zeros too: an alert would miss a series that starts at 1. `tasks`: (tenant, state) -> count."""
     for tenant in _rank_tenants(tasks, counters):
         labels = {"tenant": tenant}
         for state in TASK_STATES:
-            count = tasks[tenant, state]
-            yield Metric("collect_tasks", "gauge", "Tasks by state.", count, {**labels, "state": state})
+            yield Metric("collect_tasks", "gauge", "Tasks by state.", tasks[tenant, state], {**labels, "state": state})
         for state in sorted(TERMINAL):
             count, about = counters.runs[tenant, state], "Runs that have ended, by final state."
             yield Metric("collect_runs_total", "counter", about, count, {**labels, "state": state})
         for kind, about in RECORDS.items():
-            count = counters.records[kind][tenant]
-            yield Metric(f"collect_records_{kind}_total", "counter", about, count, labels)
+            yield Metric(f"collect_records_{kind}_total", "counter", about, counters.records[kind][tenant], labels)
         size = counters.read_bytes[tenant]
         yield Metric("collect_read_bytes_total", "counter", "Bytes read from sources.", size, labels)
 

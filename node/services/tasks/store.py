@@ -4,7 +4,7 @@ from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite
-from node.problems import Refused, build_problem, build_refusal
+from node.problems import Refused, build_not_found, build_problem, build_refusal
 from node.service import ServiceHost
 from sharding.ids import TaskId, parse_task_id
 from state.commands import Command
@@ -18,19 +18,19 @@ class TaskStore:
         """Open a task for reading. Raises Refused 404 if it is not here, or was deleted."""
         reader = self.open_even_if_deleted(task_id)
         if reader.desired.deleted:
-            raise build_refusal(404, "not-found", f"task {task_id} was deleted")
+            raise build_not_found(f"task {task_id} was deleted")
         return reader
 
     def open_even_if_deleted(self, task_id: str) -> TaskReader:
         """Open a task for reading. Raises Refused 404 if it is not here."""
         task = parse_task_id(task_id)
         if task is None:
-            raise build_refusal(404, "not-found", f"{task_id!r} is not a task id")
+            raise build_not_found(f"{task_id!r} is not a task id")
         archived = self.driver.compactor.read_archived(task.slot, task.batch)
         try:
             return TaskReader(self.core, task, read_wall_ms(), archived)
         except KeyError:
-            raise build_refusal(404, "not-found", f"there is no task {task_id}") from None
+            raise build_not_found(f"there is no task {task_id}") from None
 
     def build_facts(self, task: TaskId, commands: list[Command], key: str) -> list[FactWrite]:
         """Build the facts for the commands of one request. `key`: its Idempotency-Key."""

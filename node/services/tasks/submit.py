@@ -103,7 +103,7 @@ class TaskSubmits:
     def __init__(self, host: ServiceHost, replicas: Replicas, home_regions: HomeRegions, roots: TaskRoots) -> None:
         self._host, self._replicas, self._home_regions, self.roots = host, replicas, home_regions, roots
         self._groups = GroupCommit(self._write_group)
-        self._precedent: SpecCache | None = None
+        self._spec_cache: SpecCache | None = None
         """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
 
     @post(
@@ -155,13 +155,13 @@ class TaskSubmits:
     ) -> tuple[list[CheckedSpec], bool]:
         """Return the tasks of a submit, and whether it has `sinks`."""
         checker, is_json = self.build_checker(own_tenant), request.content_type != TOML
-        if is_json and self._precedent and (checked := checker.check_cached(self._precedent, body)):
+        if is_json and self._spec_cache and (checked := checker.check_cached(self._spec_cache, body)):
             return [checked], False
         task_file = decode_task(request, body)
         with refuse_if_invalid():
             specs = await checker.check_file_async(task_file)
         if is_json:
-            self._precedent = checker.build_lasting_cache(body, specs[0]) or self._precedent
+            self._spec_cache = checker.build_lasting_cache(body, specs[0]) or self._spec_cache
         return specs, "sinks" in task_file
 
     async def admit_tasks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
@@ -334,7 +334,7 @@ class TaskCreator:
         return require_disks(1 + any(answers.values()), durability)
 
     def _check_name(self, submission: Submission, tenant: str) -> None:
-        """A name stands for one task, or for the tasks of its `sinks`. Raises Refused if it would stand for both."""
+        """Raise Refused if the name would stand both for one task and for the tasks of its `sinks`."""
         if submission.name is None:
             return
         slot, (name, several, _) = submission.slot, submission.name.partition(".")
@@ -379,8 +379,8 @@ class TaskCreator:
 
 
 def _refuse_conflict(submission: Submission) -> Refused:
-    """Another request took the key or the name. If two replicas accept one each at the same moment, each learns of the
-    other while it waits for the second disk. If it learns of it later, the task's `warnings` say so.
+    """Refuse a submit whose key or name another request took. If two replicas accept one each at the same moment, each
+    learns of the other while it waits for the second disk. If it learns of it later, the task's `warnings` say so.
     """
     if submission.name is None:
         return _build_key_reused_error()
@@ -393,14 +393,14 @@ def _build_key_reused_error() -> Refused:
 
 
 def build_name_taken_error(name: str, *, several: bool) -> Refused:
-    """`several`: the new task has `sinks`, and the existing one does not."""
+    """Refuse a name. `several`: the new task has `sinks`, and the existing one does not."""
     detail = f"task {name} exists, with {'one sink' if several else 'several sinks'}"
     remedy = f"use another name, or `collect delete {name}` first, which keeps its rows"
     return build_refusal(409, "name-taken", f"{detail}; {remedy}")
 
 
 def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
-    """Whether a resubmitted task needs no new run, because it collects new data automatically."""
+    """Check whether a resubmitted task needs no new run, because it collects new data automatically."""
     return spec.mode == "incremental" and not force and state not in TERMINAL
 
 

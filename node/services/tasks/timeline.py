@@ -61,7 +61,7 @@ def _describe_change(before: Any, after: Any) -> str:
 
 
 def _list_handovers(reader: TaskReader) -> Iterator[LogEntry]:
-    """A handover shows in the first run that the new steward has worked on."""
+    """List handovers. Each shows in the first run that the new steward has worked on."""
     last, members = None, reader.core.ownership.members
     for name, run in sorted(reader.facts.runs.items()):
         for fact in sorted(run.facts.values(), key=lambda fact: fact.token):
@@ -77,10 +77,6 @@ def _list_run_events(reader: TaskReader) -> Iterator[LogEntry]:
         if run.started_at:
             yield LogEntry(run.started_at, f"run {run.id} began")
         if run.finished_at:
-            notes = [
-                run.state,
-                f"{run.records.written:,} records",
-                run.error,
-                *(anomaly.text for anomaly in run.anomalies),
-            ]
-            yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(filter(None, notes))}")
+            anomalies = [anomaly.text for anomaly in run.anomalies]
+            details = filter(None, (run.state, f"{run.records.written:,} records", run.error, *anomalies))
+            yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(details)}")

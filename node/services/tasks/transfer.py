@@ -15,7 +15,7 @@ from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.history import TaskGroupHistory
 from node.core.user_facts import FactWrite
-from node.problems import Refused, build_refusal, summarize_problems
+from node.problems import Refused, build_not_found, build_refusal, summarize_problems
 from node.service import ServiceHost
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.store import require_disks
@@ -75,9 +75,7 @@ class HistoryTransfer:
             return ImportResult(given.task, await self._import_history(given, request))
         except InvalidSpec as error:
             return ImportResult(given.task, "refused", summarize_problems(error.items, "the task"))
-        except Refused as refused:
-            return ImportResult(given.task, "refused", refused.problem.detail)
-        except ValueError as error:
+        except (Refused, ValueError) as error:
             return ImportResult(given.task, "refused", str(error))
 
     async def _import_history(self, given: TaskHistory, request: ImportRequest) -> ImportOutcome:
@@ -121,13 +119,10 @@ class HistoryTransfer:
     async def _read_history(self, call: ReadTaskHistory) -> bytes:
         history = self._load_history(call.slot, call.batch)
         if history is None:
-            raise build_refusal(404, "not-found", "there is no such task")
+            raise build_not_found("there is no such task")
         if history.group.count > 1:
-            raise build_refusal(
-                409,
-                "bulk",
-                "the task is stored in bulk with others; cancel it, and submit it to the other mesh",
-            )
+            detail = "the task is stored in bulk with others; cancel it, and submit it to the other mesh"
+            raise build_refusal(409, "bulk", detail)
         if len(data := compress_facts(list(history.ledger.iter_facts()))) > MAX_HISTORY:
             raise build_refusal(409, "long-history", f"the history of the task has more than {MAX_HISTORY >> 20} MiB")
         return data
@@ -147,7 +142,7 @@ class HistoryTransfer:
     def _build_facts(
         self, history: TaskGroupHistory, deleted: TaskGroupHistory | None, call: ImportTask
     ) -> list[FactWrite]:
-        """`deleted`: what this mesh remembers of the task. The task comes back with the runs of both histories."""
+        """Build the facts of an import. `deleted`: what this mesh remembers of the task; those runs come back too."""
         history.generalize_summaries()
         paused = [task.id.group_index for task in history.list_unfinished() if call.pause or task.desired.paused]
         existing_keys = (

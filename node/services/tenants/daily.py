@@ -42,9 +42,8 @@ class DailyCounts:
     async def save(self) -> None:
         if self._changed:
             self._changed = False
+            data = msgspec.json.encode((VERSION, self._day, self._counts))
             try:
-                await asyncio.to_thread(
-                    replace_file, self._path, msgspec.json.encode((VERSION, self._day, self._counts))
-                )
+                await asyncio.to_thread(replace_file, self._path, data)
             except OSError as error:
                 log.warning("the daily use of the tenants was not saved", error=error.strerror)

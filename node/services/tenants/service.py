@@ -10,7 +10,6 @@ from aiohttp import web
 from collect_node.schema.access import QUOTAS
 from collect_node.schema.spec import NAME
 from node.api.context import get_caller
-from node.calls import find_handlers
 from node.clock import read_boottime
 from node.config.setting import TENANTS
 from node.problems import build_refusal
@@ -34,8 +33,7 @@ class TenantService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._usage = UsageTracker(host)
-        self.route_owners = (TenantManager(host, self._usage),)
-        self.calls = find_handlers(self._usage)
+        self.parts = (TenantManager(host, self._usage), self._usage)
         self.guards = (self._require_tenant,)
         host.settings.add_listener(TENANTS.prefix, self._apply_settings)
 
@@ -51,12 +49,11 @@ class TenantService(Service):
                     (root / get_tenant_folder(name)).mkdir(parents=True, exist_ok=True)
 
     async def _require_tenant(self, request: web.Request) -> None:
-        """A rollback of the settings can remove a tenant and leave its tokens."""
+        """Refuse the tokens of a tenant that is gone. A rollback of the settings can leave some."""
         own = get_caller(request).tenant
         if own is not None and own not in self.host.quotas.tenants:
-            raise build_refusal(
-                403, "tenant", f"your token is for the tenant {own!r}, which does not exist on this node"
-            )
+            detail = f"your token is for the tenant {own!r}, which does not exist on this node"
+            raise build_refusal(403, "tenant", detail)
 
     def _list_limits(self) -> Iterator[tuple[str, str, float]]:
         """Yield (tenant, quota, limit) for each quota that is set."""

@@ -12,7 +12,7 @@ from node.api.context import Caller, record_change
 from node.api.request import NameParam, decode_json, read_body
 from node.api.route import delete, get, patch, post
 from node.config.setting import TENANTS
-from node.problems import build_refusal, build_validation_error
+from node.problems import build_not_found, build_refusal, build_validation_error
 from node.service import ServiceHost
 from node.services.tenants.usage import UsageTracker
 from node.spec.problems import SpecProblems
@@ -28,10 +28,10 @@ class TenantManager:
         self._host, self._usage = host, usage
 
     def get_policy(self, name: str) -> TenantPolicy:
-        """Raise Refused 404. The tenant `default` always exists."""
+        """Return the tenant's policy, or raise Refused 404. The tenant `default` always exists."""
         policy = self._host.quotas.tenants.get(name, TenantPolicy() if name == DEFAULT else None)
         if policy is None:
-            raise build_refusal(404, "not-found", f"there is no tenant {name[:64]!r}; `collect tenant list` names them")
+            raise build_not_found(f"there is no tenant {name[:64]!r}; `collect tenant list` names them")
         return policy
 
     @get("/v1/tenants", role="viewer", scope="tenant")
@@ -62,9 +62,8 @@ class TenantManager:
         """
         table = await _read_policy_table(request)
         if tenant in self._host.quotas.tenants:
-            raise build_refusal(
-                409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
-            )
+            detail = f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
+            raise build_refusal(409, "name-taken", detail)
         created = await self._store_policy(tenant, table, caller.name)
         record_change(request, None, created.policy)
         return created
@@ -106,9 +105,8 @@ class TenantManager:
 async def _read_policy_table(request: web.Request) -> dict[str, Any]:
     table = decode_json(await read_body(request) or b"{}")
     if not isinstance(table, dict):
-        raise build_validation_error(
-            [ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')], "the tenant"
-        )
+        item = ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')
+        raise build_validation_error([item], "the tenant")
     return table
 
 
@@ -120,11 +118,8 @@ def _parse_policy(name: str, given: dict[str, Any]) -> TenantPolicy:
         item.pointer = item.pointer.removeprefix(f"/{name}")
     for key in ("storage", *GRANTS) if name == DEFAULT else ():
         if table.get(key):
-            problems.add(
-                f"/{key}",
-                "has no meaning, because the tenant default is not isolated",
-                remedy="create another tenant",
-            )
+            message = "has no meaning, because the tenant default is not isolated"
+            problems.add(f"/{key}", message, remedy="create another tenant")
     if policy is None or problems.items:
         raise build_validation_error(problems.items, "the tenant")
     return policy

@@ -54,7 +54,7 @@ class UsageTracker:
     """`answers`: the last answer of each live node."""
 
     def __init__(self, host: ServiceHost) -> None:
-        self._host, self._quotas, self._table = host, host.quotas, host.core.scheduler
+        self._host, self._quotas, self._scheduler = host, host.quotas, host.core.scheduler
         self.daily = DailyCounts(host.data / "tenants.daily")
         self.answers: dict[NodeId, NodeUse] = {}
         self._counted = Counter[tuple[str, str]]()
@@ -74,7 +74,7 @@ class UsageTracker:
             if tenant in uses:
                 uses[tenant].kept += number
                 uses[tenant].tasks += 0 if state in TERMINAL else number
-        for item in self._table.iter_items():
+        for item in self._scheduler.iter_items():
             if item.tenant in uses:
                 uses[item.tenant].running += item.leased_count
         folder = self._host.health.roots.get(DEFAULT, (False, ""))[1]
@@ -82,17 +82,17 @@ class UsageTracker:
 
     def _measure_use(self, tenant: str) -> TenantUse:
         return TenantUse(
-            waits=self._table.backlog.is_tenant_waiting(tenant),
+            waits=self._scheduler.backlog.is_tenant_waiting(tenant),
             portion=self._shares.get(tenant, 0),
             submitted=self._quotas.submitted[tenant],
             storage=self._storage.get(tenant, 0),
-            daily={quota: self.daily.get_counts(tenant, quota).get(self._table.me, 0) for quota in DAILY_QUOTAS},
+            daily={quota: self.daily.get_counts(tenant, quota).get(self._scheduler.me, 0) for quota in DAILY_QUOTAS},
         )
 
     def count_today(self) -> None:
         """Add what was read since the last call."""
         self.daily.roll_day()
-        counters, me = self._host.run_counters, self._table.me
+        counters, me = self._host.run_counters, self._scheduler.me
         for quota, totals in zip(DAILY_QUOTAS, (counters.records["read"], counters.read_bytes), strict=True):
             for tenant, total in totals.items():
                 more, self._counted[tenant, quota] = total - self._counted[tenant, quota], total
@@ -119,14 +119,14 @@ class UsageTracker:
             self.answers = {node: self.answers[node] for node in answers if node in self.answers}
             for tenant, policy in self._quotas.tenants.items():
                 self._quotas.update_usage(tenant, self.sum_usage(tenant))
-                if policy.running is not None and self._table.me in answers and all(answers.values()):
+                if policy.running is not None and self._scheduler.me in answers and all(answers.values()):
                     self._update_share(tenant, policy.running)
             self.limit_scheduler()
 
     def _record_response(self, node: NodeId, answer: NodeUse) -> None:
         before, self.answers[node] = self.answers.get(node, answer), answer
         for tenant, use in answer.tenants.items():
-            if node != self._table.me:
+            if node != self._scheduler.me:
                 self._quotas.charge_rate(tenant, max(0, use.submitted - before.get_use(tenant).submitted))
             for quota, count in use.daily.items() if answer.day == self.daily.roll_day() else ():
                 self.daily.raise_to(tenant, quota, node, count)
@@ -144,7 +144,7 @@ class UsageTracker:
 
     def _update_share(self, tenant: str, quota: int) -> None:
         nodes = sorted(self.answers)
-        uses, me = [self.answers[node].get_use(tenant) for node in nodes], nodes.index(self._table.me)
+        uses, me = [self.answers[node].get_use(tenant) for node in nodes], nodes.index(self._scheduler.me)
         turn = int(time.time() // ROTATION_INTERVAL)
         share = divide_quota(quota, [use.running for use in uses], [use.waits for use in uses], turn=turn)[me]
         left = quota - sum(max(use.portion, use.running) for index, use in enumerate(uses) if index != me)
@@ -159,7 +159,7 @@ class UsageTracker:
                 limits[tenant] = 0
             elif policy.running is not None:
                 limits[tenant] = min(policy.running, self._allowed.get(tenant, 0))
-        self._table.backlog.set_limits(limits, self._table.iter_items())
+        self._scheduler.backlog.set_limits(limits, self._scheduler.iter_items())
 
 
 def divide_quota(quota: int, running: Sequence[int], waits: Sequence[bool], *, turn: int) -> list[int]:

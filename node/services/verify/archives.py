@@ -24,6 +24,7 @@ from node.runtime.calls import NoAnswer
 from node.runtime.driver import CoreDriver
 from node.runtime.handoff import decode_row, encode_row
 from node.services.verify.findings import SlotBatches
+from node.services.verify.logs import run_on_log_thread
 from state.snapshot import parse_batch_name
 from state.storage.archive import ArchiveRow, CorruptData, compress_facts, merge_rows
 from state.storage.check import SNAPSHOT_NAME, audit_archive
@@ -83,10 +84,7 @@ class ArchiveCheck:
     """`ask`: sends a call to another node. Raises NoAnswer, Refused."""
 
     def __init__(
-        self,
-        core: Core,
-        driver: CoreDriver,
-        ask: Callable[[NodeId, ReadArchivedRow], Awaitable[bytes | None]],
+        self, core: Core, driver: CoreDriver, ask: Callable[[NodeId, ReadArchivedRow], Awaitable[bytes | None]]
     ) -> None:
         self._core, self._driver, self._ask = core, driver, ask
         self._repairing: set[tuple[int, str]] = set()
@@ -94,15 +92,12 @@ class ArchiveCheck:
     @handles
     async def _check_rows(self, call: CheckArchive) -> ArchivePage:
         path = self._driver.storage.batches.archive.path
-        found = await asyncio.to_thread(audit_archive, path, call.at, ROWS_PER_PAGE)
-        return {
-            "next": found.next, "rows": found.rows, "bytes": found.size, "file": str(path),
-            "damaged": found.damaged,
-        }  # fmt: skip
+        page = await asyncio.to_thread(audit_archive, path, call.at, ROWS_PER_PAGE)
+        return {"next": page.next, "rows": page.rows, "bytes": page.size, "file": str(path), "damaged": page.damaged}
 
     @handles
     async def list_batches(self, call: ListBatches) -> dict[int, SlotBatches]:
-        compactor, found = self._driver.compactor, dict[int, SlotBatches]()
+        compactor, batches = self._driver.compactor, dict[int, SlotBatches]()
         since = read_wall_ms() - int((compactor.policy.retention - RETENTION_MARGIN) * 1000)
         for slot in range(call.first, call.last):
             ledger = self._core.replicator.ledgers.get(slot)
@@ -113,9 +108,9 @@ class ArchiveCheck:
                 (row.batch, None if row.lasting else row.ended_ms)
                 for row in compactor.batches.archive.list_row_headers(slot, known.append)  # damaged is not missing
             ]
-            found[slot] = since, rows, known
+            batches[slot] = since, rows, known
             await asyncio.sleep(0)
-        return found
+        return batches
 
     @handles
     async def read_row(self, call: ReadArchivedRow) -> bytes | None:
@@ -138,7 +133,8 @@ class ArchiveCheck:
             self._try_compact(slot) if batch == SNAPSHOT_NAME else await self._restore_from_replicas(slot, batch)
         )
         if mended:
-            await self._wait_until_durable()
+            self._driver.compactor.commit_staged()
+            await run_on_log_thread(self._driver, lambda: None)  # it is durable then
         log.warning("a damaged part of the archive was looked for", slot=slot, batch=batch, mended=mended)
         return {"mended": mended}
 
@@ -166,27 +162,14 @@ class ArchiveCheck:
         """Merge the copies of all other replicas, as any one may be stale. Add ours, which may have been refolded."""
         copies = list[ArchiveRow]()
         for node in self._core.ownership.placement.get_replicas(slot):
-            if node == self._core.me or node not in self._core.ownership.get_live_nodes():
-                continue
-            row = await self._fetch_row(node, slot, batch)
-            if row is not None and row.batch == batch:
-                copies.append(row)
+            if node != self._core.me and node in self._core.ownership.get_live_nodes():
+                with contextlib.suppress(NoAnswer, Refused, ValueError):
+                    data = await self._ask(node, ReadArchivedRow(slot, batch))
+                    if data is not None and (row := decode_row(data)).batch == batch:
+                        copies.append(row)
         with contextlib.suppress(CorruptData):
             local = self._driver.storage.batches.archive.get(slot, batch)
             copies += [] if local is None else [local]
         if copies:
             self._driver.compactor.import_row(slot, functools.reduce(merge_rows, copies))
         return bool(copies)
-
-    async def _fetch_row(self, node: NodeId, slot: int, batch: str) -> ArchiveRow | None:
-        try:
-            data = await self._ask(node, ReadArchivedRow(slot, batch))
-            return None if data is None else decode_row(data)
-        except (NoAnswer, Refused, ValueError):
-            return None
-
-    async def _wait_until_durable(self) -> None:
-        done = asyncio.Event()
-        self._driver.compactor.commit_staged()
-        self._driver.storage.run_on_log_thread(lambda: None, done.set)
-        await done.wait()

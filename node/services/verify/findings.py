@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NotRequired, TypedDict
 
 from collect_node.plugin.data import FolderReport
@@ -58,12 +59,6 @@ def report_unchecked(node: str, error: Exception) -> Finding:
     return Finding(kind="unchecked", node=node, what=f"could not be asked: {error}")
 
 
-def report_uncompared(node: str, slots: int, error: Exception) -> Finding:
-    """`slots`: the number of slots for which the node did not answer."""
-    what = f"was not compared in {slots} slots, because it could not be asked: {error}"
-    return Finding(kind="unchecked", node=node, what=what)
-
-
 class SkippedSinks:
     """Counts the sinks that a verification cannot read. Each kind gets one finding, as there may be a million tasks."""
 
@@ -96,19 +91,21 @@ def report_log_damage(
     envelopes.
     """
     repaired, remedy = bool(repair_result), _suggest_repair(NOT_REPLACED_REMEDY, mended=repair_result)
-    findings = []
-    for _, path, offset, end in (bad_range for bad_range in bad_ranges if bad_range[0] == file):
-        what = f"bytes {offset} to {end} are damaged"
-        findings.append(Finding(kind="log", node=node, file=path, offset=offset, what=what, repaired=repaired,
-                             remedy=remedy))  # fmt: skip
-    for slot, author, seq, _, offset, why in (entry for entry in damaged if entry[3] == file):
-        findings.append(
-            Finding(
-                kind="log", node=node, slot=format_slot(slot, DEFAULT_REGION), file=f"{file:08d}.log", offset=offset,
-                what=f"envelope {seq} of {author} cannot be read ({why})", repaired=repaired, remedy=remedy,
-            )
-        )  # fmt: skip
-    return findings
+    report = partial(Finding, kind="log", node=node, repaired=repaired, remedy=remedy)
+    return [
+        report(file=path, offset=offset, what=f"bytes {offset} to {end} are damaged")
+        for number, path, offset, end in bad_ranges
+        if number == file
+    ] + [
+        report(
+            slot=format_slot(slot, DEFAULT_REGION),
+            file=f"{file:08d}.log",
+            offset=offset,
+            what=f"envelope {seq} of {author} cannot be read ({why})",
+        )
+        for slot, author, seq, number, offset, why in damaged
+        if number == file
+    ]
 
 
 def report_archive_damage(
@@ -120,25 +117,15 @@ def report_archive_damage(
         return Finding(kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=REMEDY)
     where = format_slot(slot, DEFAULT_REGION)
     what = f"the tasks of batch {where}-{batch} cannot be read" if batch else "the base of the slot cannot be read"
-    return Finding(
-        kind="archive",
-        node=node,
-        slot=where,
-        file=file,
-        what=f"{what} ({why})",
-        repaired=repaired,
-        remedy=remedy,
-    )
+    what += f" ({why})"
+    return Finding(kind="archive", node=node, slot=where, file=file, what=what, repaired=repaired, remedy=remedy)
 
 
 def report_lost_batch(node: str, slot: int, batch: str, other: str, *, repair_result: bool | None) -> Finding:
     """Report that a node has lost an archived batch that another node has."""
-    repaired = bool(repair_result)
-    where = format_slot(slot, DEFAULT_REGION)
-    return Finding(
-        kind="archive", node=node, slot=where, repaired=repaired, remedy="" if repaired else "collect verify --repair",
-        what=f"the tasks of batch {where}-{batch} are gone from its archive; node {other} has them",
-    )  # fmt: skip
+    where, remedy = format_slot(slot, DEFAULT_REGION), "" if repair_result else "collect verify --repair"
+    what = f"the tasks of batch {where}-{batch} are gone from its archive; node {other} has them"
+    return Finding(kind="archive", node=node, slot=where, what=what, repaired=bool(repair_result), remedy=remedy)
 
 
 def report_log_gap(node: str, behind: LogGap) -> Finding:
@@ -172,9 +159,8 @@ def report_folder_problems(task: TaskOutputs, node: str, answer: FolderReport) -
             findings.append(Finding(kind="records", node=node, task=task["id"], what=what, remedy=recollect))
     if task["gaps"]:
         what = f"has ended and lacks {_format_ranges(task['gaps'])} of {task['field']}"
-        findings.append(
-            Finding(kind="coverage", task=task["id"], what=what, remedy="submit it again: gaps are collected")
-        )
+        remedy = "submit it again: gaps are collected"
+        findings.append(Finding(kind="coverage", task=task["id"], what=what, remedy=remedy))
     return findings
 
 

@@ -12,7 +12,8 @@ If a node finds damage while reading an envelope to send, it repairs that file a
 
 import asyncio
 import time
-from typing import Any, TypedDict
+from collections.abc import Callable
+from typing import TypedDict
 
 from structlog import get_logger
 
@@ -91,15 +92,12 @@ class LogCheck:
     @handles
     async def check_file(self, call: CheckLogFile) -> LogFileReport:
         log = self._driver.storage.log
-        number = next((found for found in list_file_numbers(log) if found > call.after), None)
+        number = next((number for number in list_file_numbers(log) if number > call.after), None)
         if number is None:
             return {"next": None, "bytes": 0, "wounds": []}
-        size, wounds = await asyncio.to_thread(scrub_log_file, log, number, lambda: time.sleep(YIELD_SECONDS))
-        return {
-            "next": number,
-            "bytes": size,
-            "wounds": [(number, str(wound.path), wound.offset, wound.end) for wound in wounds],
-        }
+        size, damage = await asyncio.to_thread(scrub_log_file, log, number, lambda: time.sleep(YIELD_SECONDS))
+        ranges = [(number, str(part.path), part.offset, part.end) for part in damage]
+        return {"next": number, "bytes": size, "wounds": ranges}
 
     @handles
     async def _list_unapplied(self, _call: ListUnapplied) -> list[LogGap]:
@@ -147,21 +145,16 @@ class Mender:
         """Repair a file that had a read error. This happens automatically once, and after that only on request."""
         if number not in self._tried:
             self._tried.add(number)
-            self._driver.spawn_task(self._repair_in_background(number))
-
-    async def _repair_in_background(self, number: int) -> None:
-        await self.repair_file(RepairLogFile(number))
+            self._driver.spawn_task(self.repair_file(RepairLogFile(number)))
 
     @handles
     async def repair_file(self, call: RepairLogFile) -> LogRepair:
-        number = call.file
-        folded, gone = 0, False
+        number, folded, gone = call.file, 0, False
         async with self._busy:
             for attempt in range(MAX_REPAIR_ATTEMPTS):
                 await asyncio.sleep(REPAIR_RETRY_DELAY if attempt else 0)
                 folded += await self._evacuate_file(number)
-                gone = await self._retire_file(number)
-                if gone:
+                if gone := await self._retire_file(number):
                     break
         event = "a damaged log file was repaired" if gone else "a damaged log file could not be repaired yet"
         log.warning(event, file=number, folded=folded)
@@ -170,7 +163,7 @@ class Mender:
     async def _evacuate_file(self, number: int) -> int:
         """Stop appending to the file, and fold the slots that need it. Returns how many were folded."""
         driver = self._driver
-        await self._run_on_log_thread(lambda: driver.storage.log.rotate_if_active(number))
+        await run_on_log_thread(driver, lambda: driver.storage.log.rotate_if_active(number))
         slots = await asyncio.to_thread(driver.storage.log_index.list_slots_in_file, number)
         slots = [slot for slot in slots if not driver.core.replicator.ensure_ledger(slot).unresolved]
         for slot in slots:
@@ -182,14 +175,15 @@ class Mender:
     async def _retire_file(self, number: int) -> bool:
         """Set the file aside if nothing in it is needed. The log may have dropped it already."""
         driver = self._driver
-        await self._run_on_log_thread(lambda: None)  # what was stored is durable now, and the places are trimmed
+        await run_on_log_thread(driver, lambda: None)  # what was stored is durable now, and the index is trimmed
         if number in driver.storage.find_deferred_files() or driver.storage.log_index.list_slots_in_file(number):
             return False
-        await self._run_on_log_thread(lambda: driver.storage.log.quarantine_file(number))
+        await run_on_log_thread(driver, lambda: driver.storage.log.quarantine_file(number))
         return number not in driver.storage.log.get_file_sizes()
 
-    async def _run_on_log_thread(self, action: Any) -> None:
-        """Run `action` on the log's thread, after everything queued there before."""
-        done = asyncio.Event()
-        self._driver.storage.run_on_log_thread(action, done.set)
-        await done.wait()
+
+async def run_on_log_thread(driver: CoreDriver, action: Callable[[], None]) -> None:
+    """Run `action` on the log's thread, after everything queued there before."""
+    done = asyncio.Event()
+    driver.storage.run_on_log_thread(action, done.set)
+    await done.wait()

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any, NotRequired, TypedDict
+from typing import NotRequired, TypedDict
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.data import FolderReport
@@ -97,13 +97,13 @@ class SlotInspector:
 
     @handles
     async def _hash_slots(self, call: HashSlots) -> dict[int, SlotHashes]:
-        found = {}
+        hashes = {}
         for slot in range(call.first, call.last):
             ledger = self._core.replicator.ledgers.get(slot)
             if ledger is not None and ledger.heads:
-                found[slot] = ledger.hash, ledger.hash_content()
+                hashes[slot] = ledger.hash, ledger.hash_content()
                 await asyncio.sleep(0)
-        return found
+        return hashes
 
     @handles
     async def _read_heads(self, call: ReadHeads) -> dict[int, dict[str, int]]:
@@ -112,29 +112,26 @@ class SlotInspector:
 
     @handles
     async def list_outputs(self, call: ListOutputs) -> OutputPage:
-        after = call.after
-        found: list[TaskOutputs] = []
+        tasks: list[TaskOutputs] = []
         skipped: dict[str, list[str]] = {}
         seen = 0
-        for ledger, name in self._list_batches(call.slots, after):
+        for ledger, name in self._list_batches(call.slots, call.after):
             for start in sorted(ledger.batches[name].parts):
-                for place, spec in enumerate(ledger.get_part_specs(name, start), start):
-                    seen += 1
+                for index, spec in enumerate(ledger.get_part_specs(name, start), start):
+                    seen, position = seen + 1, (ledger.slot, name, index)
                     if seen % SPECS_PER_YIELD == 0:
                         await asyncio.sleep(0)
-                    if (ledger.slot, name, place) <= after or (
-                        reader := self._open_task(ledger, name, place, spec)
-                    ) is None:
+                    if position <= call.after or (reader := self._open_task(ledger, name, index, spec)) is None:
                         continue
                     for kind in _list_skipped_sinks(self._registry, reader):
                         skipped.setdefault(kind, []).append(reader.group.name or str(reader.id))
-                    if (shown := self._describe_task(reader)) is not None:
-                        found.append(shown)
-                    if len(found) == TASKS_PER_PAGE or seen >= MAX_SPECS_PER_PAGE:
-                        return {"next": (ledger.slot, name, place), "tasks": found, "skipped": skipped}
-        return {"next": None, "tasks": found, "skipped": skipped}
+                    if (outputs := self._describe_task(reader)) is not None:
+                        tasks.append(outputs)
+                    if len(tasks) == TASKS_PER_PAGE or seen >= MAX_SPECS_PER_PAGE:
+                        return {"next": position, "tasks": tasks, "skipped": skipped}
+        return {"next": None, "tasks": tasks, "skipped": skipped}
 
-    def _list_batches(self, slots: list[int], after: tuple[Any, ...]) -> Iterator[tuple[Ledger, str]]:
+    def _list_batches(self, slots: list[int], after: tuple[int, str, int]) -> Iterator[tuple[Ledger, str]]:
         """Yield the live and archived batches, from `after` on."""
         compactor = self._driver.compactor
         for slot in sorted(slots):
@@ -223,7 +220,7 @@ def _find_folder(registry: Registry, sink: PluginTable, spec: TaskSpec) -> str |
 
 
 def _count_written_records(reader: TaskReader) -> dict[str, int]:
-    """Run -> the ledger's record count, for the runs whose count should match what was published.
+    """Map each run whose record count should match what was published to that count in the ledger.
 
     Pruned runs count together, under an empty name.
     """

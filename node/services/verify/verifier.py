@@ -12,7 +12,7 @@ from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.api.response import ENCODER, NDJSON, respond_stream
 from node.api.route import post
-from node.calls import Call, R, VerifyMirror, find_handlers
+from node.calls import Call, R, VerifyMirror
 from node.config.stores import MIRRORS
 from node.core.machine import Core
 from node.execution.roots import FolderRoots
@@ -22,27 +22,8 @@ from node.runtime.driver import CoreDriver
 from node.service import Service, ServiceHost
 from node.services.verify import findings
 from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, RepairRow
-from node.services.verify.findings import (
-    DamagedEnvelope,
-    DamagedRange,
-    TaskOutputs,
-    report_archive_damage,
-    report_folder_problems,
-    report_log_damage,
-    report_log_gap,
-    report_lost_batch,
-    report_unchecked,
-    report_uncompared,
-)
-from node.services.verify.logs import (
-    CheckEnvelopes,
-    CheckLogFile,
-    ListUnapplied,
-    LogCheck,
-    LogFileReport,
-    Mender,
-    RepairLogFile,
-)
+from node.services.verify.findings import DamagedEnvelope, DamagedRange, TaskOutputs, report_unchecked
+from node.services.verify.logs import CheckEnvelopes, CheckLogFile, ListUnapplied, LogCheck, Mender, RepairLogFile
 from node.services.verify.outputs import (
     FILE_SINK,
     CheckFolder,
@@ -58,20 +39,23 @@ from sharding.slots import make_slot
 TIMEOUT = 60.0
 """Seconds for one piece; the largest is a log file of 64 MiB, or one folder's parts with their sha256."""
 SLOTS_PER_REQUEST = 256
-"""Slots per request."""
 RECHECK_ROUNDS = 10
 RECHECK_DELAY = 0.5
 """A slot that differs is checked `RECHECK_ROUNDS` times, `RECHECK_DELAY` seconds apart, before it is reported."""
 
 
-class Verify(Service):
+Lines = AsyncIterator[Finding | VerifyLine]
+"""What a stage yields: findings, and lines of progress."""
+
+
+class VerifyService(Service):
     tag = "mesh"
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         mirrors = [name for name in MIRRORS if name in host.config.stores]
         self._verifier = Verifier(host.core, host.driver, host.registry, host.roots, mirrors)
-        self.calls = self._verifier.calls
+        self.parts = self._verifier.parts
 
     @post("/v1/verify", name="verify", role="operator", answers={200: list[VerifyLine]}, answer_media=(NDJSON,))
     async def verify_mesh(
@@ -95,21 +79,15 @@ class Verifier:
     """`routes`: the regions, and which node answers for which slots. `mirrors`: the stores to compare."""
 
     def __init__(
-        self,
-        core: Core,
-        driver: CoreDriver,
-        registry: Registry,
-        roots: FolderRoots,
-        mirrors: Sequence[str] = (),
+        self, core: Core, driver: CoreDriver, registry: Registry, roots: FolderRoots, mirrors: Sequence[str] = ()
     ) -> None:
         self.mirrors = mirrors
         self._core, self._rpc = core, driver.rpc
         mender, archives = Mender(driver), ArchiveCheck(core, driver, self.call_node)
         driver.storage.on_damage.append(mender.schedule_repair)
         driver.storage.batches.on_damage.append(archives.schedule_repair)
-        self.calls = find_handlers(
-            LogCheck(driver), SlotInspector(core, driver, registry), FolderCheck(registry, roots), mender, archives
-        )
+        inspector = SlotInspector(core, driver, registry)
+        self.parts = (LogCheck(driver), inspector, FolderCheck(registry, roots), mender, archives)
         self.routes = SlotRouter(core)
 
     async def call_node(self, node: NodeId, call: Call[R]) -> R:
@@ -131,32 +109,36 @@ class _Verification:
 
     def __init__(self, verifier: Verifier, core: Core, *, repair: bool, deep: bool) -> None:
         self._verifier, self._core, self._repair, self._deep = verifier, core, repair, deep
-        self._summary = VerifySummary()
+        self._summary, self._call_node = VerifySummary(), verifier.call_node
         self._skipped: set[NodeId] = set()
         self._silent: dict[NodeId, tuple[set[int], Exception]] = {}
 
     async def run_stages(self) -> AsyncIterator[VerifyLine]:
-        for stage in (
-            self._check_logs,
-            self._check_archives,
-            self._check_replicas,
-            self._check_batches,
-            self._check_outputs,
-            self._check_mirrors,
-        ):
-            async for line in stage():
-                if line.finding is not None:
-                    self._count_finding(line.finding)
-                yield line
+        stages = {
+            "logs": self._check_logs,
+            "archives": self._check_archives,
+            "replicas": self._check_replicas,
+            "batches": self._check_batches,
+            "outputs": self._check_outputs,
+            "stores": self._check_mirrors,
+        }
+        for stage, check in stages.items():
+            async for line in check():
+                yield self._report_finding(stage, line) if isinstance(line, Finding) else line
+            for node, (slots, error) in sorted(self._silent.items()):
+                what = f"was not compared in {len(slots)} slots, because it could not be asked: {error}"
+                yield self._report_finding(stage, Finding(kind="unchecked", node=node, what=what))
+            self._silent = {}
         yield VerifyLine(stage="end", summary=self._summary)
 
-    def _count_finding(self, finding: Finding) -> None:
+    def _report_finding(self, stage: str, finding: Finding) -> VerifyLine:
         if finding.kind == "unchecked":
             self._summary.unchecked += 1
         elif finding.repaired:
             self._summary.repaired += 1
         else:
             self._summary.differences += 1
+        return VerifyLine(stage=stage, finding=finding)
 
     def _list_nodes(self) -> list[NodeId]:
         return sorted(self._core.ownership.get_live_nodes() - self._skipped)
@@ -169,14 +151,14 @@ class _Verification:
 
     # ---- logs
 
-    async def _check_logs(self) -> AsyncIterator[VerifyLine]:
+    async def _check_logs(self) -> Lines:
         nodes = self._list_nodes()
         self._summary.nodes = len(nodes)
         for node in self._list_unreachable():
             member = self._core.ownership.members.get(node)
             name = member.meta.name if member else node
             what = f"node {name} is down or cannot be reached, so its log, archive and replicas were not checked"
-            yield VerifyLine(stage="logs", finding=Finding(kind="unchecked", node=node, what=what))
+            yield Finding(kind="unchecked", node=node, what=what)
         for done, node in enumerate(nodes):
             try:
                 async for line in self._check_node_log(node, done, len(nodes)):
@@ -184,33 +166,31 @@ class _Verification:
             except (NoAnswer, Refused) as error:
                 self._skipped.add(node)
                 self._summary.nodes -= 1
-                yield VerifyLine(stage="logs", finding=report_unchecked(node, error))
+                yield report_unchecked(node, error)
 
-    async def _check_node_log(self, node: NodeId, done: int, total: int) -> AsyncIterator[VerifyLine]:
+    async def _check_node_log(self, node: NodeId, done: int, total: int) -> Lines:
         bad_ranges: list[DamagedRange] = []
         damaged: list[DamagedEnvelope] = []
         number: int | None = 0
         while number is not None:
-            report: LogFileReport = await self._verifier.call_node(node, CheckLogFile(number))
+            report = await self._call_node(node, CheckLogFile(number))
             bad_ranges += report["wounds"]
             self._summary.bytes += report["bytes"]
             number = report["next"]
             yield VerifyLine(stage="logs", done=done, total=total)
         position: tuple[int, str, int] | None = (-1, "", 0)
         while position is not None:
-            answer = await self._verifier.call_node(node, CheckEnvelopes(position))
+            answer = await self._call_node(node, CheckEnvelopes(position))
             damaged += answer["damaged"]
             self._summary.envelopes += answer["envelopes"]
             position = answer["next"]
             yield VerifyLine(stage="logs", done=done, total=total)
         for file in sorted({bad_range[0] for bad_range in bad_ranges} | {entry[3] for entry in damaged}):
-            repair_result = (
-                (await self._verifier.call_node(node, RepairLogFile(file)))["gone"] if self._repair else None
-            )
-            for finding in report_log_damage(node, file, bad_ranges, damaged, repair_result=repair_result):
-                yield VerifyLine(stage="logs", finding=finding)
-        for behind in await self._verifier.call_node(node, ListUnapplied()):
-            yield VerifyLine(stage="logs", finding=report_log_gap(node, behind))
+            gone = (await self._call_node(node, RepairLogFile(file)))["gone"] if self._repair else None
+            for finding in findings.report_log_damage(node, file, bad_ranges, damaged, repair_result=gone):
+                yield finding
+        for behind in await self._call_node(node, ListUnapplied()):
+            yield findings.report_log_gap(node, behind)
 
     def _split_slots(self) -> list[range]:
         """Split the slots of all regions into one range per request."""
@@ -223,51 +203,47 @@ class _Verification:
 
     # ---- archives
 
-    async def _check_archives(self) -> AsyncIterator[VerifyLine]:
+    async def _check_archives(self) -> Lines:
         nodes = self._list_nodes()
         for done, node in enumerate(nodes):
             try:
                 async for line in self._check_node_archive(node, done, len(nodes)):
                     yield line
             except (NoAnswer, Refused) as error:
-                yield VerifyLine(stage="archives", finding=report_unchecked(node, error))
+                yield report_unchecked(node, error)
 
-    async def _check_node_archive(self, node: NodeId, done: int, total: int) -> AsyncIterator[VerifyLine]:
+    async def _check_node_archive(self, node: NodeId, done: int, total: int) -> Lines:
         position: tuple[int, str] | None = (-1, "")
         while position is not None:
-            answer = await self._verifier.call_node(node, CheckArchive(position))
+            answer = await self._call_node(node, CheckArchive(position))
             self._summary.archived += answer["rows"]
             self._summary.bytes += answer["bytes"]
             for slot, batch, why in answer["damaged"]:
-                repair_result = await self._repair_row(node, slot, batch)
-                finding = report_archive_damage(node, answer["file"], slot, batch, why, repair_result=repair_result)
-                yield VerifyLine(stage="archives", finding=finding)
+                mended = await self._repair_row(node, slot, batch)
+                yield findings.report_archive_damage(node, answer["file"], slot, batch, why, repair_result=mended)
             position = answer["next"]
             yield VerifyLine(stage="archives", done=done, total=total)
 
     async def _repair_row(self, node: NodeId, slot: int, batch: str) -> bool | None:
         """Return whether the row is intact now; None if no repair is wanted."""
-        return (await self._verifier.call_node(node, RepairRow(slot, batch)))["mended"] if self._repair else None
+        return (await self._call_node(node, RepairRow(slot, batch)))["mended"] if self._repair else None
 
     # ---- replicas
 
-    async def _check_replicas(self) -> AsyncIterator[VerifyLine]:
+    async def _check_replicas(self) -> Lines:
         unequal, slot_ranges = list[int](), self._split_slots()
+        total = len(slot_ranges) * SLOTS_PER_REQUEST
         for done, slot_range in enumerate(slot_ranges):
             views = await self._fetch_hashes(slot_range)
             self._summary.slots += len({slot for slot_views in views.values() for slot in slot_views})
             unequal += findings.find_unequal_slots(views, self._core.ownership.placement.get_replicas)
-            yield VerifyLine(
-                stage="replicas", done=done * SLOTS_PER_REQUEST, total=len(slot_ranges) * SLOTS_PER_REQUEST
-            )
+            yield VerifyLine(stage="replicas", done=done * SLOTS_PER_REQUEST, total=total)
         for done, slot in enumerate(unequal):
             yield VerifyLine(stage="differences", done=done, total=len(unequal))
             for finding in await self._recheck_slot(slot):
-                yield VerifyLine(stage="replicas", finding=finding)
-        for line in self._report_silent_nodes("replicas"):
-            yield line
+                yield finding
 
-    async def _check_batches(self) -> AsyncIterator[VerifyLine]:
+    async def _check_batches(self) -> Lines:
         """Find archived batches that one replica has and another does not know."""
         slot_ranges, lost = self._split_slots(), dict[tuple[int, str, str], str]()
         for done, slot_range in enumerate(slot_ranges):
@@ -285,18 +261,7 @@ class _Verification:
             repair_result = None
             with contextlib.suppress(NoAnswer, Refused):
                 repair_result = await self._repair_row(NodeId(node), slot, batch)
-            yield VerifyLine(
-                stage="batches", finding=report_lost_batch(node, slot, batch, other, repair_result=repair_result)
-            )
-        for line in self._report_silent_nodes("batches"):
-            yield line
-
-    def _report_silent_nodes(self, stage: str) -> list[VerifyLine]:
-        silent, self._silent = self._silent, {}
-        return [
-            VerifyLine(stage=stage, finding=report_uncompared(node, len(slots), error))
-            for node, (slots, error) in sorted(silent.items())
-        ]
+            yield findings.report_lost_batch(node, slot, batch, other, repair_result=repair_result)
 
     async def _find_lost_batches(self, slots: range) -> dict[tuple[int, str, str], str]:
         batches = await self._call_all_nodes(slots, ListBatches(slots.start, slots.stop))
@@ -310,7 +275,7 @@ class _Verification:
 
         async def try_call(node: NodeId) -> R | None:
             try:
-                return await self._verifier.call_node(node, call)
+                return await self._call_node(node, call)
             except (NoAnswer, Refused) as error:
                 self._silent.setdefault(node, (set(), error))[0].update(slots)
                 return None
@@ -344,25 +309,25 @@ class _Verification:
 
     # ---- stores
 
-    async def _check_mirrors(self) -> AsyncIterator[VerifyLine]:
+    async def _check_mirrors(self) -> Lines:
         self._summary.stores = list(self._verifier.mirrors)
         targets = [(store, node) for store in self._summary.stores for node in self._list_nodes()]
         for done, (store, node) in enumerate(targets):
             after: int | None = -1
             while after is not None:
                 try:
-                    page = await self._verifier.call_node(node, VerifyMirror(store, after, self._repair))
+                    page = await self._call_node(node, VerifyMirror(store, after, self._repair))
                 except (NoAnswer, Refused) as error:
-                    yield VerifyLine(stage="stores", finding=report_unchecked(node, error))
+                    yield report_unchecked(node, error)
                     break
                 after = page.next
                 for finding in page.findings:
-                    yield VerifyLine(stage="stores", finding=finding)
+                    yield finding
                 yield VerifyLine(stage="stores", done=done, total=len(targets))
 
     # ---- outputs
 
-    async def _check_outputs(self) -> AsyncIterator[VerifyLine]:
+    async def _check_outputs(self) -> Lines:
         by_node, missing = self._verifier.routes.group_slots_by_node()
         skipped = findings.SkippedSinks()
         for done, (node, slots) in enumerate(sorted(by_node.items())):
@@ -372,9 +337,9 @@ class _Verification:
             after: tuple[int, str, int] | None = (-1, "", -1)
             while after is not None:
                 try:
-                    page = await self._verifier.call_node(node, ListOutputs(slots, after))
+                    page = await self._call_node(node, ListOutputs(slots, after))
                 except (NoAnswer, Refused) as error:
-                    yield VerifyLine(stage="outputs", finding=report_unchecked(node, error))
+                    yield report_unchecked(node, error)
                     break
                 after = page["next"]
                 skipped.add_page(page.get("skipped", {}))
@@ -382,13 +347,13 @@ class _Verification:
                     self._summary.tasks += 1
                     for path in task["paths"]:
                         for finding in await self._check_folder(task, path):
-                            yield VerifyLine(stage="outputs", finding=finding)
+                            yield finding
                 yield VerifyLine(stage="outputs", done=done, total=len(by_node))
         for finding in skipped.list_findings():
-            yield VerifyLine(stage="outputs", finding=finding)
+            yield finding
         if missing:
             what = f"the tasks of {len(missing)} slots were not checked: none of their replicas answers"
-            yield VerifyLine(stage="outputs", finding=Finding(kind="unchecked", what=what))
+            yield Finding(kind="unchecked", what=what)
 
     async def _check_folder(self, task: TaskOutputs, path: str) -> list[Finding]:
         """Check a folder. If something is wrong, check it again, because a run may be publishing right now."""
@@ -399,12 +364,12 @@ class _Verification:
         plugin = task.get("plugins", {}).get(path, FILE_SINK)
         call = CheckFolder(path, task["id"], self._deep, repair=False, plugin=plugin)
         try:
-            answer = await self._verifier.call_node(node, call)
-            if report_folder_problems(task, node, answer):
+            answer = await self._call_node(node, call)
+            if findings.report_folder_problems(task, node, answer):
                 await asyncio.sleep(RECHECK_DELAY)
-                answer = await self._verifier.call_node(node, msgspec.structs.replace(call, repair=self._repair))
+                answer = await self._call_node(node, msgspec.structs.replace(call, repair=self._repair))
         except (NoAnswer, Refused) as error:
             return [msgspec.structs.replace(report_unchecked(node, error), task=task["id"])]
         self._summary.parts += answer["parts"]
         self._summary.bytes += answer["bytes"] if self._deep else 0
-        return report_folder_problems(task, node, answer)
+        return findings.report_folder_problems(task, node, answer)

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from gossip.identity import NodeId
+from node.calls import find_handlers
 from node.core import user_facts
 from node.execution.roots import FolderRoots
 from node.runtime.calls import NoAnswer
@@ -184,6 +185,6 @@ async def test_a_file_that_this_node_cannot_read_does_not_end_the_verification(
 
     monkeypatch.setattr("node.services.verify.archives.audit_archive", fails)
     verifier = Verifier(repair.core, repair.node.driver, Registry(), FolderRoots({}))
-    repair.node.driver.rpc.register_operations(verifier.calls)
+    repair.node.driver.rpc.register_operations(find_handlers(*verifier.parts))
     with pytest.raises(NoAnswer, match="disk"):
         await verifier.call_node(A, CheckArchive((-1, "")))

@@ -10,6 +10,7 @@ import pytest
 from collect_node import Client
 from collect_node.schema.tasks import Finding, VerifySummary
 from gossip.identity import NodeId
+from node.calls import find_handlers
 from node.cli.app import run_command
 from node.execution.roots import FolderRoots
 from node.problems import build_refusal
@@ -35,9 +36,13 @@ async def verify_two_nodes(folder: Path, *refused: str) -> tuple[list[Finding], 
     node.start()
     node.core.update_members({node_id: make_member(node_id) for node_id in (A, B)}, 1.0, 1)
     verifier = Verifier(node.core, node.driver, Registry(), FolderRoots({}))
-    node.driver.rpc.register_operations(verifier.calls)
+    node.driver.rpc.register_operations(find_handlers(*verifier.parts))
     wire.add_node(
-        B, {**verifier.calls, **{name: verifier.calls[name]._replace(answer=refuse_as_busy) for name in refused}}
+        B,
+        {
+            **find_handlers(*verifier.parts),
+            **{name: find_handlers(*verifier.parts)[name]._replace(answer=refuse_as_busy) for name in refused},
+        },
     )
     lines = [line async for line in verifier.run(repair=False, deep=False)]
     await node.driver.close()
