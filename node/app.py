@@ -53,6 +53,7 @@ from node.runtime.storage import Storage
 from node.runtime.task_counts import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.data_keys import DataKeys
+from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import compute_boot_floor, increment_boot, load_keys, peek_next_boot
 from node.security.revisions import Revisions
@@ -210,8 +211,8 @@ class NodeApp:
         self._ring = KeyRing(start.cluster, self._data.path)
         self.membership = Membership(
             self._context,
-            NodeIdentity.load(
-                self._data.path,
+            NodeIdentity(
+                join_tokens=JoinTokens.load(self._data.path / JoinTokens.file, time.time()),
                 keys=self._keys,
                 boot=self._boot,
                 ring=self._ring,

@@ -3,7 +3,6 @@
     stores   a folder or a bucket, in which each object is created once
     objects  the names and the content of the objects, and their encryption
     replay   the facts at a point in time, and which of them are missing
-    schema   what the API says about backups and imports
 
 Each node writes a *series* of numbered objects about the slots that it stewards: first a copy of each slot, then every
 new fact with its time. A series begins when the node starts, and at midnight UTC. Every key has one writer, so the

@@ -109,7 +109,7 @@ def encrypt_object(content: BackupObject, recipients: Sequence[str]) -> bytes:
 
 
 def decrypt_object(name: str, data: bytes, identities: Sequence[str]) -> BackupObject:
-    """Raise Unreadable."""
+    """Raise UnreadableObject."""
     from pyrage import DecryptError, decrypt, x25519
 
     try:

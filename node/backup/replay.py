@@ -48,7 +48,7 @@ class BackupReplay:
         """Read the last two days up to `at_ms`, because the later day's copies may be unfinished. Raises OSError."""
         self._mesh = mesh
         days = [day for day in list_days(self._store, mesh) if day <= objects.format_day(self.at_ms)][-2:]
-        listed = {name for day in days for name in self._store.names(f"{mesh}/{day}")}
+        listed = {name for day in days for name in self._store.list_objects(f"{mesh}/{day}")}
         lengths, latest = _measure_series(listed), f"{mesh}/{objects.format_series_time(self.at_ms)}~"
         reached = {
             series_name
@@ -139,7 +139,7 @@ class BackupReplay:
         return {index: merge.merge_commands(task.commands).generation for index, task in history.group.tasks.items()}
 
     def _drop_facts_before_reuse(self, slot: int, facts: dict[str, StoredFact]) -> Iterable[StoredFact]:
-        """A mesh forgets a deleted task. If its name was used again after that, the facts from before do not count."""
+        """Drop the facts of a deleted task whose name was used again, because the mesh had forgotten them."""
         commands = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "w")
         if deleted := [command.at_ms for command in commands if command.kind == "delete"]:
             parts = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "b")
@@ -150,7 +150,7 @@ class BackupReplay:
 
 
 def list_days(store: BackupStore, mesh: str) -> list[str]:
-    return list(filter(objects.DAY.fullmatch, store.folders(mesh)))
+    return list(filter(objects.DAY.fullmatch, store.list_folders(mesh)))
 
 
 def _measure_series(names: Iterable[str]) -> dict[str, int]:

@@ -19,7 +19,7 @@ class BackupStore:
         self._top = Path(url)
         self._bucket = BucketStore(_BackupBucket(url)) if "://" in url else None
 
-    def create(self, name: str, data: bytes) -> None:
+    def create_object(self, name: str, data: bytes) -> None:
         """Store an object durably. An object that exists stays as it is."""
         if self._bucket is not None:
             self._bucket.put_if_absent(name, data)
@@ -32,17 +32,17 @@ class BackupStore:
             raise FileNotFoundError(f"{name} is missing")
         return data
 
-    def names(self, folder: str) -> list[str]:
+    def list_objects(self, folder: str) -> list[str]:
         """List the full names of all objects below a folder."""
         if self._bucket is not None:
             return list(self._bucket.list_tree(folder))
         return [str(path.relative_to(self._top)) for path in (self._top / folder).rglob("*") if path.is_file()]
 
-    def folders(self, folder: str) -> list[str]:
+    def list_folders(self, folder: str) -> list[str]:
         """List the names of the folders directly in a folder, sorted."""
         return (self._bucket or self._open_folder()).list_folders(folder)
 
-    def expire(self, folder: str) -> None:
+    def expire_folder(self, folder: str) -> None:
         """Delete a folder. A bucket is left to its lifecycle rules, so that a node needs no permission to delete."""
         if self._bucket is None:
             with contextlib.suppress(OSError):  # other nodes do the same

@@ -237,14 +237,14 @@ def _read_to_end(replay: "BackupReplay", url: str) -> "BackupReplay":
 def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
     from node.backup.replay import list_days
 
-    meshes = {mesh: days for mesh in store.folders("") if mesh.isalnum() and (days := list_days(store, mesh))}
+    meshes = {mesh: days for mesh in store.list_folders("") if mesh.isalnum() and (days := list_days(store, mesh))}
     if wanted in meshes or (wanted is None and len(meshes) == 1):
         return wanted or min(meshes)
     if not meshes:
         raise CommandError(f"{url} has no backup; give the `url` from [backup] in node.toml", USAGE)
     lines = [f"{url} has the backups of these meshes; choose one:"]
     for mesh, days in meshes.items():
-        time = min(store.folders(f"{mesh}/{days[0]}"), default="000000")
+        time = min(store.list_folders(f"{mesh}/{days[0]}"), default="000000")
         lines.append(
             sanitize_text(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}")
         )

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import sys
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -108,7 +107,6 @@ async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int)
 @contextlib.asynccontextmanager
 async def _open_plugins(checked: "CheckedSpec", config: "Config") -> AsyncIterator["JobPlugins"]:
     """Provide the plugins of the task, as a node that starts here would run them."""
-    from node.execution.loop import TimeSlice
     from node.execution.plugin_context import PluginCounters
     from node.execution.plugins import JobPlugins, PluginHost
     from node.execution.programs import list_programs
@@ -127,10 +125,7 @@ async def _open_plugins(checked: "CheckedSpec", config: "Config") -> AsyncIterat
         roots=build_roots(config),
         secrets=Secrets(config.node.data_dir / "secrets", cipher=load_secrets_cipher(config)),
         metrics=PluginCounters().get_metrics,
-        clock=time.time,
-        monotonic=time.monotonic,
         log=lambda *_, **__: None,
-        turn=TimeSlice(time.monotonic),
         http=web.get_session,
         network=rules,
         programs=list_programs(config),

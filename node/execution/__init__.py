@@ -21,7 +21,8 @@ delivery never depends on them.
     dead_letters     collects rejected records and fails a shard that has too many; replays them
     plugins          creates and initializes the plugins that a task names
     plugin_context   what a plugin can use: rate limit, counters, named locks
-    cache            the node's cache, as the plugins of one tenant see it
+    plugin_calls     the calls that plugins make to their node; the cache and the settings as they see them
+    shared_rate      waits for the rate tokens and concurrency permits that tasks share
     worker_pool      assigns jobs to worker processes, and shares the workers between tenants
     worker_process   the node's end of one worker process
     watchdog         when a worker must be killed for a hang or its memory, and which tasks then run alone

@@ -60,9 +60,7 @@ class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 
 class BundleRun:
-    """`waiting`: the specs of the members that have not begun. `current`: the member that runs now. `control`
-    interrupts it.
-    """
+    """`waiting`: the specs of the members that have not begun. `current`: the running one. `control` interrupts it."""
 
     def __init__(self, number: int, bundle: JobBundle, host: PluginHost) -> None:
         """Raise CollectError if the first member cannot run here."""
@@ -79,7 +77,7 @@ class BundleRun:
         self._collect_context = plugins.build_collect_context(self._source_class, None)
         self._run_summary = plugins.build_summary(0, ("0",), 0)
         self._committed = _EMPTY_BATCH
-        self._turn_started = host.monotonic()
+        self._turn_started = self._host.monotonic()
         self._done: dict[tuple[int, int], list[JobKey]] = {}
         self._left: list[JobKey] = []
 
@@ -174,9 +172,8 @@ class BundleRun:
             source = self._source_class()
             await source.initialize(replace(self._source_setup, options=options))
             try:
-                return await self.control.wait_interruptibly(
-                    functools.partial(_read_single_batch, source.collect(context))
-                )
+                read = functools.partial(_read_single_batch, source.collect(context))
+                return await self.control.wait_interruptibly(read)
             finally:
                 await source.shutdown()
         except (Exception, SystemExit):  # noqa: BLE001 -- a pipeline commits what came before the error
@@ -208,9 +205,7 @@ async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:
 
 
 class BundleQueue:
-    """`schedule(run, tenant)`: arranges a call of this queue's `run_bundle`. `slow`: seconds above which a member is
-    slow.
-    """
+    """`schedule(run, tenant)`: arranges a call of `run_bundle`. `slow`: seconds above which a member is slow."""
 
     def __init__(
         self,

@@ -9,6 +9,7 @@ previous commit's position, the step and the record, plus a count of that record
 """
 
 import hashlib
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -31,7 +32,7 @@ class DeadLetters:
     then the first rejected record fails the shard. `secrets`: values to mask; the set may grow later.
     """
 
-    def __init__(self, shard: str, *, allowed: int, keep: bool, secrets: AbstractSet[str]) -> None:
+    def __init__(self, shard: str, *, secrets: AbstractSet[str], allowed: int = sys.maxsize, keep: bool = True) -> None:
         self._shard = shard
         self._max_count = allowed
         self._keep = keep
@@ -63,22 +64,17 @@ class DeadLetters:
     def add_rejected(self, batch: Batch, step: str, ordinal: int = 0) -> None:
         """Add the rejected records of a batch. Their numbers follow those of its other records."""
         for index, rejected in enumerate(batch.rejected, start=len(batch.records)):
-            place = (step, ordinal, index)
-            self.add(batch, place, code=rejected.code, reason=rejected.reason, record=rejected.raw)
+            self.add(batch, (step, ordinal, index), code=rejected.code, reason=rejected.reason, record=rejected.raw)
 
     def merge_from(self, other: "DeadLetters") -> None:
         """Count the dead letters of `other` here as well. Raises Permanent if there are more than allowed."""
-        for letter in other.take_uncommitted():
+        for letter in other.uncommitted:
             self._append_letter(letter)
 
     def drop_uncommitted(self) -> None:
         """Forget the dead letters of uncommitted batches: reading those again produces the same ones."""
         self.count -= len(self.uncommitted)
         self.uncommitted = []
-
-    def take_uncommitted(self) -> list[DeadLetter]:
-        taken, self.uncommitted = self.uncommitted, []
-        return taken
 
     def _append_letter(self, letter: DeadLetter) -> None:
         self.uncommitted.append(letter)
@@ -107,20 +103,14 @@ class RejectionTracker:
     """Removes the records that one step rejects from one batch, one after the other."""
 
     def __init__(self, letters: DeadLetters, batch: Batch, step: str, ordinal: int) -> None:
-        self._letters = letters
-        self._batch = batch
-        self._step = step
-        self._ordinal = ordinal
+        self._letters, self._batch, self._step, self._ordinal = letters, batch, step, ordinal
         self._numbers = list(range(len(batch.records)))
 
     def reject_record(self, error: RecordError) -> Batch:
         """Turn the rejected record into a dead letter, and return the batch without it."""
         records = list(self._batch.records)
-        index = _find_record(records, error.record)
-        if index is None:
-            raise Permanent(
-                f"faulty plugin: it rejected a record that it did not receive ({error.reason})", code="plugin"
-            ) from error
+        if (index := _find_record(records, error.record)) is None:
+            raise build_foreign_record_error(error.reason) from error
         place = (self._step, self._ordinal, self._numbers.pop(index))
         self._letters.add(self._batch, place, code=error.code, reason=error.reason, record=records.pop(index))
         self._batch = msgspec.structs.replace(self._batch, records=records)
@@ -132,6 +122,10 @@ class RejectionTracker:
         for error in matching:
             self.reject_record(error)
         return len(matching)
+
+
+def build_foreign_record_error(reason: object) -> Permanent:
+    return Permanent(f"faulty plugin: it rejected a record that it did not receive ({reason})", code="plugin")
 
 
 def _find_record(records: Sequence[Record], wanted: Record) -> int | None:
@@ -188,10 +182,8 @@ class ReplaySource(Source):
         done: int | None = context.resume
         for number in range((done or 0) + 1, len(self._records) + 1):
             record = self._records[number - 1]
-            if record is None:
-                yield Batch(self._stream, [], done, number)
-            elif isinstance(record, dict):
-                yield Batch(self._stream, [record], done, number)
+            if isinstance(record, dict | None):
+                yield Batch(self._stream, [] if record is None else [record], done, number)
             else:
                 rejected = [Rejected(record, "is not a JSON object; edit it and replay it again", "not-an-object")]
                 yield Batch(self._stream, [], done, number, rejected=rejected)

@@ -34,7 +34,6 @@ from node.core.protocol.jobs import FixedPlan, Job, JobReport, explain_missing_c
 from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import Pipeline
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
-from node.execution.progress import ShardProgress
 from node.execution.secrets import mask_secrets, replace_surrogates
 from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.trial import read_short_sample
@@ -59,20 +58,6 @@ class JobRun:
     raises only if something other than `control` cancels its asyncio task.
     """
 
-    __slots__ = (
-        "_deadline",
-        "_emit",
-        "_host",
-        "_pipeline",
-        "_sinks",
-        "_started",
-        "_step",
-        "control",
-        "job",
-        "plugins",
-        "ran_without_waiting",
-    )
-
     def __init__(self, plugins: JobPlugins, host: PluginHost, emit: Callable[[JobReport], None]) -> None:
         self.plugins = plugins
         self.job: Job = plugins.job
@@ -82,7 +67,7 @@ class JobRun:
         self._pipeline: Pipeline | None = None
         self._sinks: tuple[Sink, ...] = ()
         """The sinks that this job plans with or publishes. A pipeline has its own."""
-        self._started = host.monotonic()
+        self._started = self._host.monotonic()
         timeout = plugins.spec.limits.timeout
         self._deadline = None if timeout is None else self._started + timeout
         self._step = ""
@@ -90,7 +75,7 @@ class JobRun:
         """Set before the last report. True if a solo job ran from start to success within one turn, without waiting."""
 
     async def run(self, task: "asyncio.Task[None] | None" = None) -> None:
-        """`task`: the asyncio task that this runs in, if the caller knows it."""
+        """Run the job to its last report. `task`: the asyncio task that this runs in, if the caller knows it."""
         self.control.attach_task(task)
         waited: list[bool] = []
         asyncio.get_running_loop().call_soon(waited.append, True)
@@ -115,15 +100,10 @@ class JobRun:
         self.ran_without_waiting = (
             from_start and fields["state"] == "done" and not waited and not self._host.turn.is_over()
         )
-        self._report_end(JobReport(key=job.key, token=job.token, attempt=job.attempt, seconds=seconds, **fields))
-
-    def _report_end(self, report: JobReport) -> None:
-        """Send the last report. If it cannot be encoded, the job fails and says so: without a last report the run
-        would never end.
-        """
+        report = JobReport(key=job.key, token=job.token, attempt=job.attempt, seconds=seconds, **fields)
         try:
             self._emit(report)
-        except UNENCODABLE as error:
+        except UNENCODABLE as error:  # without a last report the run would never end
             fault = Permanent(f"faulty plugin: its result cannot be reported ({_format_error(error)})", code="plugin")
             self._emit(build_refusal_report(self.job, fault, tuple(self.plugins.secret_values)))
 
@@ -141,10 +121,8 @@ class JobRun:
         match self.job.key.kind:
             case "plan":
                 return await self._plan_shards()
-            case "shard":
-                return await self._run_shard(publish=False)
-            case "solo":
-                return await self._run_shard(publish=True)
+            case "shard" | "solo" as kind:
+                return await self._run_shard(publish=kind == "solo")
             case "publish":
                 await self._publish_run(self.job.shards, self.job.records)
                 return {"state": "done"}
@@ -205,7 +183,7 @@ class JobRun:
         return {"state": "planned", "plans": plan.shards, "since": plan.since, "notes": plan.notes}
 
     async def _agree_on_plan(self, plan: FixedPlan) -> FixedPlan:
-        """The plan of this run. The first plan stored in the sink wins.
+        """Return the plan of this run. The first plan stored in the sink wins.
 
         On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may
         look different there, so the plans may differ. Each side would then publish its own shards, duplicating rows. So
@@ -232,8 +210,8 @@ class JobRun:
             return self._describe_early_stop()
         if publish:
             await pipeline.close()
-            progress = pipeline.progress
-            if error := self._explain_unusable(progress):
+            progress, counts = pipeline.progress, pipeline.progress.counts
+            if error := explain_unusable(counts.read, progress.records, counts.drops, min_records=self.job.least):
                 raise Permanent(error, code="nothing-usable")
             if error := explain_missing_cursor(self.job.since, progress.max_cursor, progress.records):
                 raise Permanent(error, code="field")
@@ -242,10 +220,6 @@ class JobRun:
             self.control.shielded = True  # do not stop half-way through publishing
             await self._publish_run(("0",), progress.records)
         return {"state": "done"}
-
-    def _explain_unusable(self, progress: ShardProgress) -> str:
-        counts = progress.counts
-        return explain_unusable(counts.read, progress.records, counts.drops, min_records=self.job.least)
 
     async def _publish_run(self, shards: Sequence[str], records: int) -> None:
         """Check all sinks before any of them publishes."""
@@ -300,13 +274,8 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, h
     """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
     fault, key = classify_error(error, step, plugins.secret_values), plugins.key
     if not fault.expected:
-        host.log(
-            "a job failed unexpectedly",
-            task=key.task,
-            shard=key.shard,
-            error=fault.message,
-            where=locate_error(error),
-        )
+        where = locate_error(error)
+        host.log("a job failed unexpectedly", task=key.task, shard=key.shard, error=fault.message, where=where)
     return {
         "state": "failed",
         "code": fault.code,
@@ -319,19 +288,15 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins, h
     }
 
 
+def build_report(job: Job, state: str, **fields: Any) -> JobReport:
+    """Build a report of a job that has committed nothing in this attempt."""
+    return JobReport(key=job.key, state=state, token=job.token, attempt=job.attempt, position=job.resume, **fields)
+
+
 def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> JobReport:
     """Build the final report of a job that could not start."""
     fault = classify_error(error, "", secrets)
-    return JobReport(
-        key=job.key,
-        state="failed",
-        token=job.token,
-        attempt=job.attempt,
-        position=job.resume,
-        error=fault.message,
-        code=fault.code,
-        retryable=fault.retryable,
-    )
+    return build_report(job, "failed", error=fault.message, code=fault.code, retryable=fault.retryable)
 
 
 def _is_within_limits(plan: bytes) -> bool:
@@ -347,12 +312,11 @@ def _check_plans(plans: Sequence[ShardPlan]) -> None:
             code="plan",
         )
     keys = [plan.key for plan in plans]
-    invalid_key = next((key for key in keys if not _SHARD_KEY.fullmatch(key)), None)
-    if invalid_key is not None:
-        raise Permanent(
-            f"faulty plugin: {invalid_key!r} is not a valid shard key ([A-Za-z0-9._-], 1 to 64 characters)",
-            code="plugin",
-        )
+    for key in keys:
+        if not _SHARD_KEY.fullmatch(key):
+            raise Permanent(
+                f"faulty plugin: {key!r} is not a valid shard key ([A-Za-z0-9._-], 1 to 64 characters)", code="plugin"
+            )
     if len(set(keys)) != len(keys):
         raise Permanent("faulty plugin: two shards have the same key", code="plugin")
 
@@ -381,12 +345,8 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
     match error:
         case Retryable(after=after, give_up_after=patience):
             return JobFailure(error.code, message, retryable=True, after=after, patience=patience)
-        case PositionMoved():
-            return JobFailure(error.code, message, retryable=True)
-        case Permanent() | RecordError():
-            return JobFailure(error.code, message, retryable=False)
         case CollectError():
-            return JobFailure(error.code, message, retryable=True)
+            return JobFailure(error.code, message, retryable=not isinstance(error, Permanent | RecordError))
         case OSError():
             return JobFailure(_ERRNO_CODES.get(error.errno or 0, "io"), message, retryable=True, expected=False)
         case _:
@@ -402,5 +362,4 @@ def locate_error(error: BaseException) -> str:
 def _format_error(error: BaseException) -> str:
     if isinstance(error, CollectError):
         return str(error)
-    text = str(error)
-    return f"{type(error).__name__}: {text}" if text else type(error).__name__
+    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

@@ -37,15 +37,16 @@ class JobControl:
 
     `stop_reason`: None while the job may continue. The first reason stays, except that STOP replaces any
     other. `shielded`: set by the job while it must not be interrupted; it checks `stop_reason` afterwards.
+    `waiting`: the job is in `wait_interruptibly`.
     """
 
-    __slots__ = ("_closing", "_interrupted", "_task", "_waiting", "_woken", "shielded", "stop_reason")
+    __slots__ = ("_closing", "_interrupted", "_task", "_woken", "shielded", "stop_reason", "waiting")
 
     def __init__(self) -> None:
         self.stop_reason: StopReason | None = None
         self.shielded = False
         self._task: asyncio.Task[object] | None = None
-        self._waiting = False
+        self.waiting = False
         self._woken = False
         self._closing = False
         self._interrupted = False
@@ -57,10 +58,6 @@ class JobControl:
     def close(self) -> None:
         """Stop interrupting: the job is releasing its plugins."""
         self._closing = True
-
-    @property
-    def waiting(self) -> bool:
-        return self._waiting
 
     @property
     def committing(self) -> bool:
@@ -76,7 +73,7 @@ class JobControl:
 
     def interrupt_wait(self) -> None:
         """End the job's wait for its source, so that the job notices a failed background commit."""
-        if self._waiting:
+        if self.waiting:
             self._woken = True
             self._cancel_task(anywhere=False)
 
@@ -88,7 +85,7 @@ class JobControl:
         """Return the result of `call`, or None if the wait was interrupted or the job was asked to stop."""
         if self.stop_reason is not None:
             return None
-        self._waiting = True
+        self.waiting = True
         try:
             return await call()
         except asyncio.CancelledError:
@@ -96,7 +93,7 @@ class JobControl:
                 raise
             return None
         finally:
-            self._waiting = False
+            self.waiting = False
 
     def absorb_cancellation(self) -> bool:
         """Check whether this control caused the current cancellation. If so, clear it from the asyncio task."""
@@ -116,7 +113,7 @@ class JobControl:
         task = self._task
         if task is None or self._closing or self.shielded or task is asyncio.current_task():
             return
-        if anywhere or self._waiting:
+        if anywhere or self.waiting:
             self._interrupted = self.stop_reason is not None
             task.cancel()
 
@@ -142,7 +139,7 @@ class TimeSlice:
         self._started = self._clock()
 
     def __len__(self) -> int:
-        """How many jobs wait for their next turn."""
+        """Count the jobs that wait for their next turn."""
         return len(self._waiters)
 
     async def yield_turn(self) -> None:
@@ -226,20 +223,14 @@ class JobLoop(Generic[T]):
         while self._queue:
             item = self._pop_next()
             self._ready = False
-            self._schedule_lane_check()
+            if not self._check_scheduled:  # as soon as this lane waits, another one can take the next job
+                self._check_scheduled = True
+                asyncio.get_running_loop().call_soon(self._open_if_needed)
             await self._run(item, task)
             if turn.is_over():
                 self._ready = True
                 await turn.yield_turn()
         self._ready = False
-
-    def _schedule_lane_check(self) -> None:
-        """Have the event loop call `_open_if_needed` as soon as this lane waits, so that another lane can take the next
-        job.
-        """
-        if not self._check_scheduled:
-            self._check_scheduled = True
-            asyncio.get_running_loop().call_soon(self._open_if_needed)
 
     def _open_if_needed(self) -> None:
         self._check_scheduled = False

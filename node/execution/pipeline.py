@@ -96,7 +96,7 @@ class Pipeline:
         stuck: list[Position] | None = None
         while True:
             try:
-                await self._run_attempt()
+                return await self._run_attempt()
             except PositionMoved:
                 before = self._sinks.positions
                 await self.close()
@@ -106,8 +106,6 @@ class Pipeline:
                 if before == stuck:
                     raise Retryable("a sink reports that its position has moved, but it is unchanged") from None
                 stuck = before
-            else:
-                return
 
     async def close(self) -> None:
         """Close all plugins. Uncommitted rows are discarded."""
@@ -159,7 +157,7 @@ class Pipeline:
         return sink_records < committed and not is_same_position(self._sinks.lowest_position, self.progress.position)
 
     def _find_start_position(self) -> Position:
-        """The position to read from.
+        """Return the position to read from.
 
         The first reading starts at the checkpoint that the steward knows, even if the sinks have committed
         more. If a node died between a commit and its report, that commit's counts were lost; reading again recovers
@@ -292,11 +290,7 @@ class Pipeline:
     def _apply_transforms(self, batch: Batch) -> tuple[Batch, int]:
         """Return the transformed batch, and how many records the transforms dropped, not counting rejected ones."""
         # A second reading finds the same dead letters as the first; do not report them twice.
-        letters = (
-            self.progress.letters
-            if self._first_pass
-            else DeadLetters("", allowed=sys.maxsize, keep=True, secrets=set())
-        )
+        letters = self.progress.letters if self._first_pass else DeadLetters("", secrets=set())
         self._step, rejected_before = "", letters.count
         transformed = self._transforms.apply(batch, letters)
         self._record_stage_time("transforms")
@@ -397,7 +391,7 @@ class ShardTransforms:
         return functools.reduce(merge_fields, (transform.new_fields for transform in self._transforms), {})
 
     def apply(self, batch: Batch, letters: DeadLetters) -> Batch:
-        """The changed batch. Its `dropped` is what the transforms left out, not the source.
+        """Return the transformed batch. Its `dropped` is what the transforms left out, not the source.
 
         A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """

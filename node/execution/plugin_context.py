@@ -7,8 +7,9 @@ Locks are renewed and released for the plugin, in the node and in worker process
 import asyncio
 import contextlib
 import uuid
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
 
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Metrics
@@ -49,9 +50,7 @@ class RateLimiter:
         self._interval = 1 / rate
 
     async def take(self, amount: float = 1) -> None:
-        """Wait until `amount` units are allowed. A cancelled wait returns its units, unless another call has queued
-        behind it.
-        """
+        """Wait until `amount` units are allowed. A cancelled wait returns them, unless another has queued behind it."""
         start = max(self._next, self._clock())
         self._next = end = start + amount * self._interval
         try:
@@ -63,48 +62,37 @@ class RateLimiter:
             raise
 
 
+class _PluginMetrics:
+    def __init__(self) -> None:
+        self.counts = Counter[str]()
+
+    def count(self, name: str, amount: int = 1) -> None:
+        self.counts[name] += amount
+
+
 class PluginCounters:
     """The plugin counters of one process. Plugins choose the names."""
 
     def __init__(self) -> None:
-        self._counts: defaultdict[str, dict[str, int]] = defaultdict(dict)
-        self._views: dict[str, _PluginMetrics] = {}
+        self._by_plugin = defaultdict[str, _PluginMetrics](_PluginMetrics)
 
     def get_metrics(self, plugin: str) -> Metrics:
-        view = self._views.get(plugin)
-        if view is None:
-            view = self._views[plugin] = _PluginMetrics(self, plugin)
-        return view
-
-    def add(self, plugin: str, name: str, amount: int) -> None:
-        counts = self._counts[plugin]
-        counts[name] = counts.get(name, 0) + amount
+        return self._by_plugin[plugin]
 
     def merge(self, counts: dict[str, dict[str, int]]) -> None:
         for plugin, names in counts.items():
-            for name, amount in names.items():
-                self.add(plugin, name, amount)
+            self._by_plugin[plugin].counts.update(names)
 
     def copy_counts(self) -> dict[str, dict[str, int]]:
         """Return all counters as plugin -> name -> sum."""
-        return {plugin: dict(names) for plugin, names in self._counts.items()}
+        return {plugin: dict(metrics.counts) for plugin, metrics in self._by_plugin.items() if metrics.counts}
 
     def take_counts(self) -> dict[str, dict[str, int]]:
         """Return all counters and reset them to zero."""
         counts = self.copy_counts()
-        self._counts.clear()
+        for plugin in counts:
+            self._by_plugin[plugin].counts.clear()
         return counts
-
-
-class _PluginMetrics:
-    __slots__ = ("_plugin", "_tally")
-
-    def __init__(self, tally: PluginCounters, plugin: str) -> None:
-        self._tally = tally
-        self._plugin = plugin
-
-    def count(self, name: str, amount: int = 1) -> None:
-        self._tally.add(self._plugin, name, amount)
 
 
 LOCK_RETRY_DELAY = 0.5
@@ -113,26 +101,20 @@ MAX_LOCK_TTL = 3600.0
 """Seconds; the longest ttl of a lock."""
 
 
+@dataclass(eq=False)
 class AcquiredLock:
-    """A lock that the plugin holds. `number`: its fencing token."""
+    """A lock that the plugin holds. `number`: its fencing token. `until`: when it expires, by `read_boottime`."""
 
-    def __init__(self, number: int, until: float) -> None:
-        self.number = number
-        self._until = until
+    number: int
+    until: float
 
     @property
     def lost(self) -> bool:
-        return read_boottime() >= self._until
+        return read_boottime() >= self.until
 
     def require_held(self) -> None:
         if self.lost:
             raise Retryable("the lock could not be renewed in time; another holder may have it", code="lock-lost")
-
-    def extend_until(self, until: float) -> None:
-        self._until = max(self._until, until)
-
-    def mark_lost(self) -> None:
-        self._until = 0.0
 
 
 class TaskLocks:
@@ -181,6 +163,6 @@ class TaskLocks:
                 lock = await self._ask(call)
             except Refused as refused:
                 if refused.problem.status == 409:
-                    acquired.mark_lost()
+                    acquired.until = 0.0
             else:
-                acquired.extend_until(sent + lock.expires_in)
+                acquired.until = max(acquired.until, sent + lock.expires_in)

@@ -1,6 +1,7 @@
 """Creates and initializes the plugins that a task names, with their options and their context."""
 
 import functools
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
@@ -97,10 +98,10 @@ class PluginHost:
     roots: FolderRoots
     secrets: Secrets
     metrics: Callable[[str], Metrics]
-    clock: Callable[[], float]
-    monotonic: Callable[[], float]
     log: Callable[..., None]
-    turn: TimeSlice
+    clock: Callable[[], float] = time.time
+    monotonic: Callable[[], float] = time.monotonic
+    turn: TimeSlice = field(default_factory=lambda: TimeSlice(time.monotonic))
     http: Callable[..., Any] | None = None
     network: Network | None = None
     ask: Ask | None = None
@@ -142,14 +143,10 @@ class JobPlugins:
     def prepare_source(self) -> tuple[type[Source], PluginContext]:
         """Return the class of the source, and the context to initialize it with."""
         plugin_class = self._host.registry.get_source(self.source)
-        context, key = (
-            self._build_context(plugin_class, self.spec.source, _RESERVED_KEYS, self.budget),
-            self.spec.limits.rate_key,
-        )
-        if key and self._host.ask is not None:
-            shared = SharedRate(
-                self._host.ask, qualify_rate_key(self.job.tenant, key), self.budget, self.spec.limits.rate
-            )
+        context = self._build_context(plugin_class, self.spec.source, _RESERVED_KEYS, self.budget)
+        limits, ask = self.spec.limits, self._host.ask
+        if limits.rate_key and ask is not None:
+            shared = SharedRate(ask, qualify_rate_key(self.job.tenant, limits.rate_key), self.budget, limits.rate)
             # The key protects the target. A wait for a connection would count as the latency of the target.
             http = functools.partial(self._host.http, per_host=0) if self._host.http else None
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
@@ -217,8 +214,7 @@ class JobPlugins:
         return True
 
     def build_request(self) -> CollectRequest:
-        job = self.job
-        keyed = has_keys_in_all_sinks(self.spec)
+        job, keyed = self.job, has_keys_in_all_sinks(self.spec)
         return CollectRequest(
             task=job.key.task,
             run=job.key.run,
@@ -321,6 +317,7 @@ class JobPlugins:
     ) -> PluginContext:
         host, plugin = self._host, str(table["plugin"])
         options, secrets = self._resolve_options(plugin_class, table, reserved_keys)
+        max_download: int = getattr(host.network, "max_download", MAX_DOWNLOAD)
         return PluginContext(
             options=options,
             roots=host.roots,
@@ -334,7 +331,7 @@ class JobPlugins:
             locks=None if host.ask is None else TaskLocks(host.ask, self.job.tenant, self._describe_holder),
             isolated=self.spec.isolated,
             secrets=secrets,
-            max_download=self._find_download_limit(),
+            max_download=max_download if self.byte_quota is None else min(max_download, self.byte_quota),
             settings=None if host.ask is None else PluginSettings(host.ask, plugin),
             resources=None if host.ask is None else TenantResources(host.ask, self.job.tenant),
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
@@ -348,19 +345,13 @@ class JobPlugins:
         quotas = () if policy is None else (policy.storage, policy.bytes_per_day)
         return min((quota for quota in quotas if quota is not None), default=None)
 
-    def _find_download_limit(self) -> int:
-        """Return the limit of the node, or a quota of the tenant if that is lower."""
-        limit: int = getattr(self._host.network, "max_download", MAX_DOWNLOAD)
-        return limit if self.byte_quota is None else min(limit, self.byte_quota)
-
     async def raise_alert(self, text: str, *, critical: bool = False) -> None:
         if self._host.ask is not None:
             masked = replace_surrogates(mask_secrets(text, self.secret_values))
             await self._host.ask(RaiseAlert(self.job.tenant, self.key.task, self.spec.name, masked, critical))
 
     def _describe_holder(self) -> str:
-        key = self.key
-        return f"task {key.task}" + (f" shard {key.shard}" if key.shard else "")
+        return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")
 
     def _log_masked(self, plugin: str, event: str, **fields: Any) -> None:
         if self.secret_values:

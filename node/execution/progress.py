@@ -25,8 +25,7 @@ class ShardProgress:
     """The progress of one attempt at one shard. `emit` receives the reports; times are monotonic seconds."""
 
     def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None], now: float) -> None:
-        job = plugins.job
-        self._job = job
+        self._job = job = plugins.job
         self._cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
@@ -76,15 +75,12 @@ class ShardProgress:
         if sink_records is not None:
             self._initial_records = sink_records - self.counts.written
         if self._field is not None:
-            self._max_cursor, self._pending_cursor = (
-                self._max_cursor.include_cursor(max_cursor),
-                self._pending_cursor.include_cursor(max_cursor),
-            )
+            self._max_cursor = self._max_cursor.include_cursor(max_cursor)
+            self._pending_cursor = self._pending_cursor.include_cursor(max_cursor)
 
     def count_read(self, batch: Batch, step: str) -> None:
-        live = self._live
-        live.read += len(batch.records) + len(batch.rejected)
-        live.bytes += batch.bytes
+        self._live.read += len(batch.records) + len(batch.rejected)
+        self._live.bytes += batch.bytes
         self._reached = batch.end
         if batch.rejected:
             self.letters.add_rejected(batch, step)
@@ -99,9 +95,8 @@ class ShardProgress:
         if dropped:
             drops: Drops = {}
             for drop in dropped:
-                drops = merge_drops(
-                    drops, {drop.reason: (drop.count, drop.example[:MAX_EXAMPLE_LENGTH], drop.expected)}
-                )
+                example = drop.example[:MAX_EXAMPLE_LENGTH]
+                drops = merge_drops(drops, {drop.reason: (drop.count, example, drop.expected)})
             self._live.drops = merge_drops(self._live.drops, drops)
 
     def add_new_fields(self, fields: Fields) -> None:
@@ -188,13 +183,12 @@ class ShardProgress:
         return last
 
     def _emit_report(self, letters: tuple[DeadLetter, ...]) -> None:
-        job = self._job
         self._emit(
             JobReport(
-                key=job.key,
+                key=self._job.key,
                 state="progress",
-                token=job.token,
-                attempt=job.attempt,
+                token=self._job.token,
+                attempt=self._job.attempt,
                 position=self.position,
                 counts=msgspec.structs.replace(self._live, written=self.counts.written),
                 held=self._initial_records,

@@ -44,17 +44,11 @@ class FolderRoots:
     """
 
     def __init__(self, roots: Mapping[str, Path], private: Iterable[Path] = ()) -> None:
-        self._roots = {name: Path(folder) for name, folder in roots.items()}
+        self.folders = dict(roots)
         self.private = tuple(private)
 
-    def list_names(self) -> frozenset[str]:
-        return frozenset(self._roots)
-
-    def get_folders(self) -> dict[str, Path]:
-        return dict(self._roots)
-
     def resolve(self, path: str) -> Path:
-        """The absolute path of `root:relative`, or of `relative` in the root `default`. Links are followed.
+        """Return the absolute path of `root:relative`, or of `relative` in the root `default`. Links are followed.
 
         Raises Permanent (code "path") if the root is unknown, if the path leads outside its root (through
         `..`, an absolute path or a link), if it contains a NUL character, or if it is neither a file nor a
@@ -71,7 +65,7 @@ class FolderRoots:
         return real
 
     def open_tree(self, path: str) -> tuple[Tree, str]:
-        """The folder of the root, and the path in it. The tree never opens anything outside the root.
+        """Return the folder of the root, and the path in it. The tree never opens anything outside the root.
 
         Raises Permanent (code "path") as `resolve` does for an unknown root and for a NUL character.
         """
@@ -79,16 +73,15 @@ class FolderRoots:
 
     def _find_folder(self, path: str) -> Path:
         root, relative = split_root(path)
-        folder = self._roots.get(root)
-        if folder is None:
-            known = ", ".join(sorted(self._roots)) or "none"
+        if root not in self.folders:
+            known = ", ".join(sorted(self.folders)) or "none"
             raise _build_path_error(
                 f"path {path!r}: this node has no root {root!r} (known: {known}); "
                 f"declare [roots.{root}] in node.toml or use a known one"
             )
         if "\0" in relative:
             raise _build_path_error(f"path {path!r}: contains a NUL character; remove it")
-        return folder
+        return self.folders[root]
 
 
 def build_roots(config: "Config") -> FolderRoots:
@@ -196,11 +189,10 @@ def _write_id(file: BinaryIO, root_id: str) -> None:
 
 def _read_machine_id() -> str:
     """Return the machine id, or the MAC address if the system has none."""
-    try:
-        machine_id = _MACHINE_ID.read_text(encoding="ascii").strip()
-    except (OSError, UnicodeDecodeError):
-        machine_id = ""
-    return machine_id or f"{uuid.getnode():012x}"
+    with contextlib.suppress(OSError, UnicodeDecodeError):
+        if machine_id := _MACHINE_ID.read_text(encoding="ascii").strip():
+            return machine_id
+    return f"{uuid.getnode():012x}"
 
 
 def _resolve_inside(folder: Path, relative: str, root: str) -> Path:
@@ -211,17 +203,12 @@ def _resolve_inside(folder: Path, relative: str, root: str) -> Path:
             f"path {relative!r}: lies outside of root {root!r}; use a path inside it, "
             f"or declare the other folder as a root in node.toml"
         )
-    if not _is_file_or_folder(real):
-        raise _build_path_error(f"path {relative!r} in root {root!r}: neither a file nor a folder; use one of these")
+    with contextlib.suppress(OSError):  # it need not exist yet
+        if stat.S_IFMT(real.stat().st_mode) not in (stat.S_IFREG, stat.S_IFDIR):
+            raise _build_path_error(
+                f"path {relative!r} in root {root!r}: neither a file nor a folder; use one of these"
+            )
     return real
-
-
-def _is_file_or_folder(path: Path) -> bool:
-    try:
-        mode = path.stat().st_mode
-    except OSError:
-        return True
-    return stat.S_ISREG(mode) or stat.S_ISDIR(mode)
 
 
 def _build_path_error(message: str) -> Permanent:

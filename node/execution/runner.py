@@ -12,6 +12,7 @@ import itertools
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
@@ -22,8 +23,8 @@ from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
 from node.execution.bundle import BundleProgress, BundleQueue, BundleRun, can_skip_pipeline
-from node.execution.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report
-from node.execution.loop import JobLoop, StopReason, TimeSlice
+from node.execution.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_report
+from node.execution.loop import JobLoop, StopReason
 from node.execution.plugin_context import PluginCounters
 from node.execution.plugins import Cadence, JobPlugins, PluginHost, PluginRegistry, decode_job_spec
 from node.execution.roots import FolderRoots
@@ -31,7 +32,7 @@ from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets
 from node.execution.watchdog import MemoryLimits
 from node.execution.worker_pool import WorkerPool
-from node.execution.worker_process import Worker
+from node.execution.worker_process import Worker, WorkerOwner
 from node.execution.worker_protocol import WorkerSetup
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
@@ -40,9 +41,7 @@ TICK_INTERVAL = 0.25
 """Seconds between two checks of deadlines and slow sources."""
 
 SHUTDOWN_TIMEOUT = 10.0
-"""Seconds that running jobs get to commit when the node stops. After that their uncommitted rows are
-discarded.
-"""
+"""Seconds that running jobs get to commit when the node stops. After that their uncommitted rows are discarded."""
 
 LARGE_BUNDLE = 100
 """Smaller bundles of inline plugins cost the event loop less to run than to send to a worker."""
@@ -57,6 +56,7 @@ class _BundleEntry(NamedTuple):
     executor: BundleQueue | Worker
 
 
+@dataclass(slots=True, eq=False)
 class _JobEntry:
     """A job that has not sent its last report yet.
 
@@ -65,15 +65,12 @@ class _JobEntry:
     `successor`: the same job under a newer token; it starts when this one has ended.
     """
 
-    __slots__ = ("bundled", "job", "job_run", "pooled", "stop_reason", "successor")
-
-    def __init__(self, job: Job) -> None:
-        self.job = job
-        self.job_run: JobRun | None = None
-        self.bundled: BundleQueue | Worker | None = None
-        self.pooled = False
-        self.successor: Job | None = None
-        self.stop_reason: StopReason | None = None
+    job: Job
+    job_run: JobRun | None = None
+    bundled: BundleQueue | Worker | None = None
+    pooled: bool = False
+    successor: Job | None = None
+    stop_reason: StopReason | None = None
 
 
 class Runner:
@@ -81,9 +78,8 @@ class Runner:
 
     `on_report` is called on the event loop: any number of times with state "progress", then once with the
     final state. `workers`: the maximum number of worker processes (None: one per CPU). `worker_memory`: the
-    most bytes that one of them may use. `worker_registry`: the
-    "module:callable" that creates the plugin registry in a worker. `clock`: seconds since the epoch, for
-    plugins. `log(event, **fields)` writes a structured log line.
+    most bytes that one of them may use. `worker_registry`: the "module:callable" that creates the plugin registry
+    in a worker. `log(event, **fields)` writes a structured log line.
     """
 
     def __init__(
@@ -97,16 +93,13 @@ class Runner:
         log: Callable[..., None],
         workers: int | None = None,
         worker_memory: int | None = None,
-        clock: Callable[[], float] = time.time,
         worker_registry: str = "plugins.registry:Registry.installed",
         cadence: Cadence | None = None,
         policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
         ask: Ask | None = None,
         programs: dict[str, Program] | None = None,
     ) -> None:
-        cadence = cadence or Cadence()
         self._on_report = on_report
-        self._registry = registry
         self._web = SessionPool(network)
         self._sandboxes = Sandboxes(roots, network)
         self._policy_of = policy_of
@@ -125,42 +118,37 @@ class Runner:
             roots=roots,
             secrets=secrets,
             metrics=self._counters.get_metrics,
-            clock=clock,
-            monotonic=time.monotonic,
             log=log,
-            turn=TimeSlice(time.monotonic),
             http=self._web.get_session,
             network=network,
             sandboxes=self._sandboxes,
             ask=ask,
             programs=programs or {},
-            cadence=cadence,
+            cadence=cadence or Cadence(),
         )
         self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_item, self._host.turn)
         self._queue = BundleQueue(self._host, emit=self._on_progress, schedule=self._loop.add)
         setup = WorkerSetup(
             registry=worker_registry,
-            roots={name: str(folder) for name, folder in roots.get_folders().items()},
+            roots={name: str(folder) for name, folder in roots.folders.items()},
             private=list(map(str, roots.private)),
             secrets=None if secrets.folder is None else str(secrets.folder),
             data_keys=secrets.cipher.keys,
             network=network.arguments,
             programs=programs or {},
-            cadence=cadence,
+            cadence=self._host.cadence,
         )
-        size = workers or os.cpu_count() or 1
-        self.memory = MemoryLimits(worker_memory)
-        self._pool = WorkerPool(
-            setup,
-            size,
-            memory=self.memory,
+        owner = WorkerOwner(
+            setup=setup,
             emit=self._on_job_report,
             on_progress=self._on_progress,
             on_prompt=self._nonblocking_plugins.add,
             log=log,
-            tally=self._counters,
+            counters=self._counters,
             ask=ask,
         )
+        self.memory = MemoryLimits(worker_memory)
+        self._pool = WorkerPool(owner, workers or os.cpu_count() or 1, self.memory)
 
     def submit_job(self, job: Job) -> None:
         """Start the job.
@@ -173,7 +161,8 @@ class Runner:
             return
         entry = self._find_entry(job.key)
         if entry is None:
-            self._enqueue_job(job)
+            entry = self._entries[job.key] = _JobEntry(job)
+            self._loop.add(entry, job.tenant)
         elif job.token > (entry.successor or entry.job).token:
             entry.successor = job
             self._request_stop(entry, StopReason.DRAIN)
@@ -195,15 +184,13 @@ class Runner:
         `drain`: commit what was written before stopping. A job that waits for its source or its rate limit
         stops at once.
         """
-        entry = self._find_entry(key)
-        if entry is not None:
+        if (entry := self._find_entry(key)) is not None:
             entry.successor = None
             self._request_stop(entry, StopReason.DRAIN if drain else StopReason.STOP)
 
     def set_job_rate(self, key: JobKey, rate: float) -> None:
         """Change the rate limit of a running job to `rate` units per second. Unknown keys are ignored."""
-        entry = self._entries.get(key)
-        if entry is None:
+        if (entry := self._entries.get(key)) is None:
             return
         entry.job = msgspec.structs.replace(entry.job, rate=rate)
         if entry.job_run is not None:
@@ -224,7 +211,7 @@ class Runner:
         return self._counters.copy_counts()
 
     def list_worker_pids(self) -> list[int]:
-        return self._pool.list_pids()
+        return [worker.pid for worker in self._pool.list_live()]
 
     async def run_in_worker(self, job: Job, seconds: float) -> JobReport:
         """Run an `UNLEASED_KINDS` job in a worker, which is killed after `seconds`. The core is not informed.
@@ -272,10 +259,6 @@ class Runner:
         policy = self._policy_of(job.tenant)
         return job if policy is None else msgspec.structs.replace(job, policy=policy)
 
-    def _enqueue_job(self, job: Job) -> None:
-        entry = self._entries[job.key] = _JobEntry(job)
-        self._loop.add(entry, job.tenant)
-
     def _find_entry(self, key: JobKey) -> _JobEntry | None:
         """Return the job's entry. For a member of a bundle, create it now."""
         for bundle_entry in self._bundles.values():
@@ -290,8 +273,7 @@ class Runner:
     async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
         job = self._attach_policy(entry.job)
         if entry.stop_reason is not None:
-            stopped = JobReport(key=job.key, state="stopped", token=job.token, position=job.resume)
-            self._on_job_report(msgspec.structs.replace(stopped, attempt=job.attempt))
+            self._on_job_report(build_report(job, "stopped"))
             return
         try:
             plugins = JobPlugins(job, self._host)
@@ -331,8 +313,7 @@ class Runner:
         return spare or self._queue
 
     def _on_progress(self, progress: BundleProgress) -> None:
-        bundle_entry = self._bundles.get(progress.number)
-        if bundle_entry is None:
+        if (bundle_entry := self._bundles.get(progress.number)) is None:
             return
         progress.remove_from(bundle_entry.members)
         if not bundle_entry.members:
@@ -358,7 +339,7 @@ class Runner:
 
     def _is_inline(self, plugins: JobPlugins) -> bool:
         """Check whether all plugins of the job may run on this event loop."""
-        spec, registry, kind = plugins.spec, self._registry, plugins.job.key.kind
+        spec, registry, kind = plugins.spec, self._host.registry, plugins.job.key.kind
         if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:
             return False
         if kind == "plan":

@@ -15,11 +15,10 @@ class TenantRules(NetworkRules):
     """An address that is not public must be allowed for both the node and the tenant."""
 
     def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
-        granted = list(map(ipaddress.ip_network, networks))
         both = [
             max(allowed, other, key=lambda network: network.prefixlen)
             for allowed in node.allow
-            for other in granted
+            for other in map(ipaddress.ip_network, networks)
             if allowed.overlaps(other)
         ]
         super().__init__(**{**node.arguments, "allow": both})
@@ -33,7 +32,7 @@ class TenantRules(NetworkRules):
 
 
 def build_tenant_roots(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:
-    return FolderRoots(list_tenant_folders(tenant, policy, roots.get_folders()), roots.private)
+    return FolderRoots(list_tenant_folders(tenant, policy, roots.folders), roots.private)
 
 
 class Sandbox(NamedTuple):

@@ -1,5 +1,4 @@
-"""Looks up the secret values of this node and removes them from everything that is logged, reported or
-stored.
+"""Looks up the secret values of this node and removes them from everything that is logged, reported or stored.
 
 A spec contains only `{secret = "NAME"}`. The value comes from the environment variable `COLLECT_SECRET_NAME`,
 or from the file `secrets/NAME` in the data directory. Only the owner may be able to read that file. The node
@@ -63,7 +62,7 @@ class Secrets:
         return {name: hosts for name in sorted(self.list_names()) if (hosts := self.read_hosts(name)) is not None}
 
     def get(self, name: str) -> str:
-        """The value of a secret.
+        """Return the value of a secret.
 
         Raises Retryable (code "secret") if this node has no value: it may be added later, or another node may
         have it. Raises Permanent if `name` is not a valid name.
@@ -75,19 +74,17 @@ class Secrets:
             value = _read_secret_file(self.folder / name, name, self.cipher)
         if not value:
             raise _build_secret_error(
-                f"secret {name!r}: this node has no value for it; set the environment variable {VARIABLE_PREFIX}{name} "
-                f"or write it to secrets/{name} in the data directory (mode 0600)"
+                name,
+                f"this node has no value for it; set the environment variable {VARIABLE_PREFIX}{name} "
+                f"or write it to secrets/{name} in the data directory (mode 0600)",
             )
         return value
 
     def get_with_hosts(self, name: str) -> tuple[str, tuple[str, ...] | None]:
-        """The value of a secret and its hosts. They are consistent even while both are being replaced.
-
-        Raises as `get` does.
-        """
+        """Return a secret's value and hosts, consistent even while both are being replaced. Raises as `get` does."""
         value, hosts = self.get(name), self.read_hosts(name)
         if self.get(name) != value:
-            raise _build_secret_error(f"secret {name!r}: it is being replaced")
+            raise _build_secret_error(name, "it is being replaced")
         return value, hosts
 
     def find_variable(self, name: str) -> str | None:
@@ -134,21 +131,19 @@ def _read_secret_file(path: Path, name: str, cipher: Cipher) -> str | None:
         mode = stat.S_IMODE(path.stat().st_mode)
         if mode & 0o077:
             raise _build_secret_error(
-                f"secret {name!r}: other users can read secrets/{name} (mode {mode:04o}); run chmod 600 on it"
+                name, f"other users can read secrets/{name} (mode {mode:04o}); run chmod 600 on it"
             )
         return cipher.decrypt(path.read_bytes()).decode().rstrip("\r\n")
     except Undecryptable as error:
-        raise _build_secret_error(
-            f"secret {name!r}: {error}; check encryption.key, or store the secret again"
-        ) from None
+        raise _build_secret_error(name, f"{error}; check encryption.key, or store the secret again") from None
     except FileNotFoundError:
         return None
     except (OSError, UnicodeDecodeError) as error:
-        raise _build_secret_error(f"secret {name!r}: secrets/{name} cannot be read ({type(error).__name__})") from None
+        raise _build_secret_error(name, f"secrets/{name} cannot be read ({type(error).__name__})") from None
 
 
-def _build_secret_error(message: str) -> Retryable:
-    return Retryable(message, code="secret")
+def _build_secret_error(name: str, reason: str) -> Retryable:
+    return Retryable(f"secret {name!r}: {reason}", code="secret")
 
 
 def mask_secrets(text: str, values: Iterable[str]) -> str:

@@ -86,7 +86,7 @@ class SharedRate:
             await self._send_update(RequestPermit(self._key, request, "renew"))
 
     async def _send_update(self, call: RequestPermit) -> None:
-        """If the message is lost, the permit simply expires."""
+        """Renew or release a permit. If the message is lost, the permit simply expires."""
         with contextlib.suppress(Refused, TimeoutError):
             async with asyncio.timeout(RENEWAL_INTERVAL):
                 await self._ask(call)
@@ -114,7 +114,7 @@ class SharedRate:
 
 
 def _is_cancelled() -> bool:
-    """Do not keep the task in its own coroutine: only the garbage collector could free it, which stalls the node."""
+    """Check the current task. Do not keep it in its own coroutine: only a garbage collection, a stall, frees it."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 

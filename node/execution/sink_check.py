@@ -193,7 +193,7 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
     job, past, task = plugins.job, plugins.job.past, task or plugins.job.key.task
     if past is None:
         return
-    facts = await _read_facts(plugins, index, sink, task)
+    facts = await _read_facts(plugins, index, sink, task, past)
     if conflict := find_conflict(job, plugins.spec, past, facts):
         raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
     identity = TaskIdentity(created_ms=past.created_ms[0], request=past.request, generation=job.generation)
@@ -211,9 +211,8 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
         )
 
 
-async def _read_facts(plugins: JobPlugins, index: int, sink: Sink, task: str) -> SinkFacts:
-    job, spec, past = plugins.job, plugins.spec, plugins.job.past
-    assert past is not None
+async def _read_facts(plugins: JobPlugins, index: int, sink: Sink, task: str, past: TaskPast) -> SinkFacts:
+    job, spec = plugins.job, plugins.spec
     history = await sink.read_history(task)
     identity = _decode_identity(history.identity)
     missing, has_leftovers = "", False
@@ -235,7 +234,7 @@ async def _read_facts(plugins: JobPlugins, index: int, sink: Sink, task: str) ->
 
 
 def _decode_identity(text: str) -> TaskIdentity | None:
-    """A damaged identity counts as none: the sink is then adopted if the mesh knows its last run."""
+    """Decode an identity. A damaged one counts as none: the sink is then adopted if the mesh knows its last run."""
     try:
         return msgspec.json.decode(text, type=TaskIdentity) if text else None
     except msgspec.DecodeError:
@@ -269,9 +268,8 @@ async def require_shards(plugins: JobPlugins, index: int, sink: Sink, reported: 
 def explain_lost_commits(plugins: JobPlugins) -> SinkConflict:
     """Build the error for a sink that has lost commits of a source that delivers each record only once."""
     reason = "it has lost records that this run committed, and the source cannot deliver them again"
-    return _build_conflict_error(
-        plugins, ConflictReason("sink-behind", reason, "accept the gap"), plugins.job.generation
-    )
+    conflict = ConflictReason("sink-behind", reason, "accept the gap")
+    return _build_conflict_error(plugins, conflict, plugins.job.generation)
 
 
 def _build_conflict_error(plugins: JobPlugins, conflict: ConflictReason, generation: int) -> SinkConflict:

@@ -13,18 +13,19 @@ If the source cannot be read again, all sinks take part from the start, whatever
 the commits of two sinks, the first gets the same records once more.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, Checkpoint, Permanent, Position, RecordError, RecordsRefused, Sink
-from node.execution.dead_letters import DeadLetters, RejectionTracker
+from collect_node.plugin import Batch, Checkpoint, Position, RecordError, RecordsRefused, Sink
+from node.execution.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
 from node.execution.plugins import JobPlugins
 from node.execution.sink_check import verify_sink
 
 
+@dataclass(slots=True, eq=False)
 class ShardSink:
     """One sink of a shard.
 
@@ -34,26 +35,14 @@ class ShardSink:
     joins exactly at its position. None: do not collect more.
     """
 
-    __slots__ = (
-        "_uncommitted",
-        "active",
-        "earlier_rejects",
-        "finished",
-        "ordinal",
-        "plugin",
-        "position",
-        "step",
-    )
-
-    def __init__(self, plugin: Sink, step: str, ordinal: int, earlier_rejects: DeadLetters) -> None:
-        self.plugin = plugin
-        self.step = step
-        self.ordinal = ordinal
-        self.earlier_rejects: DeadLetters | None = earlier_rejects
-        self.position: Position = None
-        self.active = False
-        self.finished = False
-        self._uncommitted: list[RejectionTracker] = []
+    plugin: Sink
+    step: str
+    ordinal: int
+    earlier_rejects: DeadLetters | None
+    position: Position = None
+    active: bool = False
+    finished: bool = False
+    _uncommitted: list[RejectionTracker] = field(default_factory=list)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
         """Write the batch without the records that the sink rejects. Returns how many records it took."""
@@ -71,9 +60,7 @@ class ShardSink:
             errors = {id(error.record): error for error in refused.errors}
             count = sum(batch.reject_matching(errors) for batch in self._uncommitted)
             if count != len(refused.errors):
-                raise Permanent(
-                    f"faulty plugin: it rejected a record that it did not receive ({refused})", code="plugin"
-                ) from refused
+                raise build_foreign_record_error(refused) from refused
             return count
         self.position, self._uncommitted = to.position, []
         return 0
@@ -114,14 +101,11 @@ class ShardSinks:
         """What the last sink had committed when it was opened."""
 
     async def open(self) -> None:
-        spec = self._plugins.spec
+        spec, job = self._plugins.spec, self._plugins.job
         for index, sink_spec in enumerate(spec.sink):
             self.step = f"sink {sink_spec['plugin']}"
             plugin = await self._plugins.create_sink(index)
-            job = self._plugins.job
-            earlier_rejects = DeadLetters(
-                job.key.shard, allowed=job.dead_budget, keep=True, secrets=self._plugins.secret_values
-            )
+            earlier_rejects = DeadLetters(job.key.shard, allowed=job.dead_budget, secrets=self._plugins.secret_values)
             sink = ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects)
             self._sinks.append(sink)
             if plugin.verifiable:
@@ -148,7 +132,7 @@ class ShardSinks:
                 sink.adopt_earlier_rejects(letters)
 
     def on_source_end(self, position: Position, letters: DeadLetters) -> None:
-        """The source ended at `position`: no batch will start there for the sinks at this position."""
+        """Handle the end of the source at `position`: no batch will start there for the sinks at this position."""
         for sink in self._sinks:
             if not sink.active and not sink.finished and is_same_position(sink.position, position):
                 sink.adopt_earlier_rejects(letters)
@@ -211,8 +195,6 @@ class ShardSinks:
         for sink in self._sinks:
             try:
                 await sink.plugin.shutdown()
-            except asyncio.CancelledError:
-                raise
             except Exception as error:  # noqa: BLE001 -- a sink that cannot close must not keep the others open
                 errors.append(error)
         self._sinks = []

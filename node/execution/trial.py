@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
@@ -51,18 +50,18 @@ def build_trial_job(data: bytes, run: str = "try") -> Job:
     )  # fmt: skip
 
 
-async def read_sample(job: JobPlugins, max_records: int, *, timeout: float, queues: bool) -> Sample:
-    """`queues`: also read a queue, which gets its records back afterwards. Raises what the plugins raise."""
-    result = Sample(source=job.source)
+async def read_sample(plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool) -> Sample:
+    """Read a sample. `queues`: also from a queue, which gets its records back. Raises what the plugins raise."""
+    result = Sample(source=plugins.source)
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
-            source = await job.create_source()
+            source = await plugins.create_source()
             stack.push_async_callback(source.shutdown)
             await source.check_connection()
-            plans = await source.plan(job.build_request())
+            plans = await source.plan(plugins.build_request())
             result.shards = len(plans)
-            if queues or job.replayable:
-                await _fill_sample(result, source, job, plans, max_records)
+            if queues or plugins.replayable:
+                await _fill_sample(result, source, plugins, plans, max_records)
             else:
                 result.note = QUEUE_NOTE
     except TimeoutError:
@@ -76,16 +75,16 @@ async def read_sample(job: JobPlugins, max_records: int, *, timeout: float, queu
     return result
 
 
-async def read_short_sample(job: JobPlugins) -> Sample:
+async def read_short_sample(plugins: JobPlugins) -> Sample:
     """Read a sample for the API, in which each value is a short text without secrets."""
 
     def format_value(value: Any) -> str:
         if not isinstance(value, str):
             value = msgspec.json.encode(value, enc_hook=repr).decode()
-        masked = replace_surrogates(mask_record(value, job.secret_values))
+        masked = replace_surrogates(mask_record(value, plugins.secret_values))
         return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
 
-    result = await read_sample(job, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False)
+    result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False)
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
     result.fields = {short: result.fields[name] for name, short in names.items()}
     result.records = [
@@ -97,18 +96,18 @@ async def read_short_sample(job: JobPlugins) -> Sample:
 
 
 async def _fill_sample(
-    result: Sample, source: Source, job: JobPlugins, plans: Sequence[ShardPlan], max_records: int
+    result: Sample, source: Source, plugins: JobPlugins, plans: Sequence[ShardPlan], max_records: int
 ) -> None:
     """Add batches to `result` until it has enough records."""
-    transforms, left_out = ShardTransforms(job), Counter[str]()
+    transforms, left_out = ShardTransforms(plugins), Counter[str]()
     await transforms.open()
     for plan in plans:
-        context = CollectContext(request=job.build_request(), shard=plan, batch_records=max(max_records, 20))
+        context = CollectContext(request=plugins.build_request(), shard=plan, batch_records=max(max_records, 20))
         async with contextlib.AsyncExitStack() as stack:
             batches = source.collect(context)
             stack.push_async_callback(close_stream, batches)
             async for batch in batches:
-                letters = DeadLetters("", allowed=sys.maxsize, keep=True, secrets=job.secret_values)
+                letters = DeadLetters("", secrets=plugins.secret_values)
                 transformed = transforms.apply(batch, letters)
                 left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
                 letters.add_rejected(batch, "")
@@ -117,7 +116,7 @@ async def _fill_sample(
                     left_out[drop.reason] += drop.count
                 result.left_out = dict((+left_out).most_common(MAX_REASONS))
                 left_out = Counter(result.left_out)
-                result.fields |= {} if job.spec.transform else batch.fields
+                result.fields |= {} if plugins.spec.transform else batch.fields
                 result.records += transformed.records
                 if len(result.records) >= max_records:
                     return

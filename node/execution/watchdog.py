@@ -88,19 +88,15 @@ class Watchdog:
         self._silent = self._spinning = self._blocked = self._frozen = 0.0
         self._committing: Collection[JobKey] = ()
         self._time_left: dict[JobKey, float] = {}
-        self._stops: dict[JobKey, _StopRequest] = {}
+        self.stops: dict[JobKey, _StopRequest] = {}
+        """The jobs that were told to stop and have not ended."""
 
     @property
     def responsive(self) -> bool:
         return self._silent < UNRESPONSIVE_AFTER
 
-    @property
-    def stopping(self) -> set[JobKey]:
-        """The jobs that were told to stop and have not ended."""
-        return set(self._stops)
-
     def record_heartbeat(self, committing: Collection[JobKey]) -> None:
-        """`committing`: the jobs that must stop, but are still saving their work."""
+        """Record a sign of life. `committing`: the jobs that must stop, but are still saving their work."""
         self._silent = self._spinning = self._blocked = 0.0
         self._committing = committing
 
@@ -109,11 +105,11 @@ class Watchdog:
         self._time_left[key] = seconds
 
     def expect_stop(self, key: JobKey) -> None:
-        self._stops.setdefault(key, _StopRequest())
+        self.stops.setdefault(key, _StopRequest())
 
     def forget_job(self, key: JobKey) -> None:
         self._time_left.pop(key, None)
-        self._stops.pop(key, None)
+        self.stops.pop(key, None)
 
     def check(self, elapsed: float, cpu: float, activity: Activity) -> KillReason | None:
         """Return why the worker must be killed, or None.
@@ -132,12 +128,9 @@ class Watchdog:
         self._blocked += blocked
         for key in self._time_left:
             self._time_left[key] -= elapsed if self.responsive else spinning + blocked
-        for key, stop in self._stops.items():
+        for key, stop in self.stops.items():
             stop.waited += elapsed
             stop.ignored += 0.0 if self.responsive and key in self._committing else elapsed
-        return self._find_kill_reason()
-
-    def _find_kill_reason(self) -> KillReason | None:
         if self._spinning >= HANG_CPU:
             return KillReason(f"it hung: it computed for {HANG_CPU:g} s without responding", "hang")
         if self._blocked >= HANG_BLOCKED:
@@ -146,7 +139,7 @@ class Watchdog:
             return KillReason(f"it was frozen for {MAX_FROZEN:g} s", "host")
         if any(left <= 0 for left in self._time_left.values()):
             return KillReason("it hung: a job did not end at its time limit", "hang")
-        if any(stop.ignored >= STOP_GRACE or stop.waited >= COMMIT_GRACE for stop in self._stops.values()):
+        if any(stop.ignored >= STOP_GRACE or stop.waited >= COMMIT_GRACE for stop in self.stops.values()):
             return KillReason("it ignored a request to stop a job", "stop")
         return None
 
@@ -216,8 +209,8 @@ class MemoryLimits:
     `used`, `largest`: what each scope and the largest worker used at the last check.
     """
 
-    def __init__(self, of_worker: int | None = None) -> None:
-        self.worker_limit = of_worker
+    def __init__(self, worker_limit: int | None = None) -> None:
+        self.worker_limit = worker_limit
         self.limits: Mapping[MemoryScope, int] = {}
         self.used: dict[MemoryScope, int] = {}
         self.largest = 0

@@ -24,7 +24,7 @@ import uvloop
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.execution.bundle import BundleProgress, BundleQueue, BundleRun
 from node.execution.job import JobRun, build_refusal_report
-from node.execution.loop import StopReason, TimeSlice
+from node.execution.loop import StopReason
 from node.execution.plugin_context import PluginCounters
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.roots import FolderRoots
@@ -38,12 +38,12 @@ from node.execution.worker_protocol import (
     PluginCounted,
     PluginLogged,
     Ready,
-    Reply,
     SetWorkerRate,
     StartBundle,
     StartJob,
     StopWorkerJob,
     WorkerCalls,
+    WorkerReply,
     WorkerSetup,
     encode_frame,
 )
@@ -63,7 +63,7 @@ class NodeConnection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._frames = FrameDecoder()
-        self._transport: asyncio.Transport | None = None
+        self._transport: asyncio.Transport
         self._host: PluginHost
         self._bundles: BundleQueue
         self._counters = PluginCounters()
@@ -86,21 +86,33 @@ class NodeConnection(asyncio.Protocol):
                     self._start_job(job)
                 case StopWorkerJob(key, drain):
                     self._stop_job(key, StopReason.DRAIN if drain else StopReason.STOP)
-                case SetWorkerRate(key, rate):
-                    if key in self._job_runs:
-                        self._job_runs[key].plugins.set_rate(rate)
-                case Reply():
+                case SetWorkerRate(key, rate) if key in self._job_runs:
+                    self._job_runs[key].plugins.set_rate(rate)
+                case WorkerReply():
                     self._calls.handle_reply(message)
-                case _:
-                    pass
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- nothing can be reported any more
         os._exit(0)
 
     def _set_up(self, setup: WorkerSetup) -> None:
-        self._host = host = self._make_host(setup)
+        rules = NetworkRules(**setup.network)
+        module, _, factory = setup.registry.partition(":")
+        roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
+        self._host = PluginHost(
+            registry=operator.attrgetter(factory)(importlib.import_module(module))(),
+            secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
+            roots=roots,
+            sandboxes=Sandboxes(roots, rules),
+            metrics=self._counters.get_metrics,
+            log=self._forward_log,
+            http=SessionPool(rules).get_session,
+            network=rules,
+            cadence=setup.cadence,
+            ask=self._calls.call_service,
+            programs=setup.programs,
+        )
         self._bundles = BundleQueue(
-            host,
+            self._host,
             emit=self._report_bundle,
             schedule=lambda run, _: self._spawn_task(self._run_bundle(run)),
             slow=setup.cadence.member_seconds,
@@ -108,14 +120,12 @@ class NodeConnection(asyncio.Protocol):
         self._send(Ready())
 
     def _start_job(self, job: Job) -> None:
-        host = self._host
         try:
-            job_run = JobRun(JobPlugins(job, host), host, self._send_report)
+            job_run = self._job_runs[job.key] = JobRun(JobPlugins(job, self._host), self._host, self._send_report)
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._send_report(build_refusal_report(job, error))
-            return
-        self._job_runs[job.key] = job_run
-        self._spawn_task(self._run_job(job_run))
+        else:
+            self._spawn_task(self._run_job(job_run))
 
     def _spawn_task(self, coroutine: Coroutine[None, None, None]) -> None:
         task = asyncio.get_running_loop().create_task(coroutine)
@@ -153,8 +163,7 @@ class NodeConnection(asyncio.Protocol):
         self._send(PluginLogged(event, {key: _to_log_value(value) for key, value in fields.items()}))
 
     def _send(self, message: Message) -> None:
-        if self._transport is not None:
-            self._transport.write(encode_frame(message))
+        self._transport.write(encode_frame(message))
 
     def _on_tick(self) -> None:
         now = time.monotonic()
@@ -167,27 +176,6 @@ class NodeConnection(asyncio.Protocol):
     def _send_counts(self) -> None:
         if counts := self._counters.take_counts():
             self._send(PluginCounted(counts))
-
-    def _make_host(self, setup: WorkerSetup) -> PluginHost:
-        rules = NetworkRules(**setup.network)
-        module, _, factory = setup.registry.partition(":")
-        roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
-        return PluginHost(
-            registry=operator.attrgetter(factory)(importlib.import_module(module))(),
-            secrets=Secrets(Path(setup.secrets) if setup.secrets else None, cipher=Cipher(setup.data_keys)),
-            roots=roots,
-            sandboxes=Sandboxes(roots, rules),
-            metrics=self._counters.get_metrics,
-            clock=time.time,
-            monotonic=time.monotonic,
-            log=self._forward_log,
-            turn=TimeSlice(time.monotonic),
-            http=SessionPool(rules).get_session,
-            network=rules,
-            cadence=setup.cadence,
-            ask=self._calls.call_service,
-            programs=setup.programs,
-        )
 
 
 def _to_log_value(value: Any) -> Any:
@@ -206,12 +194,6 @@ def exit_with_parent(parent: int) -> None:
         os._exit(0)
 
 
-def raise_oom_score() -> None:
-    """Make the kernel kill this worker before the node if the host runs out of memory."""
-    with contextlib.suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("500")
-
-
 async def serve_node(sock: socket.socket) -> None:
     await asyncio.get_running_loop().create_unix_connection(NodeConnection, sock=sock)
     await asyncio.Event().wait()
@@ -220,7 +202,8 @@ async def serve_node(sock: socket.socket) -> None:
 def main() -> None:
     descriptor, parent = (int(argument) for argument in sys.argv[1:3])
     exit_with_parent(parent)
-    raise_oom_score()
+    with contextlib.suppress(OSError):  # if the host runs out of memory, the kernel kills workers before the node
+        Path("/proc/self/oom_score_adj").write_text("500")
     tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second
     # Ctrl-C and `systemctl stop` signal the whole process group, but the node decides when its workers exit.
     for number in (signal.SIGINT, signal.SIGTERM):

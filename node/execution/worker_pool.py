@@ -17,25 +17,20 @@ import asyncio
 import contextlib
 import os
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from node.calls import Ask
 from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, JobReport
 from node.execution.bundle import BundleProgress
-from node.execution.job import build_refusal_report
-from node.execution.plugin_context import PluginCounters
+from node.execution.job import build_refusal_report, build_report
 from node.execution.watchdog import MAX_STEP, KillReason, MemoryLimits, Scopes, Suspects, get_task_id
 from node.execution.worker_process import Worker, WorkerOwner
-from node.execution.worker_protocol import SetWorkerRate, WorkerSetup
+from node.execution.worker_protocol import SetWorkerRate
 
 IDLE_TIMEOUT = 60.0
-"""Seconds without a job after which a worker exits. A longer time ties up memory; a shorter one means more starts
-(0.3 s each).
-"""
+"""Seconds without a job until a worker exits. Longer ties up memory; shorter means more starts (0.3 s each)."""
 
 KEEP_WARM_SECONDS = 3900.0
 """Seconds for which one worker of a tenant stays after a job of a scheduled task, unless its place is needed. An hourly
@@ -80,38 +75,10 @@ class _Queue:
 
 
 class WorkerPool:
-    """The workers of one node.
+    """The workers of one node. The members of a dead worker's bundles leave them."""
 
-    `emit` receives the reports of all jobs. The members of a dead worker's bundles leave them. `on_prompt` receives
-    `JobReported.prompt`.
-    """
-
-    def __init__(
-        self,
-        setup: WorkerSetup,
-        size: int,
-        *,
-        memory: MemoryLimits,
-        emit: Callable[[JobReport], None],
-        on_progress: Callable[[BundleProgress], None],
-        on_prompt: Callable[[tuple[str, ...]], None],
-        log: Callable[..., None],
-        tally: PluginCounters,
-        ask: Ask | None = None,
-    ) -> None:
-        self._size, self._memory = size, memory
-        self._emit, self._on_progress, self._log = emit, on_progress, log
-        self._owner = WorkerOwner(
-            setup=setup,
-            emit=self._on_report,
-            on_progress=on_progress,
-            on_prompt=on_prompt,
-            on_idle=self._on_idle,
-            on_exit=self._on_exit,
-            log=log,
-            tally=tally,
-            ask=ask,
-        )
+    def __init__(self, owner: WorkerOwner, size: int, memory: MemoryLimits) -> None:
+        self._owner, self._size, self._memory = owner, size, memory
         self.suspects = Suspects()
         self._workers: list[Worker] = []
         """All workers that are not reaped yet."""
@@ -133,14 +100,14 @@ class WorkerPool:
         self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
         self._dispatch_jobs()
         if job.key.kind == "warm" and self._dequeue_job(job.key):  # it is not worth interrupting other jobs
-            self._emit(_build_stopped_report(job))
+            self._owner.emit(build_report(job, "stopped"))
 
     def choose_worker(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
         """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start."""
         return None if self._queues else self._find_worker(tenant, scopes)
 
     def find_spare_worker(self, tenant: str, members: int) -> Worker | None:
-        """A ready worker that runs only bundles, or None. For a bundle that could also run on the event loop.
+        """Find a ready worker that runs only bundles, for a bundle that could also run on the event loop.
 
         If many members find no idle worker, another one starts. One core is left to the node itself.
         """
@@ -154,17 +121,17 @@ class WorkerPool:
             if self._unserved >= MEMBERS_PER_NEW_WORKER:
                 self._unserved = 0
                 with contextlib.suppress(OSError):  # the event loop keeps doing the work
-                    self._workers.append(Worker(self._owner, tenant))
+                    self._workers.append(Worker(self._owner, self, tenant))
         return best
 
     def keep_warm(self, tenant: str) -> None:
-        """More jobs of the tenant will come, so keep one idle worker."""
+        """Keep one idle worker, because more jobs of the tenant will come."""
         self._warm_until[tenant] = _get_loop_time() + KEEP_WARM_SECONDS
 
     def stop_job(self, key: JobKey, *, drain: bool) -> None:
         """Stop the job. Its worker is killed if it ignores that. Unknown keys are ignored."""
         if job := self._dequeue_job(key):
-            self._emit(_build_stopped_report(job))
+            self._owner.emit(build_report(job, "stopped"))
         for worker in self._workers:
             if key in worker.jobs:
                 worker.stop_job(key, drain=drain)
@@ -187,10 +154,10 @@ class WorkerPool:
         self._last_tick = now
         if not self._workers:
             return
-        for worker in self._list_live():
+        for worker in self.list_live():
             worker.check_health(elapsed)
             self._count_probation(worker, elapsed)
-        live = self._list_live()
+        live = self.list_live()
         for index, verdict in self._memory.find_offenders([(worker.scopes, worker.memory) for worker in live]):
             live[index].kill(verdict)
         self._stop_idle_workers(now)
@@ -199,9 +166,6 @@ class WorkerPool:
         self._dispatch_jobs()
         for queue_key, queue in self._sort_queues():
             self._drain_for(queue_key, waited=now - queue.since, now=now)
-
-    def list_pids(self) -> list[int]:
-        return [worker.pid for worker in self._list_live()]
 
     async def close(self) -> None:
         """Stop all workers at once. Uncommitted rows are discarded, and their jobs send no more reports."""
@@ -214,22 +178,22 @@ class WorkerPool:
 
     # ---- assigning jobs
 
-    def _list_live(self) -> list[Worker]:
+    def list_live(self) -> list[Worker]:
         return [worker for worker in self._workers if not worker.leaving]
 
     def _list_available(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
         """Return the workers that can take a job now. `suspect`: the job's task, if it must run alone."""
         return [
             worker
-            for worker in self._list_live()
+            for worker in self.list_live()
             if (worker.tenant, worker.scopes) == (tenant, scopes)
             and not (worker.draining or worker.unresponsive)
             and (worker.reserved_for == suspect or not worker.load)
         ]
 
     def _count_workers(self, scopes: Scopes) -> Counter[str]:
-        """Tenant -> the number of its busy workers in this group."""
-        return Counter(worker.tenant for worker in self._list_live() if worker.scopes == scopes and worker.load)
+        """Count the busy workers of each tenant in this group."""
+        return Counter(worker.tenant for worker in self.list_live() if worker.scopes == scopes and worker.load)
 
     def _sort_queues(self) -> list[tuple[_QueueKey, _Queue]]:
         """Order the queues: first those of the tenants with the fewest workers, then those that have waited longest."""
@@ -247,7 +211,7 @@ class WorkerPool:
                     if not self._try_start_job(job, timeout, queue_key.scopes):
                         break
                 except OSError as error:
-                    self._emit(build_refusal_report(job, error))
+                    self._owner.emit(build_refusal_report(job, error))
                 self._dequeue_job(job.key)
                 queue.since = _get_loop_time()
 
@@ -274,7 +238,7 @@ class WorkerPool:
         return None
 
     def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
-        """The worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
+        """Return the worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
         best = min(self._list_available(tenant, scopes, suspect), key=lambda worker: worker.load, default=None)
         if best is not None and (suspect or not best.load):
             if not best.load and len(self._queues) <= 1:  # nobody else waits
@@ -282,7 +246,7 @@ class WorkerPool:
             return best
         group = [worker for worker in self._workers if worker.scopes == scopes]
         if len(group) < self._memory.count_allowed_workers(scopes, self._size):
-            self._workers.append(Worker(self._owner, tenant, scopes))
+            self._workers.append(Worker(self._owner, self, tenant, scopes))
             return self._workers[-1]
         if any(worker.leaving for worker in group):  # its place is free in a moment
             return best if any(worker.leaving and worker.load for worker in group) else None
@@ -296,7 +260,7 @@ class WorkerPool:
 
     def _stop_idle_workers(self, now: float) -> None:
         warm = {tenant for tenant, until in self._warm_until.items() if now < until}
-        for worker in self._list_live():
+        for worker in self.list_live():
             if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
                 worker.kill(KillReason("it kept computing after its last job", "stop"))
             elif worker.tenant in warm:
@@ -315,13 +279,13 @@ class WorkerPool:
         candidates = [worker for worker in busy if self._must_yield(worker, queue_key.tenant, counts, now)]
         if not candidates or (freeing and counts[queue_key.tenant]):
             return
-        worker = min(candidates, key=lambda each: (-counts[each.tenant], each.unresponsive, each.turn_began))
+        worker = min(candidates, key=lambda other: (-counts[other.tenant], other.unresponsive, other.turn_began))
         worker.draining = True
         for key in worker.jobs:
             worker.stop_job(key, drain=True)
 
     def _must_yield(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
-        """Whether the worker has to make room for a job of this tenant. `counts`: the busy workers of each tenant.
+        """Decide whether the worker must make room for this tenant's job. `counts`: the busy workers of each tenant.
 
         A turn does not end while the worker starts or does not respond. It could only be killed then, and a task that
         hangs would be started again for ever instead of being blamed. The watchdog limits how long that takes.
@@ -346,40 +310,40 @@ class WorkerPool:
 
     # ---- what workers report
 
-    def _on_report(self, report: JobReport) -> None:
+    def on_report(self, report: JobReport) -> None:
         if report.state == "stopped" and any(worker.draining for worker in self._workers):
             count, position, _ = self._interrupted.get(report.key, (0, None, 0.0))
             count = count + 1 if report.position == position else 0
             self._interrupted[report.key] = count, report.position, _get_loop_time()
         elif report.state != "progress":
             self._interrupted.pop(report.key, None)
-        self._emit(report)
+        self._owner.emit(report)
 
-    def _on_idle(self, worker: Worker) -> None:
+    def on_idle(self, worker: Worker) -> None:
         worker.reserved_for = ""
         if worker.draining:
             worker.disconnect()
         else:
             self._dispatch_jobs()
 
-    def _on_exit(self, worker: Worker, verdict: KillReason) -> None:
+    def on_exit(self, worker: Worker, verdict: KillReason) -> None:
         tasks = worker.tasks
         blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
         if verdict.fault in ("crash", "hang", "memory"):
             self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
         if tasks:
-            self._log("a worker process died", tenant=worker.tenant, tasks=len(tasks), cause=verdict.reason)
+            self._owner.log("a worker process died", tenant=worker.tenant, tasks=len(tasks), cause=verdict.reason)
         # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
         fails = blamed or (verdict.fault == "memory" and len(tasks) == 1)
         cannot_start = verdict.fault == "host" and not worker.ready
         jobs, worker.jobs = worker.jobs, {}
         for index, last in enumerate(jobs.values()):
             state = "failed" if cannot_start or (fails and not index) else "stopped"
-            self._on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
+            self.on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
         self._workers.remove(worker)
         self._dispatch_jobs()
         for number, members in worker.bundles.items():
-            self._on_progress(BundleProgress(number, left=dict.fromkeys(sorted(members)), last=True))
+            self._owner.on_progress(BundleProgress(number, left=dict.fromkeys(sorted(members)), last=True))
 
 
 def _get_loop_time() -> float:
@@ -387,16 +351,11 @@ def _get_loop_time() -> float:
 
 
 def _is_replaceable(worker: Worker, *, urgent: bool) -> bool:
-    """Whether the worker is idle and may make room for another tenant. `urgent`: that tenant has no worker to use."""
+    """Check whether the worker is idle and may make room for another tenant. `urgent`: that one has no worker."""
     if worker.load:
         return False
     idle, turn = _get_loop_time() - worker.idle_since, _get_loop_time() - worker.turn_began
     return (idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
-
-
-def _build_stopped_report(job: Job) -> JobReport:
-    """Build the final report of a job that has not started."""
-    return JobReport(key=job.key, state="stopped", token=job.token, attempt=job.attempt, position=job.resume)
 
 
 def _build_crash_report(last: JobReport, state: str, reason: str, *, blamed: bool) -> JobReport:

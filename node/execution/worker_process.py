@@ -12,13 +12,14 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import cast
+from typing import Protocol, cast
 
 import psutil
 
 from node.calls import Ask
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.bundle import BundleProgress
+from node.execution.job import build_report
 from node.execution.loop import StopReason
 from node.execution.plugin_context import PluginCounters
 from node.execution.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
@@ -30,7 +31,6 @@ from node.execution.worker_protocol import (
     PluginCounted,
     PluginLogged,
     Ready,
-    Reply,
     StartBundle,
     StartJob,
     StopWorkerJob,
@@ -53,21 +53,26 @@ _ACTIVITIES: dict[str, Activity] = {
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerOwner:
-    """What a worker needs from its pool.
+    """What workers need from the runner.
 
-    `on_idle`: called when its last job has ended. `on_exit`: called when its process was reaped; `jobs` and `bundles`
-    then hold the unfinished work. `ask`: answers the calls of plugins.
+    `emit` receives the reports of all jobs, and `on_prompt` each `JobReported.prompt`. `ask` answers plugins' calls.
     """
 
     setup: WorkerSetup
     emit: Callable[[JobReport], None]
     on_progress: Callable[[BundleProgress], None]
     on_prompt: Callable[[tuple[str, ...]], None]
-    on_idle: Callable[["Worker"], None]
-    on_exit: Callable[["Worker", KillReason], None]
     log: Callable[..., None]
-    tally: PluginCounters
+    counters: PluginCounters
     ask: Ask | None
+
+
+class WorkerListener(Protocol):
+    """The pool. `on_exit`: the process was reaped; its `jobs` and `bundles` hold the unfinished work."""
+
+    def on_report(self, report: JobReport) -> None: ...
+    def on_idle(self, worker: "Worker") -> None: ...
+    def on_exit(self, worker: "Worker", verdict: KillReason) -> None: ...
 
 
 class Worker(asyncio.Protocol):
@@ -76,16 +81,16 @@ class Worker(asyncio.Protocol):
     `jobs`: the jobs that it runs, each with its latest report. Times are those of the event loop.
     """
 
-    def __init__(self, owner: WorkerOwner, tenant: str, scopes: Scopes = ()) -> None:
+    def __init__(self, owner: WorkerOwner, pool: WorkerListener, tenant: str, scopes: Scopes = ()) -> None:
         loop = asyncio.get_running_loop()
-        self._owner, self.tenant, self.scopes = owner, tenant, scopes
+        self._owner, self._pool, self.tenant, self.scopes = owner, pool, tenant, scopes
         self._frames = FrameDecoder()
         self._transport: asyncio.Transport | None = None
         self._unsent = [encode_frame(owner.setup)]
         self._disconnected = False
         self._kill_reason: KillReason | None = None
         self._cpu = 0.0
-        self._calls: set[asyncio.Task[Reply]] = set()
+        self._calls: set[asyncio.Task[None]] = set()
         self.watchdog = Watchdog()
         self.jobs: dict[JobKey, JobReport] = {}
         self.bundles: dict[int, set[JobKey]] = {}
@@ -111,13 +116,10 @@ class Worker(asyncio.Protocol):
             except OSError:
                 ours.close()
                 raise
-        self._connecting = loop.create_task(self._connect(ours))
+        self.pid = self._process.pid
+        self._connecting = loop.create_task(loop.create_unix_connection(lambda: self, sock=ours))
         self.exited: asyncio.Future[None] = loop.create_future()
         """Done when the process has exited and was reaped."""
-
-    @property
-    def pid(self) -> int:
-        return self._process.pid
 
     @property
     def load(self) -> int:
@@ -142,9 +144,7 @@ class Worker(asyncio.Protocol):
     def start_job(self, job: Job, timeout: float | None) -> None:
         if timeout is not None:
             self.watchdog.limit_job(job.key, timeout)
-        self.jobs[job.key] = JobReport(
-            key=job.key, state="progress", token=job.token, attempt=job.attempt, position=job.resume
-        )
+        self.jobs[job.key] = build_report(job, "progress")
         self.send(StartJob(job))
 
     def stop_job(self, key: JobKey, *, drain: bool) -> None:
@@ -153,11 +153,10 @@ class Worker(asyncio.Protocol):
         self.send(StopWorkerJob(key, drain))
 
     def send(self, message: Message) -> None:
-        data = encode_frame(message)
         if self._transport is None:
-            self._unsent.append(data)
+            self._unsent.append(encode_frame(message))
         elif not self._transport.is_closing():
-            self._transport.write(data)
+            self._transport.write(encode_frame(message))
 
     def check_health(self, elapsed: float) -> None:
         """Measure the process, and kill it if the watchdog says so. `elapsed`: seconds since the last check."""
@@ -187,9 +186,6 @@ class Worker(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    async def _connect(self, ours: socket.socket) -> None:
-        await asyncio.get_running_loop().create_unix_connection(lambda: self, sock=ours)
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._transport.writelines(self._unsent)
@@ -215,22 +211,13 @@ class Worker(asyncio.Protocol):
                 case PluginLogged(event, fields):
                     self._owner.log(event, **fields)
                 case WorkerCall():
-                    self._handle_call(message)
+                    self._calls.add(task := asyncio.create_task(self._answer_call(message)))
+                    task.add_done_callback(self._calls.discard)
                 case PluginCounted(counts):
-                    self._owner.tally.merge(counts)
-                case _:
-                    pass
+                    self._owner.counters.merge(counts)
 
-    def _handle_call(self, request: WorkerCall) -> None:
-        task = asyncio.get_running_loop().create_task(answer_call(request, self._owner.ask))
-        self._calls.add(task)
-
-        def send_reply(task: "asyncio.Task[Reply]") -> None:
-            self._calls.discard(task)
-            if not task.cancelled() and not self._disconnected:
-                self.send(task.result())
-
-        task.add_done_callback(send_reply)
+    async def _answer_call(self, request: WorkerCall) -> None:
+        self.send(await answer_call(request, self._owner.ask))
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the exit status says more
         self._ending = asyncio.get_running_loop().create_task(self._reap_and_notify())
@@ -243,14 +230,13 @@ class Worker(asyncio.Protocol):
         else:
             del self.jobs[report.key]
             self.watchdog.forget_job(report.key)
-        self._owner.emit(report)
+        self._pool.on_report(report)
         self._notify_if_idle()
 
     def _on_progress(self, progress: BundleProgress) -> None:
-        members = self.bundles.get(progress.number)
-        if members is None:
+        if (members := self.bundles.get(progress.number)) is None:
             return
-        stopping = self.watchdog.stopping & members
+        stopping = self.watchdog.stops.keys() & members
         progress.remove_from(members)
         for key in stopping - members:
             self.watchdog.forget_job(key)
@@ -262,14 +248,13 @@ class Worker(asyncio.Protocol):
     def _notify_if_idle(self) -> None:
         if not self.load:
             self.idle_since, self.idle_cpu = asyncio.get_running_loop().time(), 0.0
-            self._owner.on_idle(self)
+            self._pool.on_idle(self)
 
     async def _reap_and_notify(self) -> None:
         self.leaving = True
         status = await asyncio.to_thread(_reap_process, self._process, kill_at_once=not self._disconnected)
-        self._owner.on_exit(
-            self, self._kill_reason or KillReason(_describe_exit(status), "crash" if self.ready else "host")
-        )
+        exit_reason = KillReason(_describe_exit(status), "crash" if self.ready else "host")
+        self._pool.on_exit(self, self._kill_reason or exit_reason)
         if not self.exited.done():
             self.exited.set_result(None)
 

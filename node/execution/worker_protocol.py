@@ -1,13 +1,14 @@
 """The messages between a node and its worker processes: MessagePack frames over a socket pair.
 
-    node -> worker    Setup (first, once), StartJob, StartBundle, StopJob, SetRate, Reply
-    worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, Question
+    node -> worker    WorkerSetup (first, once), StartJob, StartBundle, StopWorkerJob, SetWorkerRate, WorkerReply
+    worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, WorkerCall
 
 A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
 socket is private. So a frame that does not decode is a bug, and the error is raised.
 """
 
 import asyncio
+import itertools
 import struct
 from collections.abc import Callable, Iterator
 from typing import Any, cast
@@ -42,7 +43,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """The answer to Setup."""
+    """The answer to WorkerSetup."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
@@ -82,9 +83,7 @@ class SetWorkerRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class JobReported(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A report of a job: progress or its end. `prompt`: the names of its plugins, if `JobRun.ran_without_waiting` is
-    set.
-    """
+    """A job's progress or its end. `prompt`: the names of its plugins, if `JobRun.ran_without_waiting` is set."""
 
     report: JobReport
     prompt: tuple[str, ...] = ()
@@ -104,14 +103,14 @@ class PluginCounted(msgspec.Struct, frozen=True, array_like=True, tag=5):
 
 
 class WorkerCall(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A plugin calls its node. `name`: one of `PLUGIN_CALLS`. `arguments`: the call's fields. Answered by Reply."""
+    """A plugin calls its node. `name`: one of `PLUGIN_CALLS`. `arguments`: its fields. Answered by WorkerReply."""
 
     number: int
     name: str
     arguments: Any
 
 
-class Reply(msgspec.Struct, frozen=True, array_like=True, tag=7):
+class WorkerReply(msgspec.Struct, frozen=True, array_like=True, tag=7):
     """`value`: the answer, or the problem and `retry_after` if the request was refused."""
 
     number: int
@@ -132,7 +131,7 @@ Message = (
     | PluginLogged
     | PluginCounted
     | WorkerCall
-    | Reply
+    | WorkerReply
 )
 
 _encoder = msgspec.msgpack.Encoder(enc_hook=repr)
@@ -169,13 +168,12 @@ class WorkerCalls:
 
     def __init__(self, send: Callable[[WorkerCall], None]) -> None:
         self._send = send
-        self._waiting: dict[int, asyncio.Future[Reply]] = {}
-        self._number = 0
+        self._waiting: dict[int, asyncio.Future[WorkerReply]] = {}
+        self._numbers = itertools.count(1)
 
     async def call_service(self, call: Call[R]) -> R:
         """Send a call to the node and return its answer. Raises Refused."""
-        self._number += 1
-        number = self._number
+        number = next(self._numbers)
         future = self._waiting[number] = asyncio.get_running_loop().create_future()
         try:
             self._send(WorkerCall(number, call.wire_name, call))
@@ -186,18 +184,18 @@ class WorkerCalls:
             raise Refused.from_wire(reply.value)
         return cast("R", msgspec.convert(reply.value, call.answer_type))
 
-    def handle_reply(self, message: Reply) -> None:
+    def handle_reply(self, message: WorkerReply) -> None:
         future = self._waiting.get(message.number)
         if future is not None and not future.done():
             future.set_result(message)
 
 
-async def answer_call(question: WorkerCall, ask: Ask | None) -> Reply:
-    """Answer one question of a worker, at the node's end."""
+async def answer_call(request: WorkerCall, ask: Ask | None) -> WorkerReply:
+    """Answer one call of a worker, at the node's end."""
     try:
-        if ask is None or question.name not in PLUGIN_CALLS:
-            raise build_refusal(501, "not-known-here", f"this node offers no {question.name}")
-        value = await ask(decode_call(PLUGIN_CALLS[question.name], question.arguments))
+        if ask is None or request.name not in PLUGIN_CALLS:
+            raise build_refusal(501, "not-known-here", f"this node offers no {request.name}")
+        value = await ask(decode_call(PLUGIN_CALLS[request.name], request.arguments))
     except Refused as refused:
-        return Reply(question.number, False, refused.to_wire())
-    return Reply(question.number, True, value)
+        return WorkerReply(request.number, False, refused.to_wire())
+    return WorkerReply(request.number, True, value)

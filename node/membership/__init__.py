@@ -3,14 +3,14 @@
     membership.py    `Membership`, which the rest of the node uses; runs the SWIM driver on its own thread
     swim_driver.py   connects the pure SWIM machine of `gossip` to sockets, timer and disk
     timer.py         a timer that detects its own lateness; the heartbeat of the main loop
-    roster_sync.py   keeps roster, commons and cluster key equal on all members
+    roster_sync.py   keeps roster, shared records and cluster key equal on all members
     enrollment.py    an operator's actions: tokens, revocations, rotation of the cluster key
     bootstrap.py     decides at startup whether to found a mesh, join one, resume or refuse
     join_client.py   says hello at other nodes' join sockets
     join_server.py   the join protocol; admits newcomers to the roster
     seeds.py         proposes addresses that the user gave, or that DNS has for a name
     mdns.py          proposes addresses that are advertised on the local network
-    isolation.py     warns if this node is alone, or advertises a wrong address
+    reachability.py  warns if this node is alone, or advertises a wrong address
 
 How all members learn of a newcomer. It says hello at one member's join socket. That member sends the newcomer's
 public key to all live members at once. The newcomer's own SWIM packets then make it a member everywhere. A member

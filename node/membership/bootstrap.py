@@ -30,7 +30,7 @@ from node.security.keys import (
 )
 from node.security.roster import ROSTER_FILE
 
-MDNS_SEARCH_SECONDS = 3.0  # seconds for the mDNS search
+MDNS_SEARCH_SECONDS = 3.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,9 +57,7 @@ class StartDecision:
 
 @dataclass(frozen=True, slots=True)
 class RefuseDecision:
-    """The node must not start. Nothing was changed. `message` says what to do; the caller
-    prints it and exits with 2.
-    """
+    """The node must not start. Nothing was changed. `message` says what to do; the caller prints it, exits with 2."""
 
     message: str
 
@@ -79,28 +77,22 @@ async def decide_startup(
     file_key = read_cluster_key(options.key_file) if options.key_file else None
     if token and file_key and token.mesh_id != file_key.mesh_id:
         return RefuseDecision(describe_mesh_mismatch(token.mesh_id, file_key.mesh_id))
+    given = token or file_key
+    if stored and given and stored.mesh_id != given.mesh_id:
+        return RefuseDecision(
+            f"{data_dir} belongs to mesh {stored.mesh_id}, but the given key is for mesh {given.mesh_id}. "
+            "Use another --data-dir, or start without --join and --key-file to stay in the first mesh."
+        )
     if isinstance(token, OneTimeToken):
-        if stored is not None and stored.mesh_id != token.mesh_id:
-            return RefuseDecision(_describe_wrong_mesh(data_dir, stored, token.mesh_id))
         if stored is None:
             assert enter is not None
-            return StartDecision(await enter(token), addresses=addresses)
-        return StartDecision(stored, addresses=addresses)
-    given_key = token.cluster if token else file_key
-    if stored and given_key and stored.mesh_id != given_key.mesh_id:
-        return RefuseDecision(_describe_wrong_mesh(data_dir, stored, given_key.mesh_id))
-    if stored is None and given_key is None:
-        return await _decide_without_key(data_dir, options, finder)
-    return StartDecision(_keep_newer_key(data_dir, stored, given_key), addresses=addresses)
-
-
-def _keep_newer_key(data_dir: Path, stored: ClusterKey | None, given_key: ClusterKey | None) -> ClusterKey:
-    """Return the later of two keys of one mesh. Stores the given one if it is later."""
-    if given_key is not None and (stored is None or given_key.is_newer_than(stored)):
+            stored = await enter(token)
+    elif (given_key := token.cluster if token else file_key) and (stored is None or given_key.is_newer_than(stored)):
         store_cluster_key(data_dir, given_key)
-        return given_key
-    assert stored is not None
-    return stored
+        stored = given_key
+    if stored is None:
+        return await _decide_without_key(data_dir, options, finder)
+    return StartDecision(stored, addresses=addresses)
 
 
 async def _decide_without_key(data_dir: Path, options: JoinOptions, finder: Finder) -> StartDecision | RefuseDecision:
@@ -111,10 +103,12 @@ async def _decide_without_key(data_dir: Path, options: JoinOptions, finder: Find
             f"{data_dir} belongs to a mesh, but its {CLUSTER_KEY_FILE} is missing. No new mesh was started. {REMEDY} "
             "To start a new mesh, use another --data-dir."
         )
-    if options.mdns:
-        adverts = await finder(MDNS_SEARCH_SECONDS)
-        if adverts:
-            return RefuseDecision(_describe_existing_mesh(adverts))
+    if options.mdns and (adverts := await finder(MDNS_SEARCH_SECONDS)):
+        where = ", ".join(sorted({f"{advert.join} (mesh {advert.mesh})" for advert in adverts})[:5])
+        return RefuseDecision(
+            f"there is already a mesh on this network: {where}. No new one was started. {REMEDY} "
+            "To start a separate mesh anyway, use --no-mdns."
+        )
     cluster = generate_cluster_key()
     store_cluster_key(data_dir, cluster)
     return StartDecision(cluster, founded=True)
@@ -129,18 +123,3 @@ REMEDY = (
 def describe_mesh_mismatch(token: str, key_file: str) -> str:
     """Return the message for a join token and a key file of different meshes."""
     return f"--join is for mesh {token}, but mesh.key_file is for mesh {key_file}: remove the wrong one"
-
-
-def _describe_existing_mesh(nodes: list[MdnsAdvert]) -> str:
-    where = ", ".join(sorted({f"{advert.join} (mesh {advert.mesh})" for advert in nodes})[:5])
-    return (
-        f"there is already a mesh on this network: {where}. No new one was started. {REMEDY} "
-        "To start a separate mesh anyway, use --no-mdns."
-    )
-
-
-def _describe_wrong_mesh(data_dir: Path, stored: ClusterKey, given_mesh: str) -> str:
-    return (
-        f"{data_dir} belongs to mesh {stored.mesh_id}, but the given key is for mesh {given_mesh}. "
-        "Use another --data-dir, or start without --join and --key-file to stay in the first mesh."
-    )

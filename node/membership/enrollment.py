@@ -9,7 +9,7 @@ Members that are away receive it through the roster exchange when they return.
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from dataclasses import dataclass
 
 from gossip.identity import NodeId
 from node.membership.roster_sync import RosterSync
@@ -20,56 +20,42 @@ from node.security.roster import Roster, RosterEntry
 from node.security.shared_records import R, SharedRecords
 
 
-class SaveRecords(Protocol):
-    def __call__(self) -> None:
-        """Write roster, join tokens and cluster key to disk. Blocks."""
-
-
+@dataclass(frozen=True, eq=False)
 class Enrollment:
-    """Used on the membership loop. `me`: the issuer of new tokens. `addresses`: join sockets for
-    tokens, this node's first.
+    """Used on the membership loop. `me`: the issuer of new tokens.
+
+    `addresses`: join sockets for tokens, this node's first. `save`: writes roster, records and cluster key; it blocks.
     """
 
-    def __init__(
-        self,
-        me: NodeId,
-        *,
-        ring: KeyRing,
-        roster: Roster,
-        join_tokens: JoinTokens,
-        sync: RosterSync,
-        addresses: Callable[[], Sequence[str]],
-        save: SaveRecords,
-    ) -> None:
-        self._me = me
-        self._ring, self._roster, self._join_tokens, self._sync = ring, roster, join_tokens, sync
-        self._addresses = addresses
-        self._save = save
+    me: NodeId
+    ring: KeyRing
+    roster: Roster
+    join_tokens: JoinTokens
+    sync: RosterSync
+    addresses: Callable[[], Sequence[str]]
+    save: Callable[[], None]
 
     async def share_records(self, store: SharedRecords[R], *records: R) -> None:
         """Change records on all live members, then save them here."""
         store.merge_records(records, time.time())
-        self._sync.broadcast_records(store, *records)
-        await asyncio.to_thread(self._save)
+        self.sync.broadcast_records(store, *records)
+        await asyncio.to_thread(self.save)
 
     async def issue_token(self, *, uses: int, ttl: float) -> tuple[JoinTokenRecord, OneTimeToken]:
-        """Make a token that admits `uses` nodes within `ttl` seconds. Raises BadRoster if
-        there are too many tokens.
-        """
-        join_token, secret = self._join_tokens.issue_token(uses=uses, ttl=ttl, issuer=self._me, now=time.time())
-        await self.share_records(self._join_tokens, join_token)
-        key = self._ring.current
-        token = OneTimeToken(tuple(self._addresses()), secret, key.join_server.public, key.mesh_id)
-        return join_token, token
+        """Make a token that admits `uses` nodes within `ttl` seconds. Raises BadRoster if there are too many tokens."""
+        join_token, secret = self.join_tokens.issue_token(uses=uses, ttl=ttl, issuer=self.me, now=time.time())
+        await self.share_records(self.join_tokens, join_token)
+        key = self.ring.current
+        return join_token, OneTimeToken(tuple(self.addresses()), secret, key.join_server.public, key.mesh_id)
 
     async def list_join_tokens(self) -> list[JoinTokenRecord]:
-        return self._join_tokens.list_records(time.time())
+        return self.join_tokens.list_records(time.time())
 
     async def withdraw_token(self, id_: str) -> JoinTokenRecord | None:
         """Make a token invalid. Returns None if there is no such token."""
-        join_token = self._join_tokens.withdraw_token(id_, time.time())
+        join_token = self.join_tokens.withdraw_token(id_, time.time())
         if join_token is not None:
-            await self.share_records(self._join_tokens, join_token)
+            await self.share_records(self.join_tokens, join_token)
         return join_token
 
     async def rotate_key(self) -> ClusterKey:
@@ -77,21 +63,20 @@ class Enrollment:
 
         One-time tokens name the join sockets' old key. They are withdrawn, so that no list shows them as valid.
         """
-        key, now = self._ring.rotate_key(), time.time()
+        key, now = self.ring.rotate_key(), time.time()
         withdrawn = [
-            self._join_tokens.withdraw_token(join_token.id, now)
-            for join_token in self._join_tokens.list_records(now)
+            self.join_tokens.withdraw_token(join_token.id, now)
+            for join_token in self.join_tokens.list_records(now)
             if join_token.is_valid(now)
         ]
-        await asyncio.to_thread(self._save)
-        self._sync.broadcast_key()
-        self._sync.broadcast_records(self._join_tokens, *filter(None, withdrawn))
+        await asyncio.to_thread(self.save)
+        self.sync.broadcast_key()
+        self.sync.broadcast_records(self.join_tokens, *filter(None, withdrawn))
         return key
 
     async def set_revoked(self, node: NodeId, *, revoked: bool) -> RosterEntry | None:
         """Revoke or readmit a member. Returns its entry, or None if it is not on the roster."""
-        changed = self._roster.revoke_node(node) if revoked else self._roster.readmit_node(node)
-        if changed:
-            self._sync.broadcast_entries([node])
-            await asyncio.to_thread(self._save)
-        return self._roster.get_entry(node)
+        if self.roster.set_revoked(node, revoked=revoked):
+            self.sync.broadcast_entries([node])
+            await asyncio.to_thread(self.save)
+        return self.roster.get_entry(node)

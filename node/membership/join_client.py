@@ -90,8 +90,7 @@ async def join_with_key(
 async def join_with_token(
     context: SyncContext, token: OneTimeToken, *, pair: KeyPair, me: RosterEntry, within: float = JOIN_TIMEOUT
 ) -> tuple[JoinResult, ClusterKey]:
-    """Join with a one-time token, at the first of its addresses that accepts it. Returns the
-    mesh's key with the answer.
+    """Join with a one-time token, at the first of its addresses that accepts it. Also returns the mesh's key.
 
     Raises JoinFailed with the most informative of the failures.
     """
@@ -193,7 +192,7 @@ def _has_handshake_failed(monitor: SyncSocket) -> bool:
 
 def _decode_reply(payload: bytes) -> Welcome | JoinRefusal:
     try:
-        return decode_answer.decode(payload)
+        return decode_answer(payload)
     except DECODE_ERRORS as error:
         raise JoinFailed(
             JoinReason.VERSION, f"the mesh's answer cannot be read ({error}): upgrade the older node"
@@ -201,9 +200,7 @@ def _decode_reply(payload: bytes) -> Welcome | JoinRefusal:
 
 
 class JoinAttempts:
-    """Decides which join addresses to try, and when. Used on one loop. `me`: returns this node's entry. `on_met`:
-    called with each answer.
-    """
+    """Decides which join addresses to try, and when, on one loop. `me`: this node's entry. `on_met` gets answers."""
 
     def __init__(
         self,
@@ -215,11 +212,7 @@ class JoinAttempts:
         rng: random.Random,
         on_met: Callable[[JoinResult], None],
     ) -> None:
-        self._context = context
-        self._ring = ring
-        self._pair = pair
-        self._me = me
-        self._on_met = on_met
+        self._context, self._ring, self._pair, self._me, self._on_met = context, ring, pair, me, on_met
         self._backoff: Backoff[str] = Backoff(first=MIN_BACKOFF, limit=MAX_BACKOFF, rng=rng)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._untrusted: set[str] = set()
@@ -230,8 +223,7 @@ class JoinAttempts:
         """join address of the member that last admitted this node"""
 
     def try_join(self, addresses: tuple[str, ...], *, untrusted: bool = False) -> None:
-        """Say hello at the first of `addresses` that answers. Skips addresses of this node and
-        those tried too recently.
+        """Say hello at the first of `addresses` that answers. Skips this node's own, and those tried too recently.
 
         `untrusted`: anyone on the network could have made these addresses up.
         """
@@ -242,8 +234,7 @@ class JoinAttempts:
         busy = key in self._tasks or not has_capacity
         if busy or not self._own_addresses.isdisjoint(addresses) or not self._backoff.is_ready(key, time.monotonic()):
             return
-        task = asyncio.ensure_future(self._try_addresses(addresses, untrusted=untrusted))
-        self._tasks[key] = task
+        task = self._tasks[key] = asyncio.create_task(self._try_addresses(addresses, untrusted=untrusted))
         if untrusted:
             self._untrusted.add(key)
         task.add_done_callback(lambda _: self._on_attempt_done(key))
@@ -253,10 +244,9 @@ class JoinAttempts:
         self._untrusted.discard(key)
 
     async def close(self) -> None:
-        tasks = list(self._tasks.values())
-        for task in tasks:
+        for task in self._tasks.values():
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     async def _try_addresses(self, addresses: tuple[str, ...], *, untrusted: bool) -> None:
         for address in addresses:
@@ -278,9 +268,7 @@ class JoinAttempts:
         self._backoff.record_failure(addresses[0], time.monotonic())
 
     def _record_failure(self, address: str, error: JoinFailed, *, untrusted: bool) -> None:
-        """Log a refusal once, as a warning. A seed that is not up yet, or an untrusted address, is no reason to
-        warn.
-        """
+        """Warn of a refusal once. A seed that is not up yet, or an untrusted address, is no reason to warn."""
         repeated = self.failures.get(address) == str(error)
         if repeated or len(self.failures) < (MAX_RECORDED_FAILURES // 2 if untrusted else MAX_RECORDED_FAILURES):
             self.failures[address] = str(error)

@@ -1,7 +1,7 @@
 """The join protocol, and the join socket on which a member admits newcomers to the roster.
 
     client   Hello    (version, its entry, its proof)
-    server   Welcome  (version, its entry, the whole roster), or Refusal (code, message)
+    server   Welcome  (version, its entry, the whole roster), or JoinRefusal (code, message)
 
 The client connects with its node key, so CURVE proves that it holds the secret half of the key that it wants on the
 roster. The server takes the key from the connection, never from the body.
@@ -18,6 +18,7 @@ before has to send a new proof.
 """
 
 import asyncio
+import contextlib
 import enum
 import hmac
 import time
@@ -32,16 +33,14 @@ from node.security.join_tokens import JoinTokenRecord, JoinTokenRefused, JoinTok
 from node.security.keyring import KeyRing
 from node.security.roster import BadRoster, Roster, RosterEntry
 from node.transport.base import SocketReader, SyncContext
-from node.transport.gate import JOIN_ZAP_DOMAIN as JOIN_DOMAIN
+from node.transport.gate import JOIN_ZAP_DOMAIN
 from node.transport.plane import SocketLimits, bind_server_socket, get_bound_address
 
 VERSION = 1
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """From a node that wants to join, to any member's join socket. `join_token`: the secret of a one-time
-    token, instead of `proof`.
-    """
+    """From a newcomer to any member's join socket. `join_token`: the secret of a one-time token, instead of `proof`."""
 
     version: int
     entry: RosterEntry
@@ -50,9 +49,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Accepts a hello. `entry`: the answering member. `roster`: all members. `key`: the cluster key,
-    for a one-time token only.
-    """
+    """Accepts a hello. `entry`: the sender. `roster`: all members. `key`: the cluster key, for a one-time token."""
 
     version: int
     entry: RosterEntry
@@ -69,7 +66,7 @@ class JoinRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 encode = msgspec.msgpack.Encoder().encode
 decode_hello = msgspec.msgpack.Decoder(Hello).decode
-decode_answer: "msgspec.msgpack.Decoder[Welcome | JoinRefusal]" = msgspec.msgpack.Decoder(Welcome | JoinRefusal)
+decode_answer: Callable[[bytes], Welcome | JoinRefusal] = msgspec.msgpack.Decoder(Welcome | JoinRefusal).decode
 
 DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """All errors that decoding can raise. Only the first is msgspec's own."""
@@ -130,14 +127,9 @@ class JoinServer:
 
     def __init__(self, context: SyncContext, *, bind: str, records: JoinRecords) -> None:
         self._records = records
-        self._socket = bind_server_socket(
-            context,
-            bind=bind,
-            pair=records.ring.current.join_server,
-            domain=JOIN_DOMAIN.decode(),
-            limits=LIMITS,
-        )
-        self._inlet = SocketReader(self._socket, self._handle_hello)
+        pair = records.ring.current.join_server
+        self._socket = bind_server_socket(context, bind=bind, pair=pair, domain=JOIN_ZAP_DOMAIN, limits=LIMITS)
+        self._reader = SocketReader(self._socket, self._handle_hello)
         self.bound_address = get_bound_address(self._socket)
         self._hooks: JoinHooks
         self._redeeming: set[asyncio.Task[None]] = set()
@@ -147,14 +139,14 @@ class JoinServer:
 
     def start(self, hooks: JoinHooks) -> None:
         self._hooks = hooks
-        self._inlet.start()
+        self._reader.start()
 
     def close(self) -> None:
         for task in self._redeeming:
             task.cancel()
         if self._rebinding is not None:
             self._rebinding.cancel()
-        self._inlet.stop()
+        self._reader.stop()
         self._socket.close()
 
     def switch_key(self) -> None:
@@ -172,8 +164,7 @@ class JoinServer:
         try:
             self._socket.bind(f"tcp://{self.bound_address}")
         except zmq.ZMQError:
-            loop = asyncio.get_running_loop()
-            self._rebinding = loop.call_later(REBIND_INTERVAL, self._rebind_socket)
+            self._rebinding = asyncio.get_running_loop().call_later(REBIND_INTERVAL, self._rebind_socket)
 
     def _handle_hello(self, route: bytes, frame: zmq.Frame) -> None:
         hello = self._validate_hello(str(frame.get("User-Id")).encode(), frame.bytes)
@@ -190,10 +181,8 @@ class JoinServer:
 
     def _send_reply(self, route: bytes, answer: Welcome | JoinRefusal) -> None:
         self.refused += isinstance(answer, JoinRefusal)
-        try:
+        with contextlib.suppress(zmq.ZMQError):  # the client has gone, or sent a hundred hellos without reading
             self._socket.send_multipart([route, encode(answer)], zmq.NOBLOCK)
-        except zmq.ZMQError:
-            return  # the client has gone, or sent a hundred hellos without reading an answer
 
     def _validate_hello(self, public_key: bytes, payload: bytes) -> Hello | JoinRefusal:
         """Return the hello if its sender may join, else a refusal.
@@ -243,9 +232,7 @@ class JoinServer:
         return Welcome(VERSION, self._hooks.me(), self._records.roster.list_entries())
 
     async def _redeem_token(self, route: bytes, hello: Hello) -> None:
-        """Admit a node with a one-time token. The use counts at once, and is on disk before
-        the node gets its answer.
-        """
+        """Admit a node with a one-time token. The use counts at once, and is on disk before the node is answered."""
         records, node = self._records, hello.entry.id
         try:
             join_token = records.join_tokens.redeem_token(hello.join_token, node, time.time())

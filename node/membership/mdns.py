@@ -74,10 +74,7 @@ class MdnsBrowser:
         known: IsKnownNode = lambda _: False,
         rng: random.Random | None = None,
     ) -> None:
-        self._service = service
-        self._on_found = on_found
-        self._own = own
-        self._known = known
+        self._service, self._on_found, self._own, self._known = service, on_found, own, known
         self._rng = rng or random.Random()
         self._tasks: set[asyncio.Task[None]] = set()
         self._waiting: list[str] = []
@@ -95,7 +92,7 @@ class MdnsBrowser:
     def _on_service_change(
         self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange
     ) -> None:
-        """zeroconf calls this on the loop, with keyword arguments."""
+        """Track a name. zeroconf calls this on the loop, with keyword arguments."""
         del service_type, zeroconf
         if state_change is ServiceStateChange.Removed:
             self.adverts.pop(name, None)
@@ -109,7 +106,7 @@ class MdnsBrowser:
             self._waiting[self._rng.randrange(MAX_WAITING)] = name
 
     def _start_lookup(self, name: str) -> None:
-        task = asyncio.ensure_future(self._look_up(self._zeroconf, name))
+        task = asyncio.ensure_future(self._look_up(name))
         self._tasks.add(task)
         task.add_done_callback(self._on_lookup_done)
 
@@ -120,10 +117,10 @@ class MdnsBrowser:
             self._waiting[position], self._waiting[-1] = self._waiting[-1], self._waiting[position]
             self._start_lookup(self._waiting.pop())
 
-    async def _look_up(self, zeroconf: Zeroconf, name: str) -> None:
+    async def _look_up(self, name: str) -> None:
         with contextlib.suppress(ZeroconfError, BadAddress, UnicodeDecodeError, OSError):
             info = AsyncServiceInfo(self._service, name)
-            if await info.async_request(zeroconf, LOOKUP_TIMEOUT_MS):
+            if await info.async_request(self._zeroconf, LOOKUP_TIMEOUT_MS):
                 advert = parse_advert(info.properties)
                 if name not in self.adverts and len(self.adverts) >= MAX_CANDIDATES:
                     del self.adverts[self._rng.choice(list(self.adverts))]
@@ -134,8 +131,7 @@ class MdnsBrowser:
 def parse_advert(properties: dict[bytes, bytes | None]) -> MdnsAdvert:
     """Parse the TXT record of a node. Raises BadAddress, UnicodeDecodeError."""
     mesh, region, address = ((properties.get(key) or b"")[:MAX_TEXT].decode() for key in (b"mesh", b"region", b"join"))
-    _, port = split_address(address)
-    if not port:
+    if not split_address(address)[1]:
         raise BadAddress(f"{address!r} has no port")
     return MdnsAdvert(mesh, region, address)
 
@@ -146,14 +142,11 @@ class MdnsDiscovery:
     def __init__(
         self, node: NodeId, me: MdnsAdvert, *, service: str = SERVICE, known: IsKnownNode = lambda _: False
     ) -> None:
-        self._service = service
-        self._known = known
+        self._me, self._service, self._known = me, service, known
         self._name = f"{node}.{service}"
-        self._me = me
 
     async def run(self, propose: ProposeAddresses) -> None:
-        zeroconf = open_zeroconf(split_address(self._me.join)[0])
-        if zeroconf is None:
+        if (zeroconf := open_zeroconf(split_address(self._me.join)[0])) is None:
             return
         try:
             await self._advertise_and_browse(zeroconf, propose)
@@ -215,18 +208,14 @@ def open_zeroconf(host: str | None = None) -> AsyncZeroconf | None:
 
 
 async def discover_nodes(seconds: float, service: str = SERVICE) -> list[MdnsAdvert]:
-    """Wait up to `seconds` for a node of any mesh. Returns what was found, without duplicates;
-    empty without multicast.
-    """
-    zeroconf = open_zeroconf()
-    if zeroconf is None:
+    """Wait up to `seconds` for a node of any mesh. Returns the distinct adverts; none without multicast."""
+    if (zeroconf := open_zeroconf()) is None:
         return []
     met = asyncio.Event()
     browser = MdnsBrowser(zeroconf, service, lambda _: met.set())
     try:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await met.wait()
+            await asyncio.wait_for(met.wait(), seconds)
         return list(dict.fromkeys(browser.adverts.values()))
     finally:
         await browser.close()

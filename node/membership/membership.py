@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import msgspec
 from structlog import get_logger
 
-from gossip.effects import Changed, Conflict, Retire, SetMeta
+from gossip.effects import Changed, Conflict, Leave, Retire, SetMeta
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState, Meta, encode_meta
 from node.clock import read_boottime
@@ -26,7 +26,7 @@ from node.transport.base import SyncContext
 
 OnChange = Callable[[Member, MemberState | None], None]
 """(member, its state before, or None if it was unknown)"""
-OnConflict = Callable[[Conflict], None]
+
 
 HEARTBEAT_CHECK_INTERVAL = 0.5
 """Seconds between two checks of the main loop's heartbeat."""
@@ -45,44 +45,35 @@ class Membership:
         settings: MembershipConfig,
         *,
         on_change: OnChange,
-        on_conflict: OnConflict | None = None,
+        on_conflict: Callable[[Conflict], None],
     ) -> None:
-        self._context = context
-        self._identity = identity
+        self._context, self._identity, self._settings = context, identity, settings
+        self._on_change, self._on_conflict = on_change, on_conflict
         self.shared_records = identity.shared_records
-        self._settings = settings
-        self._on_change = on_change
-        self._on_conflict = on_conflict
         self._thread = threading.Thread(target=self._run, name="membership", daemon=True)
         self._ready: Future[None] = Future()
-        self._main: asyncio.AbstractEventLoop | None = None
+        self._main: asyncio.AbstractEventLoop
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._stop: asyncio.Event | None = None
-        self._driver: SwimDriver | None = None
+        self._stop = asyncio.Event()
+        self._driver: SwimDriver
         self._heartbeat = LoopHeartbeat()
 
     async def start(self) -> None:
-        """Return once the sockets listen.
-
-        Raises CannotBind, BadAddress, MetaTooLarge. Call `stop` after these too.
-        """
+        """Return once the sockets listen. Raises CannotBind, BadAddress, MetaTooLarge; call `stop` after these too."""
         self._main = asyncio.get_running_loop()
         self._thread.start()
         await asyncio.wrap_future(self._ready)
 
     async def stop(self) -> None:
         """Stop without telling the others. They treat this as a crash unless `leave_mesh` came before."""
-        if self._loop is not None and self._stop is not None:
-            with contextlib.suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._stop.set)
+        self._post_to_loop(self._stop.set)
         if self._thread.ident is not None:
             await asyncio.to_thread(self._thread.join)
 
     async def leave_mesh(self, within: float) -> bool:
         """Tell the others that this node leaves on purpose. Returns whether they were told within `within` seconds."""
-        driver = self._require_driver()
-        self._post_to_loop(driver.leave_mesh)
-        return await asyncio.to_thread(driver.left.wait, within)
+        self._post_to_loop(self._driver.handle_event, Leave())
+        return await asyncio.to_thread(self._driver.left.wait, within)
 
     @property
     def alive(self) -> bool:
@@ -92,53 +83,53 @@ class Membership:
     @property
     def address(self) -> str:
         """The address of the control plane that others dial."""
-        return self._require_driver().address
+        return self._driver.address
 
     @property
     def join_address(self) -> str:
         """The address of the join socket that others dial, for tokens and mDNS."""
-        return self._require_driver().join_address
+        return self._driver.join_address
 
     @property
     def last_heard_at(self) -> float:
         """When the last message from another member arrived (`read_boottime`)."""
-        return self._require_driver().last_heard_at
+        return self._driver.last_heard_at
 
     @property
     def lag(self) -> float:
         """How late the last timer of the membership loop was, in seconds."""
-        return self._require_driver().alarm.lag
+        return self._driver.alarm.lag
 
     @property
     def refused(self) -> int:
         """Number of messages from nodes that are not on the roster, and of rejected hellos."""
-        return self._require_driver().refused
+        return self._driver.refused
 
     @property
     def failures(self) -> dict[str, str]:
         """Join address -> why the last attempt there failed, for people."""
-        return self._require_driver().failures
+        return dict(self._driver.join_attempts.failures)
 
     @property
     def admitted_by(self) -> str:
         """The join address of the member that last admitted this node, or ""."""
-        return self._require_driver().join_attempts.admitted_by
+        return self._driver.join_attempts.admitted_by
 
     @property
     def refusing_members(self) -> list[str]:
         """Names of the members that refused this node's key when last dialled."""
-        entries = map(self._identity.roster.get_entry, sorted(self._require_driver().refusing))
+        entries = map(self._identity.roster.get_entry, sorted(self._driver.refusing))
         return [entry.name or entry.id for entry in entries if entry is not None]
 
     def get_members(self) -> dict[NodeId, Member]:
         """Return all known members, including this node and those that are dead or have left."""
-        return dict(self._require_driver().members)
+        return dict(self._driver.members)
 
     def set_meta(self, meta: Meta) -> None:
         """Publish new facts about this node. Fills in `meta.join`. Raises MetaTooLarge."""
         meta = msgspec.structs.replace(meta, join=self.join_address)
         encode_meta(meta)
-        self._post_to_loop(self._require_driver().handle_event, SetMeta(meta))
+        self._post_to_loop(self._driver.handle_event, SetMeta(meta))
 
     def record_heartbeat(self) -> bool:
         """Report that the main loop runs.
@@ -150,30 +141,21 @@ class Membership:
 
     def propose_addresses(self, *addresses: str) -> None:
         """Try to join a node that may be at one of these addresses. Cheap for known addresses and recent attempts."""
-        self._post_to_loop(self._require_driver().propose_addresses, addresses)
+        self._post_to_loop(self._driver.propose_addresses, addresses)
 
     def propose_untrusted(self, *addresses: str) -> None:
-        """Like `propose_addresses`, for addresses that anyone on the network may have made up. They
-        never displace proposed ones.
-        """
-        self._post_to_loop(lambda: self._require_driver().propose_addresses(addresses, untrusted=True))
+        """Propose addresses that anyone on the network may have made up. They never displace trusted ones."""
+        self._post_to_loop(lambda: self._driver.propose_addresses(addresses, untrusted=True))
 
     async def run_enrollment(self, action: Callable[[Enrollment], Coroutine[Any, Any, T]]) -> T:
         """Run `action` with the `Enrollment` on the membership thread, and return its result."""
         assert self._loop is not None
-        future = asyncio.run_coroutine_threadsafe(action(self._require_driver().enrollment), self._loop)
+        future = asyncio.run_coroutine_threadsafe(action(self._driver.enrollment), self._loop)
         return await asyncio.wrap_future(future)
 
     def retire_member(self, node: NodeId) -> None:
-        """Tell all members that a dead member will not come back, so that it counts as having
-        left. It may join again.
-        """
-        self._post_to_loop(self._require_driver().handle_event, Retire(node))
-
-    def _require_driver(self) -> SwimDriver:
-        if self._driver is None:
-            raise RuntimeError("membership has not been started")
-        return self._driver
+        """Tell all members that a dead member will not come back, so that it counts as having left. It may rejoin."""
+        self._post_to_loop(self._driver.handle_event, Retire(node))
 
     def _post_to_loop(self, call: Callable[..., object], *arguments: object) -> None:
         """Run `call` on the membership loop. Calls after `stop` are dropped."""
@@ -192,34 +174,31 @@ class Membership:
 
     async def _run_driver(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._stop = asyncio.Event()
         self._driver = SwimDriver(self._context, self._identity, self._settings, self._notify_main_loop)
         try:
             self._driver.start()
             self._ready.set_result(None)
             saving = asyncio.ensure_future(self._driver.run_autosave())
-            watching = asyncio.ensure_future(self._watch_main_loop(self._driver))
+            watching = asyncio.ensure_future(self._watch_main_loop())
             await self._stop.wait()
             saving.cancel()
             watching.cancel()
         finally:
             await self._driver.close()
 
-    async def _watch_main_loop(self, driver: SwimDriver) -> None:
-        """Declare this node not ready if its main loop hangs. It would keep its slots otherwise, since
-        this thread answers pings.
-        """
+    async def _watch_main_loop(self) -> None:
+        """Declare this node not ready if its main loop hangs. This thread answers pings, so it would keep its slots."""
         while True:
             await asyncio.sleep(HEARTBEAT_CHECK_INTERVAL)
             if self._heartbeat.detect_hang(read_boottime()):
                 log.error("the main loop hangs; the node gives up its slots")
-                meta = driver.members[self._identity.keys.id].meta
-                driver.handle_event(SetMeta(msgspec.structs.replace(meta, ready=False, reason="its main loop hangs")))
+                meta = self._driver.members[self._identity.keys.id].meta
+                hung = msgspec.structs.replace(meta, ready=False, reason="its main loop hangs")
+                self._driver.handle_event(SetMeta(hung))
 
     def _notify_main_loop(self, effect: Changed | Conflict) -> None:
-        assert self._main is not None
         with contextlib.suppress(RuntimeError):  # the main loop has ended
             if isinstance(effect, Changed):
                 self._main.call_soon_threadsafe(self._on_change, effect.member, effect.before)
-            elif self._on_conflict is not None:
+            else:
                 self._main.call_soon_threadsafe(self._on_conflict, effect)

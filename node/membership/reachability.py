@@ -24,10 +24,6 @@ MAX_LISTED = 3
 """Maximum members or failures that a warning lists."""
 MAX_LISTED_ADDRESSES = 4
 """Maximum addresses that a warning lists."""
-UNREACHABLE_REMEDY = (
-    "It works alone until one can. Check that no firewall blocks its three ports, and that mesh.advertise (else "
-    "mesh.bind) is an address that the others can dial"
-)
 REMEDY = (
     "It works alone until it meets one. If their addresses have changed, restart it with "
     "--seed HOST:PORT or --join TOKEN of a running member"
@@ -99,9 +95,9 @@ class IsolationCheck:
 
 def _describe_unreachable(admitted_by: str, address: str) -> str:
     return (
-        f"{admitted_by} has admitted this node, but no member can reach it at {address}, "
-        "the address that it advertises. "
-        f"{UNREACHABLE_REMEDY}"
+        f"{admitted_by} has admitted this node, but no member can reach it at {address}, the address that it "
+        "advertises. It works alone until one can. Check that no firewall blocks its three ports, and that "
+        "mesh.advertise (else mesh.bind) is an address that the others can dial"
     )
 
 

@@ -23,6 +23,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import msgspec
@@ -52,19 +53,17 @@ class RosterDigest(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """From any member to another, every few seconds.
 
     Answered by `EntryUpdate` for each bucket that differs, by `KeyUpdate`, and by `RecordUpdate` for shared records.
-    `generation`: the cluster key's; -1 if only the roster is covered. `commons`: kind of shared record -> digest.
+    `generation`: the cluster key's; -1 if only the roster is covered. `record_digests`: by kind of shared record.
     """
 
     digests: tuple[bytes, ...]
     generation: int = -1
     key: bytes = b""
-    commons: dict[str, bytes] = {}
+    record_digests: dict[str, bytes] = {}
 
 
 class EntryUpdate(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Changed entries (bucket -1), or all of the sender's entries in a bucket. The latter is answered
-    by the entries it lacks.
-    """
+    """Changed entries (bucket -1), or all of the sender's entries in a bucket, answered by those that it lacks."""
 
     entries: list[RosterEntry]
     bucket: int = -1
@@ -104,14 +103,11 @@ class RosterExchange:
         get_boot: Callable[[NodeId], Boot | None] = lambda _: None,
         shared_records: Iterable[SharedRecords[Any]] = (),
     ) -> None:
-        self._roster = roster
-        self._get_boot = get_boot
+        self.roster, self._join_tokens, self._ring, self._get_boot = roster, join_tokens, ring, get_boot
         self._stores = {store.name: store for store in (join_tokens, *shared_records) if store is not None}
-        self._join_tokens = join_tokens
-        self._ring = ring
 
     def encode_digest(self, now: float = 0.0) -> bytes:
-        digests = self._roster.view.digests
+        digests = self.roster.view.digests
         if self._join_tokens is None or self._ring is None:
             return _encode(RosterDigest(digests))
         generation = self._ring.current.generation
@@ -120,14 +116,14 @@ class RosterExchange:
 
     def encode_entries(self, ids: Iterable[NodeId]) -> list[bytes]:
         """Return messages with the entries of `ids`."""
-        known = self._roster.view.entries
+        known = self.roster.view.entries
         entries = [known[id_] for id_ in sorted(ids) if id_ in known]
         return [_encode(EntryUpdate(chunk)) for chunk in _chunk_items(entries)]
 
     def encode_key_update(self) -> list[bytes]:
         """Return messages with the revocation list and the cluster key. The last one has the key."""
         assert self._ring is not None
-        *more, last = list(_chunk_items(self._roster.list_revoked())) or [[]]
+        *more, last = list(_chunk_items(self.roster.list_revoked())) or [[]]
         return [
             *(_encode(EntryUpdate(chunk)) for chunk in more),
             _encode(KeyUpdate(self._ring.current.to_bytes(), last)),
@@ -156,17 +152,15 @@ class RosterExchange:
                 return [], changed
 
     def merge_entries(self, entries: Iterable[RosterEntry], sender: NodeId | None = None) -> frozenset[NodeId]:
-        """Merge entries from `sender`, without claims that it may not make. Returns the ids that
-        changed. Raises BadRoster.
-        """
+        """Merge entries, without claims that `sender` may not make. Returns the ids that changed. Raises BadRoster."""
         credible = [self._sanitize_entry(entry, sender) for entry in entries]
-        return self._roster.merge_entries(credible) | self._roster.apply_self_reports(
+        return self.roster.merge_entries(credible) | self.roster.apply_self_reports(
             entry for entry in credible if entry.id == sender and entry.boot == self._get_boot(entry.id)
         )
 
     def _sanitize_entry(self, entry: RosterEntry, sender: NodeId | None) -> RosterEntry:
         """Return the entry without claims that `sender` may not make."""
-        known = self._roster.get_entry(entry.id)
+        known = self.roster.get_entry(entry.id)
         if entry.id == sender:
             return entry.with_verdicts(0 if known is None else known.verdict_count)
         boot = self._get_boot(entry.id)
@@ -181,7 +175,7 @@ class RosterExchange:
         if offer.key != self._ring.compute_digest():
             own_generation = self._ring.current.generation
             answers += self.encode_key_update() if own_generation >= offer.generation else [self.encode_digest(now)]
-        for name, digest in offer.commons.items():
+        for name, digest in offer.record_digests.items():
             store = self._stores.get(name)
             if store is not None and store.compute_digest(now) != digest:
                 answers += encode_records(store, store.list_records(now))
@@ -198,11 +192,11 @@ class RosterExchange:
 
     def _revoke_late(self, node: NodeId) -> bool:
         """Revoke a node that joined with a spent token, unless an operator has revoked or readmitted it since."""
-        known = self._roster.get_entry(node)
-        return known is not None and known.verdict_count == 0 and self._roster.revoke_node(node)
+        known = self.roster.get_entry(node)
+        return known is not None and known.verdict_count == 0 and self.roster.revoke_node(node)
 
     def _encode_differing_buckets(self, offer: RosterDigest) -> list[bytes]:
-        own_digests = self._roster.view.digests
+        own_digests = self.roster.view.digests
         if len(offer.digests) != BUCKETS:
             raise BadRoster(f"an offer of {len(offer.digests)} buckets; expected {BUCKETS}")
         return [
@@ -214,10 +208,8 @@ class RosterExchange:
 
     def _encode_bucket(self, number: int) -> list[bytes]:
         """Return messages with all entries of a bucket."""
-        chunks = list(_chunk_items(self._list_bucket(number)))
-        if len(chunks) <= 1:
-            return [_encode(EntryUpdate(chunks[0] if chunks else [], number))]
-        return [_encode(EntryUpdate(chunk)) for chunk in chunks]
+        chunks = list(_chunk_items(self._list_bucket(number))) or [[]]
+        return [_encode(EntryUpdate(chunk, number if len(chunks) == 1 else -1)) for chunk in chunks]
 
     def _encode_missing_entries(self, message: EntryUpdate) -> list[bytes]:
         if message.bucket < 0:
@@ -227,7 +219,7 @@ class RosterExchange:
         return [_encode(EntryUpdate(chunk)) for chunk in _chunk_items(lacking)]
 
     def _list_bucket(self, number: int) -> list[RosterEntry]:
-        return [entry for entry in self._roster.list_entries() if get_bucket(entry.id) == number]
+        return [entry for entry in self.roster.list_entries() if get_bucket(entry.id) == number]
 
 
 def encode_records(store: SharedRecords[R], records: Sequence[R]) -> list[bytes]:
@@ -241,40 +233,28 @@ def _chunk_items(items: Sequence[T]) -> Iterator[list[T]]:
     return chunk_by_size(items, lambda item: len(_encode(item)), MAX_CHUNK_BYTES)
 
 
+@dataclass(eq=False)
 class RosterSync:
     """Decides when to send roster messages.
 
     `send`: best effort. `live`: returns the other live members, sorted. `pause`: seconds between two digests.
-    `get_boot`, `shared_records`: see `RosterExchange`. `on_learned`: called with the ids that another member changed.
+    `on_learned`: called with the ids that another member changed.
     """
 
-    def __init__(
-        self,
-        roster: Roster,
-        rng: random.Random,
-        *,
-        join_tokens: JoinTokens | None = None,
-        ring: KeyRing | None = None,
-        send: SendTo,
-        live: Callable[[], Sequence[NodeId]],
-        on_learned: Callable[[frozenset[NodeId]], None],
-        pause: float,
-        get_boot: Callable[[NodeId], Boot | None] = lambda _: None,
-        shared_records: Iterable[SharedRecords[Any]] = (),
-    ) -> None:
-        self._roster = roster
-        self._exchange = RosterExchange(roster, join_tokens, ring, get_boot, shared_records)
-        self._rng = rng
-        self._send = send
-        self._live = live
-        self._on_learned = on_learned
-        self._pause = pause
-        self._missing: dict[NodeId, int] = {}  # rounds left
-        self._key_request_timer: asyncio.TimerHandle | None = None
-        self._digest_timer: asyncio.TimerHandle | None = None
+    exchange: RosterExchange
+    rng: random.Random
+    send: SendTo
+    live: Callable[[], Sequence[NodeId]]
+    on_learned: Callable[[frozenset[NodeId]], None]
+    pause: float
+    _missing: dict[NodeId, int] = field(default_factory=dict)  # rounds left
+    _key_request_timer: asyncio.TimerHandle | None = None
+    _digest_timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        self._run_digest_round()
+        """Send a digest now, and again after each pause."""
+        self._digest_timer = asyncio.get_running_loop().call_later(self.pause, self.start)
+        self._send_digests(1)
 
     def close(self) -> None:
         for handle in (self._key_request_timer, self._digest_timer):
@@ -283,22 +263,18 @@ class RosterSync:
 
     def handle_message(self, sender: NodeId, payload: bytes) -> None:
         try:
-            answers, changed = self._exchange.handle_message(payload, sender, time.time())
+            answers, changed = self.exchange.handle_message(payload, sender, time.time())
         except BadRoster as error:
             log.debug("roster message rejected", sender=sender, error=str(error))
             return
         for answer in answers:
-            self._send(sender, answer)
+            self.send(sender, answer)
         if changed:
-            self._on_learned(changed)
-
-    def merge_roster(self, entries: Iterable[RosterEntry]) -> None:
-        """Merge the roster that a member's join socket sent. Raises BadRoster."""
-        self._exchange.merge_entries(entries)
+            self.on_learned(changed)
 
     def broadcast_entries(self, ids: Iterable[NodeId]) -> None:
         """Send entries that changed here to all live members."""
-        self._send_all(self._exchange.encode_entries(ids))
+        self._send_all(self.exchange.encode_entries(ids))
 
     def broadcast_records(self, store: SharedRecords[R], *records: R) -> None:
         """Send records that changed here to all live members."""
@@ -306,21 +282,21 @@ class RosterSync:
 
     def broadcast_key(self) -> None:
         """Send the current cluster key to all live members."""
-        self._send_all(self._exchange.encode_key_update())
+        self._send_all(self.exchange.encode_key_update())
 
     def _send_all(self, messages: Iterable[bytes]) -> None:
-        receivers = self._live()
+        receivers = self.live()
         for message in messages:
             for node in receivers:
-                self._send(node, message)
+                self.send(node, message)
 
     def send_digest(self, node: NodeId) -> None:
         """Compare rosters with a member that has just appeared."""
-        self._send(node, self._exchange.encode_digest(time.time()))
+        self.send(node, self.exchange.encode_digest(time.time()))
 
     def request_key(self, node: NodeId) -> None:
         """Ask the other members for the missing key of a node, a few at a time, until one of them has it."""
-        if self._roster.get_entry(node) is None and node not in self._missing:
+        if self.exchange.roster.get_entry(node) is None and node not in self._missing:
             self._missing[node] = KEY_REQUEST_ROUNDS
             self._schedule_key_request()
 
@@ -335,17 +311,13 @@ class RosterSync:
         self._missing = {
             node: rounds - 1
             for node, rounds in self._missing.items()
-            if rounds and self._roster.get_entry(node) is None
+            if rounds and self.exchange.roster.get_entry(node) is None
         }
         if self._missing:
             self._send_digests(KEY_REQUEST_FANOUT)
             self._schedule_key_request()
 
-    def _run_digest_round(self) -> None:
-        self._digest_timer = asyncio.get_running_loop().call_later(self._pause, self._run_digest_round)
-        self._send_digests(1)
-
     def _send_digests(self, count: int) -> None:
-        live = self._live()
-        for node in self._rng.sample(live, min(count, len(live))):
+        live = self.live()
+        for node in self.rng.sample(live, min(count, len(live))):
             self.send_digest(node)

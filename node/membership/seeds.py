@@ -46,7 +46,6 @@ log = get_logger(__name__)
 class ProposeAddresses(Protocol):
     def __call__(self, *addresses: str) -> None:
         """Suggest that a node may be at one of these join addresses (`host:port`), likeliest first. Cheap to repeat."""
-        ...
 
 
 class Discovery(Protocol):
@@ -54,7 +53,6 @@ class Discovery(Protocol):
 
     async def run(self, propose: ProposeAddresses) -> None:
         """Propose addresses until cancelled. Never raises because of the network or of other hosts' data."""
-        ...
 
 
 class UnresolvedName(Exception):
@@ -64,7 +62,7 @@ class UnresolvedName(Exception):
 async def resolve_seed(entry: str, resolver: "Resolver | None" = None) -> list[str]:
     """Return the numeric `host:port` addresses of `host:port`, or of a service name `_service._proto.domain`.
 
-    They are sorted, at most 256. Raises Unresolved if there is none: the name or all targets of the service are
+    They are sorted, at most 256. Raises UnresolvedName if there is none: the name or all targets of the service are
     unknown, or no server answers. Raises BadAddress if `entry` has neither form.
     """
     targets = await _lookup_srv(entry, resolver) if entry.startswith("_") else [split_address(entry)]
@@ -84,15 +82,14 @@ async def resolve_seed(entry: str, resolver: "Resolver | None" = None) -> list[s
 
 def validate_seed(entry: str) -> None:
     """Raise BadAddress unless `entry` is `host:port` or a service name."""
-    if entry.startswith("_"):
-        if len(entry.split(".")) < 3 or ":" in entry:
-            raise BadAddress(f"{entry!r} is not a service name: expected _service._proto.domain")
-        return
-    split_address(entry)
+    if not entry.startswith("_"):
+        split_address(entry)
+    elif len(entry.split(".")) < 3 or ":" in entry:
+        raise BadAddress(f"{entry!r} is not a service name: expected _service._proto.domain")
 
 
 async def _lookup_srv(name: str, resolver: "Resolver | None") -> list[tuple[str, int]]:
-    """Raise Unresolved."""
+    """Raise UnresolvedName."""
     import dns.asyncresolver
     import dns.exception
     import dns.rdatatype
@@ -109,10 +106,9 @@ async def _lookup_srv(name: str, resolver: "Resolver | None") -> list[tuple[str,
 
 
 async def _lookup_host(host: str, port: int) -> list[str]:
-    """Raise Unresolved."""
-    loop = asyncio.get_running_loop()
+    """Raise UnresolvedName."""
     try:
-        answers = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        answers = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in DNS
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise UnresolvedName(f"{host} does not resolve: {reason}") from error
@@ -135,8 +131,7 @@ class SeedDiscovery:
     ) -> None:
         for entry in entries:
             validate_seed(entry)
-        self._entries = tuple(entries)
-        self._exact = exact
+        self._entries, self._exact = tuple(entries), exact
         self._backoff: Backoff[str] = Backoff(first=MIN_BACKOFF, limit=MAX_BACKOFF, rng=rng)
         self.failures: dict[str, str] = {}
         """seed -> why it has no address at present, for people"""

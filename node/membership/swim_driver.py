@@ -8,17 +8,16 @@ import asyncio
 import contextlib
 import random
 import threading
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, assert_never
+from typing import Any, assert_never
 
 import msgspec
 from structlog import get_logger
 
 from gossip.config import SwimConfig
-from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Leave, Left, Readmit, Received, Send, Tick
+from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Left, Readmit, Received, Send, Tick
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, Meta
 from gossip.swim import Swim
@@ -27,9 +26,10 @@ from node.clock import read_boottime
 from node.membership.enrollment import Enrollment
 from node.membership.join_client import JoinAttempts, JoinResult
 from node.membership.join_server import JoinHooks, JoinRecords, JoinServer
-from node.membership.roster_sync import RosterSync
+from node.membership.roster_sync import RosterExchange, RosterSync
+from node.membership.seeds import JOIN_OFFSET
 from node.membership.timer import LagAwareTimer
-from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokenRecord, JoinTokens
+from node.security.join_tokens import JoinTokenRecord, JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import ClusterKey, NodeKeys
 from node.security.roster import BadRoster, Roster, RosterEntry
@@ -39,7 +39,6 @@ from node.transport.plane import ZmqPlane
 from state.storage.durable import replace_file
 
 CONTACTS_FILE = "contacts"
-JOIN_OFFSET = 2  # ports from mesh.bind to the join socket
 SWIM_PREFIX = b"\x01\x01"
 ROSTER_PREFIX = b"\x01\x02"
 """The first two bytes of each message: the version of this framing, and the kind of message."""
@@ -67,23 +66,6 @@ class NodeIdentity:
     join_tokens: JoinTokens
     shared_records: Sequence[SharedRecords[Any]] = ()
 
-    @classmethod
-    def load(
-        cls,
-        data_dir: Path,
-        *,
-        keys: NodeKeys,
-        boot: Boot,
-        ring: KeyRing,
-        roster: Roster,
-        shared_records: Sequence[SharedRecords[Any]] = (),
-    ) -> Self:
-        """Read the join tokens from the data directory. Raises BadRoster."""
-        join_tokens = JoinTokens.load(data_dir / JOIN_TOKENS_FILE, time.time())
-        return cls(
-            keys=keys, boot=boot, ring=ring, roster=roster, join_tokens=join_tokens, shared_records=shared_records
-        )
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MembershipConfig:
@@ -103,9 +85,7 @@ class MembershipConfig:
 
 
 class SwimDriver:
-    """Created and used on the membership loop. Any thread may read `members`, `last_heard_at`,
-    `refusing` and `left`.
-    """
+    """Created and used on the membership loop. Any thread may read `members`, `last_heard_at`, `refusing`, `left`."""
 
     def __init__(
         self, context: SyncContext, identity: NodeIdentity, settings: MembershipConfig, on_effect: OnEffect
@@ -131,15 +111,14 @@ class SwimDriver:
             rng=self._rng,
             on_met=self._on_join_accepted,
         )
+        exchange = RosterExchange(
+            self._roster, identity.join_tokens, identity.ring, self._get_live_boot, identity.shared_records
+        )
         self._sync = RosterSync(
-            self._roster,
+            exchange,
             self._rng,
-            join_tokens=identity.join_tokens,
-            ring=identity.ring,
-            shared_records=identity.shared_records,
             send=self._send_roster,
             live=self._list_live_peers,
-            get_boot=self._get_live_boot,
             on_learned=self._on_entries_learned,
             pause=settings.config.sync_interval / DIGESTS_PER_SYNC,
         )
@@ -212,9 +191,6 @@ class SwimDriver:
                     assert_never(effect)
         self.alarm.set(self._swim.next_deadline())
 
-    def leave_mesh(self) -> None:
-        self.handle_event(Leave())
-
     def propose_addresses(self, addresses: tuple[str, ...], *, untrusted: bool = False) -> None:
         """Try to join at these addresses unless a live member has one of them. `untrusted`: they may be forged."""
         if self._closed:
@@ -226,11 +202,6 @@ class SwimDriver:
     @property
     def refused(self) -> int:
         return self._plane.unlisted_drops + self._join.refused
-
-    @property
-    def failures(self) -> dict[str, str]:
-        """Join address -> why the last attempt there failed."""
-        return dict(self.join_attempts.failures)
 
     async def run_autosave(self) -> None:
         """Save contacts and roster soon after they change, off this loop. Runs until it is cancelled.
@@ -342,8 +313,8 @@ class SwimDriver:
 
     def _on_member_changed(self, effect: Changed) -> None:
         self._on_effect(effect)
-        member, me = effect.member, self._identity.keys.id
-        if member.id == me:
+        member = effect.member
+        if member.id == self._identity.keys.id:
             return
         if member.state in (MemberState.DEAD, MemberState.LEFT):
             self._plane.disconnect(member.id)
@@ -352,7 +323,7 @@ class SwimDriver:
             self._sync.send_digest(member.id)
 
     def _on_roster_changed(self, ids: frozenset[NodeId]) -> None:
-        """Called on the thread that changed the roster."""
+        """Pass the change on from the thread that made it."""
         with contextlib.suppress(RuntimeError):  # this loop has ended
             self._loop.call_soon_threadsafe(self._apply_revocations, ids)
 
@@ -402,7 +373,7 @@ class SwimDriver:
 
     def _on_join_accepted(self, answer: JoinResult) -> None:
         try:
-            self._sync.merge_roster(answer.roster)
+            self._sync.exchange.merge_entries(answer.roster)
         except BadRoster as error:
             log.warning("roster rejected", sender=answer.server.id, error=str(error))
             return
@@ -436,9 +407,7 @@ class SwimDriver:
 
 
 def load_contacts(path: Path) -> list[tuple[NodeId, str]]:
-    """Return the members known before the restart. Logs a warning and returns none if the file
-    is damaged: seeds remain.
-    """
+    """Return the members known before the restart. If the file is damaged, warn and return none: seeds remain."""
     if not path.exists():
         return []
     try:

@@ -8,36 +8,28 @@ fires again `GRACE` later, once: the receiving thread of the transport was late 
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 
 MIN_LATE_SECONDS = 0.05  # seconds
 LATE_SHARE = 0.1  # of the delay
 GRACE = 0.05  # seconds
 
 
+@dataclass(eq=False)
 class LagAwareTimer:
-    """Calls `on_due` at the time set. If the timer fires late, it first calls `on_late` with
-    the lateness in seconds.
-    """
+    """Calls `on_due` at the time set. If it fires late, it first calls `on_late` with the lateness in seconds."""
 
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        clock: Callable[[], float],
-        *,
-        on_due: Callable[[], None],
-        on_late: Callable[[float], None],
-    ) -> None:
-        self._loop = loop
-        self._clock = clock
-        self._on_due = on_due
-        self._on_late = on_late
-        self._handle: asyncio.TimerHandle | None = None
-        self._wanted: float | None = None
-        self._due = 0.0
-        self._delay = 0.0
-        self._not_before: float | None = None
-        self.lag = 0.0
-        """seconds by which the last timer was late"""
+    loop: asyncio.AbstractEventLoop
+    clock: Callable[[], float]
+    on_due: Callable[[], None]
+    on_late: Callable[[float], None]
+    lag: float = 0.0
+    """seconds by which the last timer was late"""
+    _handle: asyncio.TimerHandle | None = None
+    _wanted: float | None = None
+    _due: float = 0.0
+    _delay: float = 0.0
+    _not_before: float | None = None
 
     def set(self, due: float | None) -> None:
         """Fire at `due` (by the clock) instead of at the time set before. None: do not fire."""
@@ -47,12 +39,12 @@ class LagAwareTimer:
         self._wanted = due
         if due is None:
             return
-        now = self._clock()
+        now = self.clock()
         self._due = max(due, self._not_before or due)
         self._delay = max(0.0, self._due - now)
         if due < now and self._not_before is None:
             self._due = now  # set in the past: the caller was late, not the loop
-        self._handle = self._loop.call_later(self._delay, self._on_timer)
+        self._handle = self.loop.call_later(self._delay, self._on_timer)
 
     def cancel(self) -> None:
         if self._handle is not None:
@@ -61,26 +53,21 @@ class LagAwareTimer:
 
     def _on_timer(self) -> None:
         self._handle = None
-        self.lag = max(0.0, self._clock() - self._due)
+        self.lag = max(0.0, self.clock() - self._due)
         if self._not_before is None and self.lag > max(MIN_LATE_SECONDS, LATE_SHARE * self._delay):
-            self._postpone_once()
-            return
-        self._not_before = None
-        self._on_due()
-
-    def _postpone_once(self) -> None:
-        self._not_before = self._clock() + GRACE
-        self.set(self._not_before)
-        self._on_late(self.lag)
+            self._not_before = self.clock() + GRACE
+            self.set(self._not_before)
+            self.on_late(self.lag)
+        else:
+            self._not_before = None
+            self.on_due()
 
 
 class LoopHeartbeat:
     """The heartbeat of the main loop. If it stops, the membership thread declares the node not ready."""
 
     HANG_TIMEOUT = 5.0
-    """Seconds without a beat until the node is declared not ready. A shorter time would hit
-    long turns of a busy loop.
-    """
+    """Seconds without a beat until the node is declared not ready. Less would hit long turns of a busy loop."""
 
     def __init__(self) -> None:
         self._last_beat_at: float | None = None

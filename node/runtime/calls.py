@@ -6,8 +6,8 @@ is alive. A read is answered in the caller's region if that has a copy, which ma
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
-from contextlib import asynccontextmanager
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -40,7 +40,7 @@ class Rpc:
         self._handlers: Mapping[str, CallHandler] = {}
         self._serving = asyncio.Event()
         self._waiting: dict[int, tuple[NodeId, asyncio.Future[Any]]] = {}
-        self._last_call_id = 0
+        self._call_ids = itertools.count(1)
         self._tasks: set[asyncio.Task[None]] = set()
 
     def register_operations(self, handlers: Mapping[str, CallHandler]) -> None:
@@ -54,12 +54,11 @@ class Rpc:
         if to == self.me:
             answer = await self._find_handler(call.wire_name).answer(call)
             return answer
-        plain = await self._exchange(to, call, timeout)
+        plain = await self._send_call(to, call, timeout)
         try:
-            answer = msgspec.convert(plain, call.answer_type)
+            return cast("T", msgspec.convert(plain, call.answer_type))
         except msgspec.ValidationError as error:
             raise NoAnswer(f"the answer of node {to} to {call.wire_name} is malformed: {error}") from None
-        return answer
 
     async def call_local(self, call: Call[T]) -> T:
         """Return the answer of this node. While the node starts, wait for the services. Raises Refused."""
@@ -77,10 +76,9 @@ class Rpc:
         targets = sorted(nodes)
         return dict(zip(targets, await asyncio.gather(*map(call_or_none, targets)), strict=True))
 
-    async def _exchange(self, to: NodeId, call: Call[Any], timeout: float) -> Any:
+    async def _send_call(self, to: NodeId, call: Call[Any], timeout: float) -> Any:
         """Send a call to another node, and return its answer as plain values."""
-        self._last_call_id += 1
-        number = self._last_call_id
+        number = next(self._call_ids)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (to, future)
         fields = cast("dict[str, Any]", call)  # a struct is encoded as the map of its fields
@@ -109,8 +107,7 @@ class Rpc:
             waiting[1].set_exception(Refused.from_wire(message.value))
 
     def _find_handler(self, name: str) -> CallHandler:
-        handler = self._handlers.get(name)
-        if handler is None:
+        if (handler := self._handlers.get(name)) is None:
             raise build_refusal(501, "not-known-here", f"this node does not know the operation {name}")
         return handler
 
@@ -135,7 +132,7 @@ class Rpc:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-@asynccontextmanager
+@contextlib.asynccontextmanager
 async def run_concurrently(*requests: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
     """Start all requests now. Await the tasks in any order; leaving the block cancels the rest."""
     tasks = [asyncio.ensure_future(request) for request in requests]

@@ -14,15 +14,14 @@ from typing import NamedTuple
 from structlog import get_logger
 
 from node.clock import read_boottime
-from node.core.counts import BatchEnd, find_batch_end
+from node.core.counts import find_batch_end
 from node.core.machine import Core
 from node.problems import Refused, build_refusal
 from node.runtime.storage import Storage
 from node.spec.effective import validate_fact
 from state import snapshot
 from state.envelope import Writer
-from state.ledger import FactChange, Ledger
-from state.snapshot import StoredFact
+from state.ledger import Ledger
 from state.storage.archive import REMEDY, ArchiveRow, CorruptData, compress_facts, decompress_facts
 
 log = get_logger(__name__)
@@ -86,7 +85,7 @@ class Compactor:
     # ---- lifecycle
 
     def load_snapshots(self) -> None:
-        """Give the core the compacted slots. Raises BadBase, Rotten."""
+        """Give the core the compacted slots. Raises BadSnapshot, CorruptData."""
         for data in self.batches.archive.iter_snapshots():
             slot_snapshot = snapshot.decode_snapshot(data)
             self.core.replicator.load_snapshot(slot_snapshot)
@@ -95,15 +94,14 @@ class Compactor:
             )
 
     def start(self) -> None:
-        """Call after reading the log. A batch found in both archive and log is made live again. Raises Rotten."""
+        """Call after reading the log. A batch found in both archive and log is made live again. Raises CorruptData."""
         for slot, ledger in self.core.replicator.ledgers.items():
             for row in self.batches.list_row_headers(slot):
                 if row.batch in ledger.batches:
                     self.core.replicator.restore_batch(slot, self.batches.take_facts(slot, row.batch))
-        now = self._clock()
+        self._next_expiry = now = self._clock()
         self._changed_at = dict.fromkeys(self.core.replicator.ledgers, now)
-        self._next_expiry = now
-        self.core.listeners.append(self._on_facts_changed)
+        self.core.listeners.append(lambda slot, _changes, _author: self.mark_changed(slot))
 
     async def run(self) -> None:
         while True:
@@ -129,9 +127,6 @@ class Compactor:
             self._cached_row = None
             self._delete_expired()
 
-    def _on_facts_changed(self, slot: int, _changes: list[FactChange], _author: Writer) -> None:
-        self.mark_changed(slot)
-
     def mark_changed(self, slot: int) -> None:
         """Record a change to the slot, so that it does not count as quiet."""
         self._changed_at[slot] = self._clock()
@@ -153,10 +148,8 @@ class Compactor:
             files = len(self.storage.log.get_file_sizes())
         except OSError:  # too many open files, for example; the next round is in a second
             return []
-        if files <= self.policy.files:
-            return []
-        oldest = self.storage.log_index.group_by_oldest_file()
-        return [] if not oldest else oldest[min(oldest)]
+        oldest = self.storage.log_index.group_by_oldest_file() if files > self.policy.files else {}
+        return oldest[min(oldest)] if oldest else []
 
     def compact_slot(self, slot: int) -> None:
         """Compact the slot in memory, and stage its ended batches for the archive."""
@@ -179,7 +172,8 @@ class Compactor:
             slot, to_archive, [*expired, *self._pop_expired_orphans(slot)]
         )
         for name, facts in facts_by_batch.items():
-            row = _build_row(name, ended[name], *owners[name], facts)
+            end = ended[name]
+            row = ArchiveRow(name, end.ended_ms, end.lasting, *owners[name], end.states, compress_facts(facts))
             if len(row.data) <= MAX_ROW_BYTES:
                 self.batches.put(slot, row)
             else:
@@ -232,7 +226,7 @@ class Compactor:
     # ---- archived batches
 
     def find_archived_row(self, slot: int, batch: str) -> ArchiveRow | None:
-        """Return the row of an archived batch; None if the batch is alive or unknown. Raises Rotten."""
+        """Return the row of an archived batch; None if the batch is alive or unknown. Raises CorruptData."""
         ledger = self.core.replicator.ledgers.get(slot)
         task_group = ledger.batches.get(batch) if ledger is not None else None
         return None if task_group is not None and task_group.parts else self.batches.get(slot, batch)
@@ -250,9 +244,7 @@ class Compactor:
             raise build_damage_error(self.batches.archive.path, batch) from None
 
     def restore_batch(self, slot: int, batch: str) -> None:
-        """Put an archived batch back into its ledger, before something is written about it. Raises Refused if it is
-        damaged.
-        """
+        """Put an archived batch back into its ledger, before a write about it. Raises Refused if it is damaged."""
         try:
             if self.find_archived_row(slot, batch) is None:
                 return
@@ -305,10 +297,6 @@ class Compactor:
         return [name for _, name in old if name in batches and not batches[name].parts]
 
 
-def _build_row(batch: str, end: BatchEnd, tenant: str, name: str | None, facts: list[StoredFact]) -> ArchiveRow:
-    return ArchiveRow(batch, end.ended_ms, end.lasting, tenant, name, end.states, compress_facts(facts))
-
-
 def row_to_ledger(slot: int, row: ArchiveRow) -> Ledger:
     """Load an archived batch into a separate ledger. Raises CorruptData."""
     ledger = Ledger(slot, lambda: 1, validate_fact)
@@ -318,8 +306,5 @@ def row_to_ledger(slot: int, row: ArchiveRow) -> Ledger:
 
 def build_damage_error(path: Path, batch: str) -> Refused:
     """Build the error for a request for a batch whose row is damaged."""
-    return build_refusal(
-        500,
-        "damaged",
-        f"{path} is damaged at {batch}; `collect verify --repair` takes the batch from another node, or {REMEDY}",
-    )
+    remedy = f"`collect verify --repair` takes the batch from another node, or {REMEDY}"
+    return build_refusal(500, "damaged", f"{path} is damaged at {batch}; {remedy}")

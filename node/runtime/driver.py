@@ -32,9 +32,7 @@ from state.storage.log import LogDamaged, LogLocation, UnreadableStorage
 log = get_logger(__name__)
 
 TICK_INTERVAL = 0.05
-"""Seconds between two ticks of the core. A shorter tick costs an idle node more; a longer tick delays time-outs and
-retries.
-"""
+"""Seconds between two ticks of the core. Shorter costs an idle node more; longer delays timeouts and retries."""
 WRITE_BATCHING_THRESHOLD = 8
 """With more writes than this waiting for disks, the writes of one loop turn share an append and its messages."""
 MAX_RESEND_BYTES = 4 << 20
@@ -83,7 +81,7 @@ class CoreDriver:
     def load_state(self, data: Path) -> None:
         """Give the core what this node had on its disk.
 
-        Raises Damaged, Unreadable (of the log, of the archive), CannotStart, OSError.
+        Raises LogDamaged, UnreadableStorage (of the log, of the archive), CannotStart, OSError.
         """
         try:
             self.compactor.load_snapshots()
@@ -140,8 +138,7 @@ class CoreDriver:
         started = read_boottime()
         self.core.tick(started, read_wall_ms())
         self.flush()
-        now = read_boottime()
-        self._timer = self._loop.call_later(max(0.0, started + TICK_INTERVAL - now), self._tick)
+        self._timer = self._loop.call_later(max(0.0, started + TICK_INTERVAL - read_boottime()), self._tick)
 
     def flush_soon(self) -> None:
         """Carry out the effects at the end of this turn of the loop."""
@@ -236,7 +233,7 @@ class CoreDriver:
                 self._on_notice(effect)
 
     def send(self, to: NodeId, message: ReplicaMessage, encoded: bytes | None = None) -> bool:
-        """`encoded`: the message, if it was encoded already."""
+        """Queue a message; False if that failed. `encoded`: the message, if it was encoded already."""
         try:
             return self._send(to, encoded or messages.encode_message(message, compress=self._should_compress(to)))
         except MessageTooLarge as error:
@@ -274,9 +271,7 @@ class CoreDriver:
 
     async def _resend_envelopes(self, to: NodeId, ranges: list[tuple[int, str, int, int]]) -> None:
         """Send the envelopes that the other node lacks, from the log, up to a limit. `more` makes it ask again."""
-        locations: list[LogLocation] = []
-        for slot, author, first, last in ranges:
-            locations.extend(self.storage.log_index.locate_range(slot, author, first, last))
+        locations = [location for wanted in ranges for location in self.storage.log_index.locate_range(*wanted)]
         far = self._should_compress(to)
         for message in await asyncio.to_thread(self._read_resend_messages, locations):
             compressed = await asyncio.to_thread(messages.encode_message, message, compress=True) if far else None

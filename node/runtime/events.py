@@ -15,27 +15,22 @@ StreamEvent = tuple[int, str, dict[str, Any]]
 
 
 class EventStream:
-    """Call `publish` on the loop. There may be any number of listeners."""
+    """Call `publish` on the loop. There may be any number of listeners. `last_number`: that of the newest event."""
 
     def __init__(self) -> None:
-        self._last_number = 0
+        self.last_number = 0
         self._buffer: deque[StreamEvent] = deque(maxlen=MAX_BUFFERED_EVENTS)
         self._listeners: set[asyncio.Queue[StreamEvent]] = set()
 
-    @property
-    def last_number(self) -> int:
-        """The number of the newest event."""
-        return self._last_number
-
     def publish(self, kind: str, data: dict[str, Any]) -> None:
-        self._last_number += 1
-        event = (self._last_number, kind, data)
+        self.last_number += 1
+        event = (self.last_number, kind, data)
         self._buffer.append(event)
         for queue in self._listeners:
             if queue.full():
                 while not queue.empty():
                     queue.get_nowait()
-                queue.put_nowait((self._last_number, "reset", {"reason": "too slow"}))
+                queue.put_nowait((self.last_number, "reset", {"reason": "too slow"}))
             else:
                 queue.put_nowait(event)
 
@@ -46,13 +41,10 @@ class EventStream:
         queue: asyncio.Queue[StreamEvent] = asyncio.Queue(MAX_LISTENER_BACKLOG)
         self._listeners.add(queue)
         try:
-            missed = self.list_since(after)
+            missed = deque(self.list_since(after))
             yield None
-            for event in missed:
-                if task is None or event[1] == "reset" or event[2].get("task") == task:
-                    yield event
             while True:
-                event = await queue.get()
+                event = missed.popleft() if missed else await queue.get()
                 if task is None or event[1] == "reset" or event[2].get("task") == task:
                     yield event
         finally:
@@ -67,9 +59,9 @@ class EventStream:
 
     def list_since(self, after: int | None) -> list[StreamEvent]:
         """Return the remembered events after `after`. A "reset" stands for forgotten events."""
-        if after is None or after == self._last_number:
+        if after is None or after == self.last_number:
             return []
-        first = self._buffer[0][0] if self._buffer else self._last_number + 1
-        if after + 1 < first or after > self._last_number:
-            return [(self._last_number, "reset", {"reason": "events between are gone"})]
+        first = self._buffer[0][0] if self._buffer else self.last_number + 1
+        if after + 1 < first or after > self.last_number:
+            return [(self.last_number, "reset", {"reason": "events between are gone"})]
         return [event for event in self._buffer if event[0] > after]

@@ -7,6 +7,7 @@ offers the slot again.
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -17,9 +18,8 @@ from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.runtime.compaction import Compactor
 from sharding.slots import is_valid_slot
-from state import snapshot as bases
 from state.envelope import chunk_by_size
-from state.snapshot import Snapshot
+from state.snapshot import BadSnapshot, Snapshot, decode_snapshot, encode_snapshot
 from state.storage.archive import ArchiveRow, CorruptData, decompress_facts, merge_rows
 
 log = get_logger(__name__)
@@ -28,12 +28,8 @@ MAX_CHUNK_BYTES = 1 << 20
 """Bytes of one message of rows or of a snapshot."""
 MAX_SNAPSHOT_BYTES = 256 << 20
 
-_encoder = msgspec.msgpack.Encoder()
+encode_row = msgspec.msgpack.Encoder().encode
 _decoder = msgspec.msgpack.Decoder(ArchiveRow)
-
-
-def encode_row(row: ArchiveRow) -> bytes:
-    return _encoder.encode(row)
 
 
 def decode_row(data: bytes) -> ArchiveRow:
@@ -69,7 +65,7 @@ class SlotTransfer:
         self._incoming: dict[tuple[NodeId, int], _IncomingTransfer] = {}
         self._offers: asyncio.Queue[tuple[NodeId, int]] = asyncio.Queue()
         self._offered: set[tuple[NodeId, int]] = set()
-        self._serial = 0
+        self._serials = itertools.count(1)
 
     def queue_slot(self, to: NodeId, slot: int) -> None:
         """Send the slot to this node, after the slots already queued."""
@@ -104,10 +100,9 @@ class SlotTransfer:
             return
         self._compactor.compact_slot(slot)
         names = self._batches.archive.list_batch_names(slot)
-        data = bases.encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.batches]))
+        data = encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.batches]))
         self._compactor.commit_staged()
-        self._serial += 1
-        serial = self._serial
+        serial = next(self._serials)
         rows = ((name, self._batches.get(slot, name)) for name in names)
         intact = ((name, encode_row(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
         for chunk in chunk_by_size(intact, lambda row: len(row[1]), MAX_CHUNK_BYTES):
@@ -157,14 +152,14 @@ class SlotTransfer:
         transfer.data.extend(chunk.data)
         if len(transfer.data) == chunk.size:
             del self._incoming[sender, chunk.slot]
-            snapshot = bases.decode_snapshot(bytes(transfer.data))
+            snapshot = decode_snapshot(bytes(transfer.data))
             if transfer.names.issuperset(snapshot.archived):
                 self._merge_snapshot(snapshot, chunk.slot)
 
     def _merge_snapshot(self, snapshot: Snapshot, slot: int) -> None:
         """Take the snapshot. It is durable before anything that builds on it is acknowledged."""
         if snapshot.slot != slot or not is_valid_slot(slot, self._core.config.slots):
-            raise bases.BadSnapshot(f"base of slot {snapshot.slot} under {slot}")
+            raise BadSnapshot(f"base of slot {snapshot.slot} under {slot}")
         ledger = self._core.replicator.ensure_ledger(slot)
         alive = [name for name in snapshot.archived if name in ledger.batches]
         rows = {

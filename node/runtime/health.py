@@ -40,10 +40,7 @@ from sharding.slots import get_region
 from state.storage.durable import replace_file
 
 RECOVERY_DELAY = 2.0
-"""Seconds without a cause until the node takes slots again. A shorter time moves slots back and forth when a fault
-comes and goes.
-"""
-
+"""Seconds without a cause until the node takes slots again. With less, an intermittent fault moves slots to and fro."""
 
 GOSSIP_SILENCE_LIMIT = 6.0
 """Seconds; in the slowest profile a member is probed every five seconds."""
@@ -159,7 +156,7 @@ class NodeHealth:
             name: (True, self._identify_shared_root(name))
             if config.roots[name].shared
             else (False, fingerprint_folder(folder))
-            for name, folder in roots.get_folders().items()
+            for name, folder in roots.folders.items()
         }
         registry.list_versions()  # imports all plugins now; later that would hold up the first answers
         self._began = read_boottime()
@@ -175,7 +172,7 @@ class NodeHealth:
 
         The data directory keeps a copy of the id, from which a damaged marker is repaired.
         """
-        folder, copy, previous = self._roots.get_folders()[name], self._data.path / "roots" / name, ""
+        folder, copy, previous = self._roots.folders[name], self._data.path / "roots" / name, ""
         with contextlib.suppress(OSError, ValueError):
             previous = copy.read_text()
         try:
@@ -234,7 +231,7 @@ class NodeHealth:
         regions, voters_in = self._core.ownership.regions.known, self._core.count_voters
         return SpecContext(
             roots={name: shared for name, (shared, _) in self.roots.items()},
-            folders={name: str(folder) for name, folder in self._roots.get_folders().items()},
+            folders={name: str(folder) for name, folder in self._roots.folders.items()},
             secrets=frozenset(present | set(self._secrets.list_names())),
             bindings=sorted({binding for facts in live_facts for binding in facts.bindings.items()}),
             nodes=frozenset([*live, *(members[node].meta.name for node in live)]),
@@ -254,6 +251,7 @@ class NodeHealth:
     def build_meta(self) -> Meta:
         """Return what gossip reports about this node."""
         node = self._config.node
+        reason = self._fitness.reason if self.synced else "compares its state with its peers"
         return Meta(
             name=node.name,
             region=node.region,
@@ -261,25 +259,17 @@ class NodeHealth:
             weight=0.0 if self._core.copies.draining or "store" not in node.roles else node.weight,
             roles=() if node.roles == NODE_ROLES else node.roles,
             version=self._version,
-            ready=self.can_own_slots,
+            ready=not reason,
             http=self._url if "api" in node.roles else "",
-            reason=self._explain_not_ready().encode()[:MAX_REASON_BYTES].decode(errors="ignore"),
+            reason=reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore"),
             protocol=self._core.config.protocol,
             oldest=OLDEST_PROTOCOL,
         )
 
     @property
-    def can_own_slots(self) -> bool:
-        """Whether this node may own slots: it knows what its peers know, and can write its log."""
-        return self.synced and not self._fitness.reason
-
-    @property
     def is_authoritative(self) -> bool:
         """Whether this node can be sure that a task it does not know is unknown to the whole mesh."""
         return self.synced or self._members() <= 1
-
-    def _explain_not_ready(self) -> str:
-        return self._fitness.reason if self.synced else "compares its state with its peers"
 
     # ---- health checks
 
@@ -324,8 +314,7 @@ class NodeHealth:
         if late > MAX_LOOP_LAG:
             grace = 0.0 if late > LOOP_LAG_GRACE else LOOP_LAG_GRACE
             issues.append(HealthIssue("loop", "its loop is late", grace, fatal=False))
-        behind = self._core.replication_lag.count_missing(now)
-        if behind > MAX_REPLICATION_LAG:
+        if self._core.replication_lag.count_missing(now) > MAX_REPLICATION_LAG:
             issues.append(HealthIssue("behind", "is far behind the other replicas", REPLICATION_LAG_GRACE, fatal=False))
         return issues
 
@@ -336,8 +325,7 @@ class NodeHealth:
 
     def _check_disk(self) -> tuple[str, str] | None:
         """Return what is wrong with the disk, or None: a stable text for the mesh, and a text with the figures."""
-        stalled = self._driver.storage.stalled
-        if stalled is not None:
+        if (stalled := self._driver.storage.stalled) is not None:
             reason = str(stalled.strerror or stalled)
             return f"cannot write its log: {reason}", reason
         try:
@@ -350,20 +338,15 @@ class NodeHealth:
 
     def check_readiness(self) -> tuple[bool, list[str]]:
         reasons = [] if self.synced else ["this node is comparing its state with its peers"]
-        obstacle = self.explain_disk_problem() or self._fitness.reason
-        if obstacle:
+        if obstacle := self.explain_disk_problem() or self._fitness.reason:
             reasons.append(obstacle)
         return not reasons, reasons
 
     def check_intake(self) -> None:
         """Raise Refused 507 while the disk has no room."""
-        obstacle = self.explain_disk_problem()
-        if obstacle is not None:
-            name = self._config.node.name
-            remedy = "free some space, or ask another node"
-            raise build_refusal(
-                507, "disk-full", f"node {name} takes nothing new: {obstacle}; {remedy}", retry_after=5.0
-            )
+        if (obstacle := self.explain_disk_problem()) is not None:
+            detail = f"node {self._config.node.name} takes nothing new: {obstacle}"
+            raise build_refusal(507, "disk-full", f"{detail}; free some space, or ask another node", retry_after=5.0)
 
 
 @functools.lru_cache(maxsize=1)
@@ -385,8 +368,7 @@ class StopConditions:
             self._on_boot_reused(self._core.boot)
         elif joining:
             others = sorted(self._core.ownership.get_live_nodes() - {self._core.me})
-            incompatible = describe_incompatible(self._core.ownership.members[node].meta for node in others)
-            if incompatible:
+            if incompatible := describe_incompatible(self._core.ownership.members[node].meta for node in others):
                 self._stop_node(
                     f"no common protocol with the mesh: {incompatible[0]}; first use a version that speaks both"
                 )
@@ -401,20 +383,17 @@ class StopConditions:
 
     def _on_boot_reused(self, used: Boot) -> None:
         """Stop before anything more is written under a boot number that was already used."""
-        self._save_boot(used)
+        if self.failure is not None:
+            return
+        try:
+            increment_boot(self._data_dir, used)  # so that the next start uses a higher number
+        except (OSError, BadKey) as error:
+            log.error("cannot save the boot; the next start needs a correct clock", error=str(error))
         self._stop_node(
             f"the mesh knows a later life of this node (boot {used}): its data directory was restored from a "
             "backup while its clock is behind, or another node runs with a copy of it. This node has stopped; "
             "correct the clock, stop the copy, and start it again"
         )
-
-    def _save_boot(self, used: Boot) -> None:
-        """Save the boot number, so that the next start uses a higher one."""
-        if self.failure is None:
-            try:
-                increment_boot(self._data_dir, used)
-            except (OSError, BadKey) as error:
-                log.error("cannot save the boot; the next start needs a correct clock", error=str(error))
 
     def _stop_node(self, reason: str) -> None:
         if self.failure is None:

@@ -27,42 +27,25 @@ class Locks:
         """Take the lock. Repeating a request with the same `key` succeeds again, perhaps with a larger token.
         Raises Refused 409 while another holder has the lock, and 503 without a majority.
         """
-        return self._require_granted(
-            tenant, name, await self._request_vote("take", tenant, name, (0, key, 0), ttl, holder), holder
-        )
+        return await self._hold_lease("take", tenant, name, (0, key, 0), ttl, holder)
 
     async def renew(self, tenant: str, name: str, *, token: int, holder: str, ttl: float) -> Lock:
         """Hold the lock for `ttl` seconds from now. Raises Refused 409 if it is no longer held under this token."""
         lease_token, current_holder = await self._resolve_token(tenant, name, token)
-        return self._require_granted(
-            tenant,
-            name,
-            await self._request_vote("renew", tenant, name, lease_token, ttl, holder or current_holder),
-            holder or current_holder,
-        )
+        return await self._hold_lease("renew", tenant, name, lease_token, ttl, holder or current_holder)
 
     async def release(self, tenant: str, name: str, *, token: int) -> Lock:
         """Release the lock. Raises Refused 409 if it is not held under this token."""
         lease_token, _ = await self._resolve_token(tenant, name, token)
-        result = await self._request_vote("release", tenant, name, lease_token, 0.0, "")
-        if not result.won:
-            raise self._build_no_majority_error(result)
+        await self._require_majority("release", tenant, name, lease_token)
         return Lock(name=name, tenant=tenant, held=False, token=token)
 
     async def read(self, tenant: str, name: str) -> Lock:
-        result = await self._request_vote("read", tenant, name, EMPTY_TOKEN, 0.0, "")
-        if not result.won:
-            raise self._build_no_majority_error(result)
+        result = await self._require_majority("read", tenant, name, EMPTY_TOKEN)
         if result.grant is None:
             return Lock(name=name, tenant=tenant, held=False)
-        return Lock(
-            name=name,
-            tenant=tenant,
-            held=True,
-            holder=result.note,
-            token=result.grant[0],
-            expires_in=round(result.left, 3),
-        )
+        left = round(result.left, 3)
+        return Lock(name=name, tenant=tenant, held=True, holder=result.note, token=result.grant[0], expires_in=left)
 
     @handles
     async def answer_plugin(self, call: AcquireLock | RenewLock | ReleaseLock) -> Lock:
@@ -75,12 +58,18 @@ class Locks:
 
     async def _resolve_token(self, tenant: str, name: str, token: int) -> tuple[LeaseToken, str]:
         """Return the full lease token for this epoch, and its holder."""
-        result = await self._request_vote("read", tenant, name, EMPTY_TOKEN, 0.0, "")
+        result = await self._require_majority("read", tenant, name, EMPTY_TOKEN)
+        if result.grant is None or result.grant[0] != token:
+            now = f"{result.note or 'another'} holds it under token {result.grant[0]}" if result.grant else "it is free"
+            detail = f"lock {name} is not held under token {token} any more: {now}; stop what relied on it"
+            raise build_refusal(409, "lock-lost", detail)
+        return result.grant, result.note
+
+    async def _require_majority(self, kind: str, tenant: str, name: str, token: LeaseToken) -> LeaseResult:
+        result = await self._request_vote(kind, tenant, name, token, 0.0, "")
         if not result.won:
             raise self._build_no_majority_error(result)
-        if result.grant is None or result.grant[0] != token:
-            raise self._build_lost_error(name, token, result)
-        return result.grant, result.note
+        return result
 
     async def _request_vote(
         self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str
@@ -106,31 +95,19 @@ class Locks:
         self._driver.flush_soon()
         return await future
 
-    def _require_granted(self, tenant: str, name: str, result: LeaseResult, holder: str) -> Lock:
-        left = result.until - read_boottime()
-        if result.won and left > 0:
+    async def _hold_lease(self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str) -> Lock:
+        """Take or renew the lease of a lock. Raises Refused 409, 503."""
+        result = await self._request_vote(kind, tenant, name, token, ttl, holder)
+        if result.won and (left := result.until - read_boottime()) > 0:
             return Lock(
-                name=name,
-                tenant=tenant,
-                held=True,
-                holder=holder,
-                token=result.token[0],
-                expires_in=round(left, 3),
+                name=name, tenant=tenant, held=True, holder=holder, token=result.token[0], expires_in=round(left, 3)
             )
-        if result.grant is not None and result.left > 0:
-            raise self._build_taken_error(name, result)
-        raise self._build_no_majority_error(result)
-
-    def _build_taken_error(self, name: str, result: LeaseResult) -> Refused:
-        holder = result.note or "another holder"
-        detail = f"lock {name} is held by {holder}, for at most {result.left:.1f} s if it is not renewed"
-        item = ProblemItem(pointer="", message="held", value=holder, remedy="try again when it is free")
-        return build_refusal(409, "locked", detail, errors=[item], retry_after=max(1.0, min(result.left, 5.0)))
-
-    def _build_lost_error(self, name: str, token: int, result: LeaseResult) -> Refused:
-        now = f"{result.note or 'another'} holds it under token {result.grant[0]}" if result.grant else "it is free"
-        detail = f"lock {name} is not held under token {token} any more: {now}; stop what relied on it"
-        return build_refusal(409, "lock-lost", detail)
+        if result.grant is None or result.left <= 0:
+            raise self._build_no_majority_error(result)
+        other = result.note or "another holder"
+        detail = f"lock {name} is held by {other}, for at most {result.left:.1f} s if it is not renewed"
+        item = ProblemItem(pointer="", message="held", value=other, remedy="try again when it is free")
+        raise build_refusal(409, "locked", detail, errors=[item], retry_after=max(1.0, min(result.left, 5.0)))
 
     def _build_no_majority_error(self, result: LeaseResult) -> Refused:
         """Build the error for a request that no majority of the voters answered, or that this node cannot make yet."""

@@ -33,9 +33,7 @@ RETRY_INTERVAL = 0.5
 
 
 class LeaseFile:
-    """`submit_records` writes in order, on its own thread. `done` is called on that thread once the
-    items are durable.
-    """
+    """`submit_records` writes in order, on its own thread. `done` is called there once the items are durable."""
 
     def __init__(self, path: Path, load: Callable[[bytes], None]) -> None:
         """Raise CannotStart, OSError; what `load` raises counts as damage."""
@@ -107,17 +105,13 @@ def _frame_record(payload: bytes) -> bytes:
 
 def _load_records(path: Path, data: bytes, load: Callable[[bytes], None]) -> int:
     """Pass every record to `load`. Returns the offset at which the intact records end."""
-    if len(data) < _HEADER.size:
+    if len(data) < _HEADER.size or not data.startswith(MAGIC):
         raise _build_damage_error(path, 0)
-    magic, version = _HEADER.unpack_from(data)
-    if magic != MAGIC:
-        raise _build_damage_error(path, 0)
-    if version > VERSION:
+    if (version := _HEADER.unpack_from(data)[1]) > VERSION:
         raise CannotStart(f"{path} has version {version}; this program reads up to {VERSION}: update it")
     offset = _HEADER.size
     while offset < len(data):
-        payload = _read_record(data, offset)
-        if payload is None:
+        if (payload := _read_record(data, offset)) is None:
             if _is_torn_write(data, offset):
                 return offset
             raise _build_damage_error(path, offset)

@@ -39,10 +39,8 @@ def build_quota_error(excess: QuotaExcess) -> Refused:
     tenant, quota, limit, _, until = excess
     remedy = f"an admin of the mesh raises it with `collect tenant set {tenant} {quota}=NUMBER`"
     item = ProblemItem(pointer="/tenant", message="is at its quota", value=quota, allowed=limit, remedy=remedy)
-    return Refused(
-        build_problem(429, "quota", str(excess), errors=[item]),
-        retry_after=None if isinstance(until, str) else until,
-    )
+    problem = build_problem(429, "quota", str(excess), errors=[item])
+    return Refused(problem, retry_after=None if isinstance(until, str) else until)
 
 
 class Quotas:

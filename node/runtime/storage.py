@@ -32,7 +32,7 @@ class Storage:
     """
 
     def __init__(self, data: Path, *, salvage: bool = False, cipher: Cipher = PLAIN) -> None:
-        """`salvage`: start without the damaged parts; replicas fill them in. Raises Unreadable, OSError."""
+        """Raise UnreadableStorage, OSError. `salvage`: start without the damaged parts; replicas fill them in."""
         self.folder, self._salvage, self._cipher = data / "log", salvage, cipher
         self.folder.mkdir(parents=True, exist_ok=True)
         path = data / "archive.sqlite"
@@ -64,7 +64,7 @@ class Storage:
         """Replay the log through `apply`.
 
         `on_stall`: called when the disk refuses writes, and with None when it takes them again.
-        Raises Damaged, Unreadable, OSError.
+        Raises LogDamaged, UnreadableStorage, OSError.
         """
         self._replayer = LogReplayer(apply, lambda name, location: self.log_index.record_location(*name, location))
         self.log = Log.open(self.folder, self._replay_record, salvage=self._salvage, cipher=self._cipher)
@@ -101,7 +101,7 @@ class Storage:
         self.batches.archive.close()
 
     def append(self, payloads: Sequence[bytes], done: Callable[[list[LogLocation]], None]) -> None:
-        """`done` is called once all payloads are durable."""
+        """Append to the log. `done` is called once all payloads are durable."""
         self._writer.submit_records(payloads, lambda locations: self.post_to_loop(done, locations))
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
@@ -145,7 +145,7 @@ class ArchivedBatches:
         self._live_rows: dict[tuple[int, str], ArchiveRow] = {}
 
     def get(self, slot: int, batch: str) -> ArchiveRow | None:
-        """Return the row of a batch, alive or not. Raises Rotten."""
+        """Return the row of a batch, alive or not. Raises CorruptData."""
         try:
             return self.archive.get(slot, batch)
         except CorruptData:
@@ -161,8 +161,7 @@ class ArchivedBatches:
             listener(slot, batch)
 
     def put(self, slot: int, row: ArchiveRow) -> None:
-        before = self._live_rows.pop((slot, row.batch), None)
-        if before is not None:
+        if (before := self._live_rows.pop((slot, row.batch), None)) is not None:
             self.archive.adjust_counts(slot, before, 1)
         self.archive.stage_row(slot, row)
 
@@ -182,7 +181,7 @@ class ArchivedBatches:
         return facts
 
     def take_intact_facts(self, slot: int, batch: str) -> list[StoredFact]:
-        """Like `take_facts`, but a damaged row has no facts until it is repaired."""
+        """Take a batch's facts as `take_facts` does, but a damaged row has none until it is repaired."""
         try:
             return self.take_facts(slot, batch)
         except CorruptData:
@@ -220,8 +219,8 @@ class LogIndex:
 
     def locate_range(self, slot: int, author: str, first: int, last: int) -> list[LogLocation]:
         floor = self._floors.get((slot, author), 0)
-        positions = self._positions.get((slot, author), array("Q"))
-        return [_decode_location(position) for position in positions[max(0, first - floor - 1) : max(0, last - floor)]]
+        positions = self._positions.get((slot, author), array("Q"))[max(0, first - floor - 1) : max(0, last - floor)]
+        return [LogLocation(*divmod(position, 1 << 40)) for position in positions]
 
     def list_after(self, start: tuple[int, str, int], count: int) -> list[tuple[int, str, int, LogLocation]]:
         """Return the next envelopes, ordered by slot, author and sequence."""
@@ -262,7 +261,3 @@ class LogIndex:
                 first = min(positions) if (slot, author) in self._unordered else positions[0]
                 slots_by_file.setdefault(first >> 40, []).append(slot)
         return slots_by_file
-
-
-def _decode_location(position: int) -> LogLocation:
-    return LogLocation(position >> 40, position & ((1 << 40) - 1))

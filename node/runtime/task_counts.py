@@ -41,7 +41,7 @@ class TaskCounts:
         return self._counts
 
     async def read_for_users(self) -> Counter[tuple[str, str]]:
-        """Like `read`, but scheduled tasks whose last run failed count as "failed"."""
+        """Count as `read` does, but scheduled tasks whose last run failed count as "failed"."""
         counts = Counter[tuple[str, str]]()
         for (tenant, state), number in (await self.read()).items():
             counts[tenant, "failed" if state == FAILING else state] += number

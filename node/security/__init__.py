@@ -1,11 +1,13 @@
 """Decides which nodes may take part in the mesh, under which identity, and which clients may use the API.
 
-    keys.py          the node's own key, its boot counter, and the cluster key
-    keyring.py       the current cluster key and its rotation
-    roster.py        public keys, addresses and revocations of all members
-    commons.py       small records that every member holds
-    join_tokens.py   join tokens as text, and the records that members keep of one-time tokens
-    access_tokens.py the same for the tokens of API clients
+    keys            the node's own key, its boot counter, and the cluster key
+    keyring         the current cluster key and its rotation
+    data_keys       the keys that encrypt the data directory
+    roster          public keys, addresses and revocations of all members
+    shared_records  small records that every member holds
+    join_tokens     join tokens as text, and the records that members keep of one-time tokens
+    access_tokens   the same for the tokens of API clients
+    revisions       the settings of the mesh, as shared records
 
 Theory of operation. The *node key* is a CURVE pair, made once and kept in the data directory. The node id is its
 hash. The *cluster key* is 32 random bytes that every member holds. The key pair of the join sockets is derived from

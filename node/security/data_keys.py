@@ -93,12 +93,10 @@ def load_secrets_cipher(config: Config) -> Cipher:
 
 
 def read_key(field: str, source: str) -> bytes:
-    """`source`: see `node.config.values.parse_key_source`. Raises CannotStart."""
+    """Read the operator's key. `source`: see `node.config.values.parse_key_source`. Raises CannotStart."""
     kind, _, argument = source.partition(":")
     try:
-        key = {"file": _read_from_file, "credential": _read_from_systemd, "command": _read_from_command}[kind](
-            argument
-        ).strip()
+        key = _read_key_source(kind, argument).strip()
     except OSError as error:
         raise CannotStart(f"{field}: the {kind} gives no key: {error}") from None
     if len(key) < MIN_KEY_LENGTH:
@@ -109,19 +107,16 @@ def read_key(field: str, source: str) -> bytes:
     return key
 
 
-def _read_from_file(path: str) -> bytes:
-    return Path(path).read_bytes()
-
-
-def _read_from_systemd(name: str) -> bytes:
-    if not (folder := os.environ.get("CREDENTIALS_DIRECTORY")):
-        raise OSError(f"systemd has passed none; add LoadCredential={name}:FILE to the unit")
-    return Path(folder, name).read_bytes()
-
-
-def _read_from_command(command: str) -> bytes:
+def _read_key_source(kind: str, argument: str) -> bytes:
+    if kind == "file":
+        return Path(argument).read_bytes()
+    if kind == "credential":
+        if not (folder := os.environ.get("CREDENTIALS_DIRECTORY")):
+            raise OSError(f"systemd has passed none; add LoadCredential={argument}:FILE to the unit")
+        return Path(folder, argument).read_bytes()
+    assert kind == "command"
     try:
-        return subprocess.check_output(command, shell=True, timeout=COMMAND_TIMEOUT)  # noqa: S602 -- from node.toml
+        return subprocess.check_output(argument, shell=True, timeout=COMMAND_TIMEOUT)  # noqa: S602 -- from node.toml
     except subprocess.CalledProcessError as error:
         raise OSError(f"it ended with exit code {error.returncode}") from None
     except subprocess.TimeoutExpired:

@@ -93,7 +93,7 @@ class OneTimeToken:
 
 
 def parse_token(text: str) -> JoinToken | OneTimeToken:
-    """Raise BadToken."""
+    """Parse the text of a join token. Raises BadToken."""
     body = _decode_body(text.strip())
     try:
         kind, secret, addresses, *more = msgspec.msgpack.decode(body, type=tuple[Any, ...])
@@ -234,9 +234,7 @@ class JoinTokens(SharedRecords[JoinTokenRecord]):
     max_records = MAX_JOIN_TOKENS
 
     def issue_token(self, *, uses: int, ttl: float, issuer: NodeId, now: float) -> tuple[JoinTokenRecord, bytes]:
-        """Make a join token. Returns it with its secret, which is stored nowhere. Raises
-        BadRoster if there are too many.
-        """
+        """Make a join token, and its secret, which is stored nowhere. Raises BadRoster if there are too many."""
         secret = secrets.token_bytes(SECRET_LENGTH)
         join_token = JoinTokenRecord(
             verifier=hash_join_secret(secret), expires=int(now + ttl), uses=uses, issuer=issuer
@@ -252,8 +250,7 @@ class JoinTokens(SharedRecords[JoinTokenRecord]):
                 "the join token is not known here: it is for another mesh, or expired long ago; make another with "
                 "`collect token join`"
             )
-        reason = join_token.explain_refusal(node, now)
-        if reason is not None:
+        if (reason := join_token.explain_refusal(node, now)) is not None:
             raise JoinTokenRefused(f"the join token {join_token.id} {reason}; make another with `collect token join`")
         used = msgspec.structs.replace(join_token, used=((node, int(now * 1000)),))
         self.merge_records([used], now)

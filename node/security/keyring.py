@@ -43,11 +43,10 @@ class KeyRing:
         return self.current
 
     def merge_key(self, encoded: bytes, now: float) -> bool:
-        """Switch to this key if it is later than the current one. Returns whether it was. Raises
-        BadRoster for an invalid key.
+        """Switch to this key if it is later than the current one. Returns whether it was.
 
-        Also raises BadRoster for a key more than one generation ahead, if the last such key came less than
-        `MIN_JUMP_INTERVAL` seconds ago. It will be offered again.
+        Raises BadRoster for an invalid key, and for a key more than one generation ahead if the last such key came less
+        than `MIN_JUMP_INTERVAL` seconds ago. It will be offered again.
         """
         try:
             key = unpack_cluster_key(encoded)
@@ -66,7 +65,7 @@ class KeyRing:
         return later
 
     def save(self) -> None:
-        """Durable on return."""
+        """Write the key durably."""
         if self._data_dir is not None:
             store_cluster_key(self._data_dir, self.current)
 

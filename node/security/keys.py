@@ -73,9 +73,7 @@ class ClusterKey:
         return KeyPair(zmq.curve_public(secret), secret)
 
     def compute_proof(self, public_key: bytes) -> bytes:
-        """Return a proof that the owner of `public_key` holds this cluster key. It is useless with any other public
-        key.
-        """
+        """Return a proof that the owner of `public_key` holds this cluster key. It is useless with any other key."""
         message = public_key + self.join_server.public
         return hashlib.blake2b(message, digest_size=32, key=self.secret, person=b"join-proof").digest()
 
@@ -84,9 +82,7 @@ class ClusterKey:
         return ClusterKey(secrets.token_bytes(SECRET_LENGTH), self.generation + 1, bytes.fromhex(self.mesh_id))
 
     def is_newer_than(self, other: "ClusterKey") -> bool:
-        """Check whether this is the later of two keys of one mesh. After two rotations at once,
-        the larger secret is later.
-        """
+        """Check whether this is the later of two keys of one mesh. Within a generation, the larger secret is later."""
         return self.mesh_id == other.mesh_id and ((self.generation, self.secret) > (other.generation, other.secret))
 
     def to_bytes(self) -> bytes:
@@ -202,9 +198,7 @@ def increment_boot(data_dir: Path, above: int = 0) -> Boot:
 
 
 def peek_next_boot(data_dir: Path, above: int = 0) -> Boot:
-    """Return the boot that `increment_boot` will return. Changes nothing, as the start may still
-    be refused. Raises BadKey.
-    """
+    """Return the next boot without saving it, as the start may still be refused. Raises BadKey."""
     path = data_dir / BOOT_FILE
     last = path.read_bytes().strip() if path.exists() else b"0"
     if not last.isdigit() or len(last) > 10 or int(last) >= MAX_BOOT:

@@ -103,9 +103,8 @@ class Revisions(SharedRecords[Revision]):
 
     def merge_records(self, records: Iterable[Revision], now: float) -> list[Revision]:
         changed = super().merge_records(records, now)
-        needed = list(
-            _select_retained(sorted(self._records.values(), key=lambda candidate: candidate.stamp, reverse=True), now)
-        )
+        newest_first = sorted(self._records.values(), key=lambda revision: revision.stamp, reverse=True)
+        needed = list(_select_retained(newest_first, now))
         self._records = {revision.key: revision for revision in needed}
         self.ordered = needed[::-1]
         return [revision for revision in changed if revision.key in self._records]

@@ -78,7 +78,7 @@ class RosterEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             _Z85.fullmatch(self.public_key) is not None
             and 0 <= self.boot < MAX_BOOT
             and len(self.name) <= MAX_NAME_LENGTH
-            and (self.name.isprintable() or not self.name)
+            and self.name.isprintable()
             and 0 <= self.verdicts < MAX_BOOT
         )
         if not valid:
@@ -174,8 +174,7 @@ class Roster:
 
     def list_entries(self) -> list[RosterEntry]:
         """Return all entries, sorted by id."""
-        by_id = self.view.entries
-        return [by_id[id_] for id_ in sorted(by_id)]
+        return [entry for _, entry in sorted(self.view.entries.items())]
 
     def merge_entries(self, entries: Iterable[RosterEntry]) -> frozenset[NodeId]:
         """Merge entries. Returns the ids that changed. Raises BadRoster, and then changes nothing."""
@@ -219,13 +218,10 @@ class Roster:
 
     def revoke_node(self, node: NodeId) -> bool:
         """Refuse this node from now on. False if it is unknown or already revoked."""
-        return self._set_revoked(node, revoked=True)
+        return self.set_revoked(node, revoked=True)
 
-    def readmit_node(self, node: NodeId) -> bool:
-        """Undo a revocation. False if there is none."""
-        return self._set_revoked(node, revoked=False)
-
-    def _set_revoked(self, node: NodeId, *, revoked: bool) -> bool:
+    def set_revoked(self, node: NodeId, *, revoked: bool) -> bool:
+        """Revoke or readmit a node. False if it is unknown, or already in that state."""
         known = self.get_entry(node)
         if known is None or known.revoked == revoked:
             return False
@@ -234,10 +230,6 @@ class Roster:
     def list_revoked(self) -> list[RosterEntry]:
         """Return the revocation list, by id."""
         return [entry for entry in self.list_entries() if entry.revoked]
-
-    def merge_encoded(self, data: bytes) -> bool:
-        """Merge an encoded roster. Returns whether anything changed. Raises BadRoster."""
-        return bool(self.merge_entries(decode_roster(data)))
 
     def encode(self) -> bytes:
         return _encode(_RosterFile(VERSION, self.list_entries()))

@@ -79,7 +79,7 @@ class SharedRecords(Generic[R]):
         return store
 
     def save(self) -> None:
-        """Durable on return."""
+        """Write the records durably."""
         if self._path is not None:
             replace_file(self._path, self.encode())
 

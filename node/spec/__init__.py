@@ -4,7 +4,7 @@ A task that passes has one canonical form: equal tasks have equal bytes. A task 
 all of them at once, each with its JSON pointer, the value, what is allowed and a remedy.
 
     check        checks a task and returns its canonical form, or all of its errors
-    model        the fields of a task: names, types, defaults
+    model        what a check needs to know about the mesh; the base class of request bodies
     rules        rules that involve several fields or the mesh
     plugins      checks plugin names, options, secrets and paths
     fields       checks that the transforms leave the fields that a sink needs
@@ -13,6 +13,9 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     sinks        splits a task with `sinks` into several; says where a sink writes
     schedule     computes the next run of a schedule
     units        parses durations, sizes and rates
+    toml         reads a task in TOML
+    credentials  finds credentials that a task holds as plain text
+    tenant_grants  the folders and secrets that an isolated tenant may use
 
 May import `plugins`, `state`, `collect_node.schema` and `node.problems`.
 """

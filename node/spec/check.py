@@ -74,12 +74,9 @@ class SpecCache(msgspec.Struct, frozen=True):
     hints: tuple[str, ...]
 
     def check_similar(self, text: bytes) -> CheckedSpec | None:
-        """Check a task of the same shape. Returns None if it needs the full check, as paths, programs and secrets
-        do.
-        """
-        if (parsed := self.shape.parse_source(text)) is None or (
-            self.usage and list(parsed[1].find_ignored(self.usage))
-        ):
+        """Check a task of the same shape. Returns None if it needs the full check, as with a path or a secret."""
+        parsed = self.shape.parse_source(text)
+        if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
             return None
         source, hints = parsed[0], self.hints
         if self.shape.has_renames:
@@ -117,9 +114,8 @@ class SpecChecker:
         if not spec.isolated:
             return self._plugins
         if spec.tenant not in self._isolated:
-            context = restrict_context(
-                spec.tenant, self._tenants.get(spec.tenant, TenantPolicy()), self._plugins.context
-            )
+            policy = self._tenants.get(spec.tenant, TenantPolicy())
+            context = restrict_context(spec.tenant, policy, self._plugins.context)
             self._isolated[spec.tenant] = PluginChecker(self._plugins.registry, context)
         return self._isolated[spec.tenant]
 
@@ -184,7 +180,7 @@ class SpecChecker:
         return [checked for checked in self._check_each_sink(value) if checked is not None]
 
     async def check_file_async(self, value: Any) -> list[CheckedSpec]:
-        """Like `check_file`, but yield to the event loop between two sinks, because each repeats the whole check."""
+        """Check as `check_file` does, but yield to the event loop between sinks: each repeats the whole check."""
         results: list[CheckedSpec | None] = []
         for checked in self._check_each_sink(value):
             results.append(checked)
@@ -220,18 +216,14 @@ class SpecChecker:
             try:
                 return self._check_converted(msgspec.convert(table, NewTask), problems, single=single)
             except msgspec.ValidationError:
-                pass
-        return self._check_each_field(table, problems, single=single)
-
-    def _check_each_field(self, table: Any, problems: SpecProblems, *, single: bool) -> CheckedSpec:
-        """Convert each field separately, so that every error is found."""
+                pass  # convert each field separately, so that every error is found
         spec = convert_fields(NewTask, table, "", problems, instead={"source": {}, "sink": []})
         if spec is None:
             raise InvalidSpec(problems.items)
         return self._check_converted(spec, problems, single=single)
 
     def _check_converted(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> CheckedSpec:
-        """`single`: the user gave one sink as a table, not a list."""
+        """Apply the rules and check the plugins. `single`: the user gave one sink as a table, not a list."""
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
         _encode_within_limit(spec, problems)  # the size bounds the effort of checking the options
@@ -245,7 +237,7 @@ class SpecChecker:
             source = plugins.check_source(spec.source, describe_usage(spec), problems, placed=placed)
             _check_cursor(spec, source, problems)
             _check_sharing(spec, source, problems)
-        steps = self._check_transforms(spec, problems, placed=placed)
+        steps = _check_transforms(spec, plugins, problems, placed=placed)
         if problems.has_error_at("/sink"):
             return
         if not spec.sink:
@@ -264,19 +256,17 @@ class SpecChecker:
                     remedy="write into another folder",
                 )
 
-    def _check_transforms(self, spec: TaskSpec, problems: SpecProblems, *, placed: bool) -> list[TransformStep]:
-        """Check the transforms and return them. Returns an empty list if one has an error."""
-        plugins, usage = self.get_plugin_checker(spec), describe_usage(spec)
-        checked = [
-            (
-                plugins.check_table("transform", table, f"/transform/{index}", problems, placed=placed, usage=usage),
-                table,
-            )
-            for index, table in enumerate(spec.transform)
-        ]
-        if problems.has_error_at("/transform"):
-            return []
-        return [build_step(cast("type[Transform]", plugin), table) for plugin, table in checked if plugin is not None]
+
+def _check_transforms(
+    spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
+) -> list[TransformStep]:
+    """Check the transforms and return them. Returns an empty list if one has an error."""
+    steps, usage = [], describe_usage(spec)
+    for index, table in enumerate(spec.transform):
+        plugin = plugins.check_table("transform", table, f"/transform/{index}", problems, placed=placed, usage=usage)
+        if plugin is not None and not problems.has_error_at("/transform"):
+            steps.append(build_step(cast("type[Transform]", plugin), table))
+    return [] if problems.has_error_at("/transform") else steps
 
 
 def _encode_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
@@ -321,7 +311,7 @@ def _reads_own_output(source: PluginTable, output: OutputFiles | None) -> bool:
 
 
 def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
-    """A source that tracks what is new on its own needs no incremental field."""
+    """Check [incremental]. A source that tracks what is new on its own needs none."""
     continues = source is not None and source.resumes_last_run
     if continues and spec.incremental is not None:
         problems.add(
@@ -334,7 +324,7 @@ def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecPro
 
 
 def _check_sharing(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
-    """The tasks NAME.SINK read the same source, so it must give its records to each of them."""
+    """Check that the source can give its records to each of the tasks NAME.SINK."""
     if "." in (spec.name or "") and not (source or Source).replayable:
         problems.add(
             "/source/plugin",
@@ -413,35 +403,23 @@ def report_validation_error(
     error: msgspec.ValidationError, type_: Any, value: Any, pointer: str, problems: SpecProblems
 ) -> None:
     """Report msgspec's error about `value` in words that a user understands."""
-    words = list_choices(type_)
+    literal = next((part for part in walk_type(type_) if get_origin(part) is Literal), None)
+    words = [str(word) for word in get_args(literal)]
     if words and isinstance(value, str):
         problems.add_unknown_word(pointer, "value", value, words)
-        return
-    if {NAME, TASK_NAME}.intersection(walk_type(type_)) and isinstance(value, str):
-        problems.add(
-            pointer,
-            f"{redact_value(value)!r} is not a valid name",
-            value=value,
-            allowed="a-z, 0-9 and -, 1 to 63 characters",
-        )
-        return
-    path, message = split_validation_error(error)
-    problems.add(pointer + path, message, value=None if path else value, allowed=words or None)
+    elif {NAME, TASK_NAME}.intersection(walk_type(type_)) and isinstance(value, str):
+        message = f"{redact_value(value)!r} is not a valid name"
+        problems.add(pointer, message, value=value, allowed="a-z, 0-9 and -, 1 to 63 characters")
+    else:
+        path, message = split_validation_error(error)
+        problems.add(pointer + path, message, value=None if path else value, allowed=words or None)
 
 
 def split_validation_error(error: msgspec.ValidationError) -> tuple[str, str]:
     """Split msgspec's message into a JSON pointer and what is wrong there."""
     text = str(error)
     match = _AT.search(text)
-    steps = list(_STEP.finditer(match["path"])) if match else []
+    steps = _STEP.finditer(match["path"] if match else "")
     path = "".join("/" + escape_pointer(step["key"] or step["index"]) for step in steps)
     message = text[: match.start()] if match else text
     return path, (message[:1].lower() + message[1:]).replace("`", "")
-
-
-def list_choices(type_: Any) -> list[str]:
-    """Return the values that a Literal type allows, or [] for any other type."""
-    for part in walk_type(type_):
-        if get_origin(part) is Literal:
-            return [str(word) for word in get_args(part)]
-    return []

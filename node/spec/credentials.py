@@ -20,14 +20,12 @@ def is_credential(name: str) -> bool:
 
 def list_credential_warnings(spec: TaskSpec) -> list[str]:
     """Return one warning for each credential, with its location and the remedy."""
-    credentials = [*_find_credentials(spec.source, "source")]
-    for name, tables in (("sink", spec.sink), ("transform", spec.transform)):
-        for table in tables:
-            credentials += _find_credentials(table, name)
+    sections = {"source": spec.source, "sink": list(spec.sink), "transform": list(spec.transform)}
     return [
         f"{location} holds a credential as plain text, which everybody with access to the API can read: store it with "
         f"`collect secrets set NAME`, and write {remedy} instead"
-        for location, remedy in credentials
+        for name, tables in sections.items()
+        for location, remedy in _find_credentials(tables, name)
     ]
 
 
@@ -37,7 +35,7 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
         sensitive = location.endswith((".headers", ".params", ".config"))
         for key, inner in value.items():
             at = f"{location}.{key}"
-            if sensitive and _NAME.fullmatch(key) and _is_literal(inner):
+            if sensitive and is_credential(key) and _is_literal(inner):
                 yield at, '{secret = "NAME"}'
             elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
                 yield from _find_credentials(inner, at)
@@ -57,7 +55,7 @@ def _find_in_url(url: str, location: str) -> Iterator[tuple[str, str]]:
     if ":" in parts.netloc.rpartition("@")[0]:
         yield location, 'password = {secret = "NAME"}'
     for name, value in query:
-        if _NAME.fullmatch(name) and _is_literal(value):
+        if is_credential(name) and _is_literal(value):
             yield location, '{secret = "NAME"} in params or headers'
 
 

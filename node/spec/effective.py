@@ -55,7 +55,7 @@ _recent = OrderedDict[bytes, TaskSpec]()
 
 
 def decode_spec(raw: bytes) -> TaskSpec:
-    """Callers share the result, so do not change it, and do not give it to a plugin."""
+    """Decode a stored spec. Callers share the result, so do not change it, and do not give it to a plugin."""
     return _recent.get(raw) or _cache_spec(raw, _decode(raw))
 
 
@@ -159,8 +159,7 @@ def apply_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
 
 
 def _merge_section(base: Any, changes: dict[str, Any]) -> Any:
-    merged = {**msgspec.to_builtins(base), **changes}
-    return msgspec.convert(merged, type(base))
+    return msgspec.convert(msgspec.to_builtins(base) | changes, type(base))
 
 
 def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
@@ -179,8 +178,7 @@ def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
     if cursor is None:
         return section.start, True
     keyed = has_keys_in_all_sinks(spec)
-    lag = float(section.lag or 0)
-    if keyed and lag:
+    if keyed and (lag := float(section.lag or 0)):
         return ordering.move_back(cursor, lag), True
     return cursor, keyed
 
@@ -207,7 +205,7 @@ class SpecShape:
         self.has_renames = has_renames(source_class.Options)
 
     def parse_source(self, text: bytes) -> tuple[PluginTable, Any] | None:
-        """The source of a task, as a table and as the plugin's options. Secrets in them are names.
+        """Return the source of a task, as a table and as the plugin's options. Secrets in them are names.
 
         None if the task has another shape, or any error.
         """

@@ -1,7 +1,7 @@
 """Checks that the transforms leave the fields that a sink needs."""
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
 
 from collect_node.plugin import Transform
 from collect_node.schema.spec import PluginTable
@@ -11,18 +11,14 @@ from plugins.option_decoding import decode_options
 FIELD_OPTIONS = ("key", "partition", "columns")
 """The options of sinks that name fields. In `partition`, a time unit may follow the name."""
 
-
-class TransformStep(NamedTuple):
-    """A transform. `source_field`: see `Transform.source_field`."""
-
-    options: Any
-    source_field: Callable[[Any, str], str]
+TransformStep = Callable[[str], str]
+"""`Transform.source_field` with the options of one transform."""
 
 
 def build_step(plugin: type[Transform], table: PluginTable) -> TransformStep:
-    """`table`: a transform without errors."""
+    """Bind the options of a transform that has no errors."""
     options = decode_options(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
-    return TransformStep(options, plugin.source_field)
+    return functools.partial(plugin.source_field, options)
 
 
 def check_fields(steps: Sequence[TransformStep], sink: PluginTable, pointer: str, problems: SpecProblems) -> None:
@@ -49,6 +45,6 @@ def _list_needed_fields(sink: PluginTable) -> Iterator[tuple[str, str]]:
 
 def _trace_field(steps: Sequence[TransformStep], field: str) -> None:
     """Follow a field back to the source. Raises LookupError if a transform takes it away."""
-    for options, source_field in reversed(steps):
-        if not (field := source_field(options, field)):
+    for source_field in reversed(steps):
+        if not (field := source_field(field)):
             return

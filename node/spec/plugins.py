@@ -4,6 +4,7 @@ The table of a source, sink or transform holds the plugin's options next to `plu
 checks are short: they run on the event loop, and the path comes from outside.
 """
 
+import contextlib
 import dataclasses
 import itertools
 import os
@@ -115,18 +116,13 @@ class PluginChecker:
     def check_source(
         self, table: Any, usage: PluginUsage, problems: SpecProblems, *, placed: bool
     ) -> type[Source] | None:
-        """Like `check_table`, and also check that the source supports this mode."""
+        """Check the source's table, and that the source supports this mode."""
         plugin = self.check_table("source", table, "/source", problems, placed=placed, usage=usage)
         if plugin is None or not issubclass(plugin, Source):
             return None
-        modes = plugin.modes
-        if usage.mode not in modes and not problems.has_error_at("/mode"):
-            problems.add(
-                "/mode",
-                f"the source {table['plugin']!r} cannot collect in this mode",
-                value=usage.mode,
-                allowed=sorted(modes),
-            )
+        if usage.mode not in plugin.modes and not problems.has_error_at("/mode"):
+            message = f"the source {table['plugin']!r} cannot collect in this mode"
+            problems.add("/mode", message, value=usage.mode, allowed=sorted(plugin.modes))
         return plugin
 
     def check_sink(self, table: Any, mode: str, pointer: str, problems: SpecProblems, *, placed: bool) -> None:
@@ -152,24 +148,15 @@ class PluginChecker:
             problem = "'plugin' is missing" if name is None else f"expected a string, got {describe_type(name)}"
             problems.add(f"{pointer}/plugin", problem, allowed=self.registry.list_names(KINDS[role]))
             return None
-        plugin = self.registry.find_plugin(KINDS[role], name)
-        if plugin is None:
-            self._report_unknown(role, name, pointer, problems)
-        return plugin
-
-    def _report_unknown(self, role: str, name: str, pointer: str, problems: SpecProblems) -> None:
         try:
-            self.registry.get(KINDS[role], name)
+            return self.registry.get(KINDS[role], name)
         except UnknownPlugin as error:
             if error.reason is None:
                 problems.add_unknown_word(f"{pointer}/plugin", KINDS[role], name, error.known)
             else:
-                problems.add(
-                    f"{pointer}/plugin",
-                    str(error),
-                    value=name,
-                    remedy="install the plugin again; the node's log has details",
-                )
+                remedy = "install the plugin again; the node's log has details"
+                problems.add(f"{pointer}/plugin", str(error), value=name, remedy=remedy)
+            return None
 
     def _check_secrets(
         self, plugin: type[Plugin], given: PluginTable, options: Any, pointer: str, problems: SpecProblems
@@ -240,7 +227,7 @@ class PluginChecker:
                     value=path,
                     remedy="use another folder",
                 )
-            elif role == "source" and not may_exist(folder, relative):
+            elif role == "source" and find_candidates(folder, relative) == []:
                 problems.add(
                     location,
                     f"there is no such file in the root {root!r}",
@@ -340,8 +327,11 @@ def _check_sink_keys(
     mode = table.get("mode")
     if mode is None:
         mode = "upsert" if key and "upsert" in modes else "append"
-    if not isinstance(mode, str) or mode not in modes:
-        _report_bad_mode(mode, modes, table["plugin"], pointer, problems)
+    if mode in SINK_MODES and mode not in modes:
+        message = f"the sink {table['plugin']!r} cannot write in this mode"
+        problems.add(f"{pointer}/mode", message, value=mode, allowed=sorted(modes))
+    elif not isinstance(mode, str) or mode not in modes:
+        problems.add_unknown_word(f"{pointer}/mode", "mode", str(mode), modes)
     elif key and "upsert" not in modes:
         problems.add(
             f"{pointer}/key",
@@ -358,18 +348,6 @@ def _check_sink_keys(
     given = table.pop("mode", None)
     if mode != "append" or (full and given is not None):
         table["mode"] = mode
-
-
-def _report_bad_mode(mode: Any, modes: frozenset[str], plugin: str, pointer: str, problems: SpecProblems) -> None:
-    if isinstance(mode, str) and mode in SINK_MODES:
-        problems.add(
-            f"{pointer}/mode",
-            f"the sink {plugin!r} cannot write in this mode",
-            value=mode,
-            allowed=sorted(modes),
-        )
-    else:
-        problems.add_unknown_word(f"{pointer}/mode", "mode", str(mode), modes)
 
 
 def escapes_root(relative: str) -> bool:
@@ -390,7 +368,7 @@ def explain_too_long(relative: str) -> str | None:
 
 
 def find_candidates(folder: str, relative: str) -> list[Path] | None:
-    """The first paths that a source names, or None if only its run can tell.
+    """Return the first paths that a source names, or None if only its run can tell.
 
     Patterns are evaluated in worker processes, never here. The exception is a single `*` in the file name, which takes
     no more than comparing the beginning and the end of each name.
@@ -415,20 +393,13 @@ def find_candidates(folder: str, relative: str) -> list[Path] | None:
     return [Path(folder, parent, name) for name in matching[:MAX_CHECKED_FILES]]
 
 
-def may_exist(folder: str, relative: str) -> bool:
-    """Check whether a source may exist. A pattern needs one match."""
-    return find_candidates(folder, relative) != []
-
-
 def list_first_files(folder: str, relative: str) -> Iterator[Path]:
     """Yield the first files that a path or pattern matches, except links that lead outside the folder."""
     real = Path(folder).resolve()
-    try:
+    with contextlib.suppress(ValueError, OSError):
         for file in find_candidates(folder, relative) or ():
             if file.is_file() and file.resolve().is_relative_to(real):
                 yield file
-    except (ValueError, OSError):
-        return
 
 
 def find_unwritable_part(folder: str, relative: str) -> str | None:

@@ -29,8 +29,7 @@ class InvalidSpec(Exception):
 
 def find_closest_word(word: str, words: Iterable[str]) -> str | None:
     """Return the entry of `words` that `word` was probably meant to be, or None."""
-    matches = difflib.get_close_matches(word[:64], sorted(words), n=1, cutoff=0.6)
-    return matches[0] if matches else None
+    return next(iter(difflib.get_close_matches(word[:64], sorted(words), n=1, cutoff=0.6)), None)
 
 
 def redact_value(value: Any) -> Any:
@@ -38,9 +37,7 @@ def redact_value(value: Any) -> Any:
     if isinstance(value, str):
         masked = _USERINFO.sub(MASK, value)
         return masked if len(masked) <= MAX_SHOWN_LENGTH else masked[:MAX_SHOWN_LENGTH] + "…"
-    if isinstance(value, bool | int | float):
-        return value
-    return None
+    return value if isinstance(value, int | float) else None
 
 
 def escape_pointer(token: str) -> str:
@@ -55,7 +52,7 @@ def describe_type(value: Any) -> str:
 
 
 class SpecProblems:
-    """The first MOST errors of one task, in the order in which they were found."""
+    """The first `MAX_ERRORS` errors of one task, in the order in which they were found."""
 
     def __init__(self) -> None:
         self.items: list[ProblemItem] = []
@@ -80,13 +77,8 @@ class SpecProblems:
             return
         known = sorted(words)
         guess = find_closest_word(word, known)
-        self.add(
-            pointer,
-            f"unknown {what} {redact_value(word)!r}",
-            value=word,
-            allowed=known,
-            remedy=f"did you mean {guess!r}?" if guess else None,
-        )
+        remedy = f"did you mean {guess!r}?" if guess else None
+        self.add(pointer, f"unknown {what} {redact_value(word)!r}", value=word, allowed=known, remedy=remedy)
 
     def add_unknown_key(self, pointer: str, key: str, keys: Iterable[str]) -> None:
         """Report an unknown key. Its value is not repeated: it may be a secret under a misspelt name."""

@@ -3,13 +3,13 @@
 A rule replaces bounds by their canonical form, instants in UTC. Fields with a reported error are skipped.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import IncrementalSpec, PluginTable, RangeSpec, TaskSpec
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
@@ -27,9 +27,9 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
         _check_schedule(spec, problems)
     _check_mode(spec, problems)
     if spec.range is not None:
-        _check_range(spec, problems)
+        _check_range(spec.range, problems)
     if spec.incremental is not None:
-        _check_incremental(spec, problems)
+        _check_incremental(spec.incremental, spec.sink, problems)
     if spec.on_partition == "pause":
         _check_voters(spec, context(), problems)
     if spec.placement.nodes or spec.placement.region is not None:
@@ -107,8 +107,7 @@ def _check_mode(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.mode == "range" and spec.range is None:
         require_section("range", problems)
     for mode in ("incremental", "range"):
-        present = getattr(spec, mode) is not None
-        if spec.mode != mode and present and not problems.has_error_at("/mode"):
+        if spec.mode != mode and getattr(spec, mode) is not None and not problems.has_error_at("/mode"):
             problems.add("/" + mode, f'[{mode}] has no meaning in mode "{spec.mode}"', remedy=f'set mode = "{mode}"')
 
 
@@ -117,11 +116,9 @@ def require_section(mode: str, problems: SpecProblems) -> None:
         problems.add("/" + mode, f'mode "{mode}" needs the table [{mode}]', remedy=f"add [{mode}] with its field")
 
 
-def _check_range(spec: TaskSpec, problems: SpecProblems) -> None:
-    section = spec.range
-    assert section is not None
-    for pointer, value in (("/range/from", section.from_), ("/range/to", section.to)):
-        _check_bound(pointer, value, problems)
+def _check_range(section: RangeSpec, problems: SpecProblems) -> None:
+    _check_bound("/range/from", section.from_, problems)
+    _check_bound("/range/to", section.to, problems)
     if problems.has_error_at("/range"):
         return
     ends = _parse_or_report(lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems)
@@ -139,15 +136,11 @@ def _check_range(spec: TaskSpec, problems: SpecProblems) -> None:
     section.from_, section.to = ordering.to_canonical(section.from_), ordering.to_canonical(section.to)
 
 
-def _check_incremental(spec: TaskSpec, problems: SpecProblems) -> None:
-    section = spec.incremental
-    assert section is not None
+def _check_incremental(section: IncrementalSpec, sinks: Sequence[PluginTable], problems: SpecProblems) -> None:
     if section.start is not None:
         _check_bound("/incremental/start", section.start, problems)
         section.start = ordering.to_canonical(section.start)
-    if section.lag is None:
-        return
-    if any(not sink.get("key") for sink in spec.sink):
+    if section.lag is not None and not all(sink.get("key") for sink in sinks):
         problems.add(
             "/incremental/lag",
             "lag reads recent records again, so every sink needs a key to recognise them",

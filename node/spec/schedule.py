@@ -27,9 +27,7 @@ MAX_INTERVAL = 366 * 86400.0
 """Seconds. Use cron beyond a year; the limit also keeps the arithmetic within datetime's range."""
 
 SAFETY_FACTOR = 1.5
-"""Factor on a prediction's high end, because one run in ten takes longer than that. See `make bench
-ONLY=scheduling`.
-"""
+"""Factor on a prediction's high end, which one run in ten exceeds. See `make bench ONLY=scheduling`."""
 
 MAX_CACHED_SCHEDULES = 4096
 """Schedules whose next instant is cached. Many tasks share a schedule, and each asks every minute."""
@@ -72,12 +70,13 @@ def load_timezone(name: str) -> ZoneInfo:
 
 
 def find_next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
-    """The first instant of `schedule` after `after`, in UTC.
+    """Return the first instant of `schedule` after `after`, in UTC.
 
     `after` must have a time zone. Raises ValueError like `check_schedule`.
     """
     if schedule.startswith(INTERVAL_PREFIX):
-        return _find_next_interval(parse_interval(schedule), after)
+        step, epoch = timedelta(seconds=parse_interval(schedule)), datetime(1970, 1, 1, tzinfo=UTC)
+        return epoch + ((after.astimezone(UTC) - epoch) // step + 1) * step
     cached = _next_instants.get((schedule, timezone))
     if cached is not None and cached[0] <= after < cached[1]:
         return cached[1]
@@ -90,7 +89,7 @@ def find_next_instant(schedule: str, timezone: str, after: datetime) -> datetime
 
 
 def compute_start_delay(spec: TaskSpec, task: object, seconds: ForecastRange | None = None) -> int:
-    """The task's delay within `spread`, in seconds. It is derived from the task's name, or else its id.
+    """Return the task's delay within `spread`, in seconds. It is derived from the task's name, or else its id.
 
     A deadline narrows the spread, so that a run of the predicted `seconds` ends in time.
     """
@@ -113,12 +112,6 @@ def _find_next_in_cron(schedule: str, timezone: str, after: datetime) -> datetim
     # In a repeated hour the library returns the first of the two instants, which may be in the past.
     instants = (at.astimezone(UTC) for at in CronSim(schedule, after.astimezone(load_timezone(timezone))))
     return next(at for at in instants if at > after)
-
-
-def _find_next_interval(seconds: float, after: datetime) -> datetime:
-    step = timedelta(seconds=seconds)
-    epoch = datetime(1970, 1, 1, tzinfo=UTC)
-    return epoch + ((after.astimezone(UTC) - epoch) // step + 1) * step
 
 
 def format_run_instant(ms: int) -> str:

@@ -19,7 +19,7 @@ DESTINATION_OPTIONS = (
 
 
 def split_sinks(table: Any) -> dict[str, Any]:
-    """The tasks that a task file stands for, each under the JSON pointer of its sink. Raises InvalidSpec."""
+    """Return the tasks that a task file stands for, each under the JSON pointer of its sink. Raises InvalidSpec."""
     if not isinstance(table, dict) or "sinks" not in table:
         return {"/sink": table}
     problems = SpecProblems()
@@ -39,7 +39,7 @@ def split_sinks(table: Any) -> dict[str, Any]:
 
 
 def describe_destinations(spec: TaskSpec, folders: Mapping[str, str]) -> list[str]:
-    """For each sink, the plugin and the places that its options name. `folders`: root name -> absolute path.
+    """Name each sink's plugin and the places in its options. `folders`: root name -> absolute path.
 
     The paths of an isolated task stay relative: a tenant must not learn the folders of the host.
     """

@@ -27,7 +27,7 @@ def parse_toml(text: bytes) -> Any:
 
 
 def to_json_types(value: Any) -> Any:
-    """`value` with JSON types only. Instants become RFC 3339 in UTC; dates and local times keep their text.
+    """Convert `value` to JSON types. Instants become RFC 3339 in UTC; dates and local times keep their text.
 
     Raises ValueError if there are too many values: nested YAML aliases can expand a few lines to billions.
     """
@@ -35,7 +35,7 @@ def to_json_types(value: Any) -> Any:
 
 
 def _convert_value(value: Any, budget: Iterator[int]) -> Any:
-    """`budget` yields once for each value that may still be converted."""
+    """Convert one value. `budget` yields once for each value that may still be converted."""
     if next(budget, None) is None:
         raise ValueError(f"a task has more than {MAX_VALUES:,} values; an alias counts each time it is used")
     if isinstance(value, dict):

@@ -12,6 +12,7 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import zmq
@@ -52,27 +53,22 @@ class Transport(Protocol):
     @property
     def bound_address(self) -> str:
         """`host:port`, with the port that was picked if 0 was requested."""
-        ...
 
     def start(self, on_message: OnMessage) -> None:
         """Deliver messages from now on, on the running loop."""
-        ...
 
     def send(self, to: NodeId, address: str, payload: bytes) -> bool:
         """Queue a message for a node at `address`. Connects first, or reconnects if the address has changed.
 
         Returns False if nothing was queued: the queue is full, the node is not on the roster, or it refused a
-        connection too recently to dial it again. Raises TooLarge.
+        connection too recently to dial it again. Raises MessageTooLarge.
         """
-        ...
 
     def drain(self) -> None:
         """Deliver everything that has arrived, now."""
-        ...
 
     def disconnect(self, node: NodeId) -> None:
         """Drop the connection to a node, with all messages queued for it."""
-        ...
 
     def close(self) -> None: ...
 
@@ -102,13 +98,13 @@ class SocketReader:
 
     def drain(self) -> None:
         """Deliver everything that has arrived."""
-        while self._read_messages(MAX_READS_PER_TURN):
+        while self._read_messages():
             pass
 
     def _on_readable(self) -> None:
         more = True
         try:
-            more = self._read_messages(MAX_READS_PER_TURN)
+            more = self._read_messages()
         finally:
             if more:
                 self._schedule_read()
@@ -121,10 +117,10 @@ class SocketReader:
         self._pending = None
         self._on_readable()
 
-    def _read_messages(self, budget: int) -> bool:
-        """Deliver up to `budget` messages, or for `MAX_READ_SECONDS` seconds. Returns whether there may be more."""
+    def _read_messages(self) -> bool:
+        """Deliver as many messages as one turn allows. Returns whether there may be more."""
         receive, end = self._socket.recv, time.monotonic() + MAX_READ_SECONDS
-        for _ in range(budget):
+        for _ in range(MAX_READS_PER_TURN):
             if self._socket.closed:
                 return False
             try:
@@ -133,30 +129,27 @@ class SocketReader:
                 return False
             frame = receive(zmq.NOBLOCK, copy=False)
             if frame.more:
-                self._skip_frames()
+                while self._socket.getsockopt(zmq.RCVMORE):
+                    receive(zmq.NOBLOCK)
             else:
                 self._deliver(route, frame)
             if time.monotonic() > end:
                 break
         return True
 
-    def _skip_frames(self) -> None:
-        while self._socket.getsockopt(zmq.RCVMORE):
-            self._socket.recv(zmq.NOBLOCK)
 
-
+@dataclass(kw_only=True, eq=False)
 class Backoff(Generic[Key]):
     """Delays double from `first` to `limit` seconds. Each is shortened by up to a half at random.
 
     Remembers at most `cap` keys. It forgets the key whose last failure is oldest.
     """
 
-    def __init__(self, *, first: float, limit: float, rng: random.Random, cap: int = 4096) -> None:
-        self._first = first
-        self._limit = limit
-        self._rng = rng
-        self._cap = cap
-        self._waits: dict[Key, tuple[float, float]] = {}  # delay, until
+    first: float
+    limit: float
+    rng: random.Random
+    cap: int = 4096
+    _waits: dict[Key, tuple[float, float]] = field(default_factory=dict)  # delay, until
 
     def is_ready(self, key: Key, now: float) -> bool:
         """Check whether to try now. True for a key that has not failed."""
@@ -164,9 +157,9 @@ class Backoff(Generic[Key]):
 
     def record_failure(self, key: Key, now: float) -> float:
         """Record a failure. Returns the seconds until the next attempt."""
-        delay = min(self._limit, self._waits.pop(key, (self._first / 2, 0.0))[0] * 2)
-        pause = delay * self._rng.uniform(0.5, 1.0)
-        if len(self._waits) >= self._cap:
+        delay = min(self.limit, self._waits.pop(key, (self.first / 2, 0.0))[0] * 2)
+        pause = delay * self.rng.uniform(0.5, 1.0)
+        if len(self._waits) >= self.cap:
             del self._waits[next(iter(self._waits))]
         self._waits[key] = (delay, now + pause)
         return pause

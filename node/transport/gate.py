@@ -28,7 +28,7 @@ class InsecureLibzmq(Exception):
 
 
 def require_secure_libzmq(version: tuple[int, int, int] | None = None, *, curve: bool | None = None) -> None:
-    """Raise Unguarded if libzmq is too old or cannot encrypt. A system's own libzmq may be either."""
+    """Raise InsecureLibzmq if libzmq is too old or cannot encrypt. A system's own libzmq may be either."""
     major, minor, patch = version or zmq.zmq_version_info()
     if (major, minor, patch) < MIN_LIBZMQ_VERSION:
         minimum = ".".join(map(str, MIN_LIBZMQ_VERSION))
@@ -47,7 +47,7 @@ class ZapHandler:
         self._roster = roster
         self._stop_endpoint = f"inproc://gate-{id(self):x}"
         self._thread = threading.Thread(target=self._run, name="zap", daemon=True)
-        self._socket: SyncSocket | None = None
+        self._socket: SyncSocket
         self._stopper: SyncSocket | None = None
         self.refused = 0
         """handshakes refused since the start"""
@@ -58,7 +58,7 @@ class ZapHandler:
         return self._thread.is_alive()
 
     def start(self) -> None:
-        """Raise ZMQError if the context already has a handler, Unguarded if libzmq does not suffice."""
+        """Raise ZMQError if the context already has a handler, InsecureLibzmq if libzmq does not suffice."""
         require_secure_libzmq()
         self._socket = self._context.socket(zmq.REP, socket_class=zmq.Socket)
         self._socket.linger = 0
@@ -78,16 +78,13 @@ class ZapHandler:
         self._stopper = None
 
     def _run(self) -> None:
-        gate = self._socket
-        assert gate is not None
-        with self._context.socket(zmq.PAIR, socket_class=zmq.Socket) as stop:
+        with self._socket as gate, self._context.socket(zmq.PAIR, socket_class=zmq.Socket) as stop:
             stop.connect(self._stop_endpoint)
             poller = zmq.Poller()
             poller.register(gate, zmq.POLLIN)
             poller.register(stop, zmq.POLLIN)
-            with gate:
-                while stop not in dict(poller.poll()):
-                    gate.send_multipart(self._build_reply(gate.recv_multipart()))
+            while stop not in dict(poller.poll()):
+                gate.send_multipart(self._build_reply(gate.recv_multipart()))
 
     def _build_reply(self, request: list[bytes]) -> list[bytes]:
         """Return the reply to [version, request id, domain, address, identity, mechanism, credentials...]."""

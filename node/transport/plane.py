@@ -39,8 +39,8 @@ from node.transport.base import (
     SyncContext,
     SyncSocket,
 )
+from node.transport.gate import MESH_ZAP_DOMAIN
 
-MESH_DOMAIN = "mesh"
 CURVE_OVERHEAD = 64  # bytes; 33 in libzmq 4.3.5, which applies the limit to the encrypted message
 MIN_ZERO_COPY_BYTES = 65_536  # bytes; below this, copying costs less than keeping Python's buffer alive
 
@@ -60,7 +60,7 @@ class SocketLimits:
 
 
 def bind_server_socket(
-    context: SyncContext, *, bind: str, pair: KeyPair, domain: str, limits: SocketLimits
+    context: SyncContext, *, bind: str, pair: KeyPair, domain: bytes, limits: SocketLimits
 ) -> SyncSocket:
     """Return a bound ROUTER socket: a CURVE server in an enforced ZAP domain. Raises CannotBind, BadAddress."""
     host, port = split_address(bind)
@@ -68,7 +68,7 @@ def bind_server_socket(
     _configure_socket(socket, limits)
     socket.curve_server = True
     socket.curve_publickey, socket.curve_secretkey = pair.public, pair.secret
-    socket.zap_domain = domain.encode()
+    socket.zap_domain = domain
     socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
     socket.ipv6 = ":" in host
     try:
@@ -129,8 +129,8 @@ class ZmqPlane:
         limits = SocketLimits(max_message, hwm)
         self._roster = roster
         self._max_message = max_message
-        self._receiver = bind_server_socket(context, bind=bind, pair=keys.pair, domain=MESH_DOMAIN, limits=limits)
-        self._bound = get_bound_address(self._receiver)
+        self._receiver = bind_server_socket(context, bind=bind, pair=keys.pair, domain=MESH_ZAP_DOMAIN, limits=limits)
+        self.bound_address = get_bound_address(self._receiver)
         self._sender = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
         _configure_socket(self._sender, limits)
         self._sender.router_mandatory = True
@@ -139,7 +139,7 @@ class ZmqPlane:
         self._dialled = 0
         self._refusals: Backoff[NodeId] = Backoff(first=0.1, limit=5.0, rng=random.Random())
         self._reader = SocketReader(self._receiver, self._deliver_frame)
-        self._on_message: OnMessage | None = None
+        self._on_message: OnMessage
         self._on_refused = on_refused
         """called when a peer has refused this node's key, which is not on the peer's roster (yet)"""
         self.unlisted_drops = 0
@@ -147,17 +147,13 @@ class ZmqPlane:
         self._sources: dict[NodeId, tuple[bytes, int]] = {}  # routing id and descriptor of the connection
         self._unsubscribe: Callable[[], None] = lambda: None
 
-    @property
-    def bound_address(self) -> str:
-        return self._bound
-
     def start(self, on_message: OnMessage) -> None:
         self._on_message = on_message
         self._reader.start()
         loop = asyncio.get_running_loop()
 
         def on_roster_changed(ids: frozenset[NodeId]) -> None:
-            """Called on the thread that changed the roster."""
+            """Pass the change on from the thread that made it."""
             with contextlib.suppress(RuntimeError):  # this loop has ended
                 loop.call_soon_threadsafe(self._disconnect_revoked, ids)
 
@@ -172,16 +168,13 @@ class ZmqPlane:
         link = self._links.get(to)
         if link is None or link.address != address:
             link = self._dial_peer(to, address)
-            if link is None:
-                return False
-        return self._queue_message(to, link, payload)
+        return link is not None and self._queue_message(to, link, payload)
 
     def drain(self) -> None:
         self._reader.drain()
 
     def disconnect(self, node: NodeId) -> None:
-        link = self._links.pop(node, None)
-        if link is None:
+        if (link := self._links.pop(node, None)) is None:
             return
         try:
             self._sender.disconnect(f"tcp://{link.address}")
@@ -204,19 +197,15 @@ class ZmqPlane:
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:
                 raise
-            self._handle_refusal(to)
+            self.disconnect(to)  # it has refused this node's key
+            self._refusals.record_failure(to, time.monotonic())
+            self._on_refused(to)
             return False
         self._sender.send(payload, zmq.NOBLOCK, copy=len(payload) < MIN_ZERO_COPY_BYTES)
         return True
 
-    def _handle_refusal(self, node: NodeId) -> None:
-        self.disconnect(node)
-        self._refusals.record_failure(node, time.monotonic())
-        self._on_refused(node)
-
     def _dial_peer(self, to: NodeId, address: str) -> _Link | None:
-        """Connect to a node. Returns None if it refused too recently, or if `address`, which comes
-        from others, is invalid.
+        """Connect to a node. Returns None if it refused too recently, or if `address`, from others, is invalid.
 
         A peer with a new address is dialled at once, even if it refused at the old one.
         """
@@ -227,7 +216,8 @@ class ZmqPlane:
             host, _ = split_address(address)
         except BadAddress:
             return None
-        self._drop_links_to(address)
+        for node in [node for node, link in self._links.items() if link.address == address]:
+            self.disconnect(node)  # only one node can be at an address, and libzmq disconnects by address
         self.disconnect(to)
         self._dialled += 1
         link = _Link(address, f"{to}#{self._dialled}".encode())
@@ -241,11 +231,6 @@ class ZmqPlane:
         self._links[to] = link
         return link
 
-    def _drop_links_to(self, address: str) -> None:
-        """Drop other nodes' links to this address. Only one node can be there, and `disconnect` goes by address."""
-        for node in [node for node, link in self._links.items() if link.address == address]:
-            self.disconnect(node)
-
     def _deliver_frame(self, route: bytes, frame: zmq.Frame) -> None:
         sender = NodeId(str(frame.get("User-Id")))
         if sender not in self._roster.keys:
@@ -255,7 +240,6 @@ class ZmqPlane:
         source = self._sources.get(sender)
         if source is None or source[0] != route:
             self._sources[sender] = (route, _get_descriptor(frame))
-        assert self._on_message is not None
         self._on_message(sender, frame.bytes)
 
     def _disconnect_revoked(self, ids: frozenset[NodeId]) -> None:
@@ -263,12 +247,11 @@ class ZmqPlane:
         for node in ids:
             if node not in self._roster.keys:
                 self.disconnect(node)
-                source = self._sources.pop(node, None)
-                if source is not None:
+                if (source := self._sources.pop(node, None)) is not None:
                     self._close_inbound(source[1])
 
     def _close_inbound(self, descriptor: int) -> None:
-        close_connection(descriptor, split_address(self._bound)[1])
+        close_connection(descriptor, split_address(self.bound_address)[1])
 
 
 def close_connection(descriptor: int, port: int) -> bool:

@@ -180,14 +180,14 @@ class BackupShipper:
 
     def _store_object(self, content: BackupObject) -> int:
         data = objects.encrypt_object(content, [*self._config.recipients, self._series.keys.recipient])
-        self._store.create(content.name, data)
+        self._store.create_object(content.name, data)
         return len(data)
 
     def _expire_old_days(self) -> None:
         """Delete old days. The latest days are always kept, so a clock that jumps ahead cannot wipe the backup."""
         mesh, days = self._host.mesh_id, int(self._config.keep // 86_400) + 1
         for day in list_days(self._store, mesh)[:-days]:
-            self._store.expire(f"{mesh}/{day}")
+            self._store.expire_folder(f"{mesh}/{day}")
 
     # ---- drills
 
@@ -219,7 +219,7 @@ class BackupShipper:
         """Return how many facts were compared, and the problems."""
         restored, original = (BackupReplay(self._store, [series.keys.identity], 1 << 62) for _ in range(2))
         original.add(BackupObject(name="", node="", until_ms=0, entries=expected))
-        listed = set(self._store.names(series.name))
+        listed = set(self._store.list_objects(series.name))
         names = {objects.make_object_name(series.name, number) for number in range(1, length + 1)} - listed
         names.update(objects.make_object_name(series.name, number) for number in numbers)
         for content in restored.fetch_objects(sorted(names), listed):

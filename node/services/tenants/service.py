@@ -43,7 +43,7 @@ class TenantService(Service):
         host.quotas.set_policies(tenants)
         host.core.scheduler.backlog.weights = {name: policy.weight for name, policy in tenants.items()}
         self._usage.limit_scheduler()
-        if (root := host.roots.get_folders().get(DEFAULT)) is not None:
+        if (root := host.roots.folders.get(DEFAULT)) is not None:
             for name in tenants.keys() - {DEFAULT}:
                 with contextlib.suppress(OSError):  # a task that needs the folder reports it
                     (root / get_tenant_folder(name)).mkdir(parents=True, exist_ok=True)

@@ -100,7 +100,7 @@ class UsageTracker:
                     self.daily.raise_to(tenant, quota, me, self.daily.get_counts(tenant, quota).get(me, 0) + more)
 
     async def measure_storage(self) -> None:
-        if (root := self._host.roots.get_folders().get(DEFAULT)) is not None:
+        if (root := self._host.roots.folders.get(DEFAULT)) is not None:
             self._storage = {
                 tenant: await asyncio.to_thread(_measure_folder, root / get_tenant_folder(tenant))
                 for tenant, policy in self._quotas.tenants.items()

@@ -52,7 +52,7 @@ async def run_drill(client: Client) -> DrillResult:
 def replay_backup(url: Path | str, at_ms: int = 1 << 42) -> BackupReplay:
     store = BackupStore(str(url))
     replay = BackupReplay(store, [KEYS.identity], at_ms)
-    replay.read_mesh(*store.folders(""))
+    replay.read_mesh(*store.list_folders(""))
     return replay
 
 
@@ -136,13 +136,13 @@ async def test_a_bucket_takes_the_backup_and_keeps_its_objects(
         await client.submit_task({**SPEC, "name": "a"})
         assert (await run_drill(client)).problems == []
     store = BackupStore("s3://files/in/here")
-    for name in store.names(""):
-        store.create(name, b"something else")
+    for name in store.list_objects(""):
+        store.create_object(name, b"something else")
     assert list_backed_up_tasks("s3://files/in/here") == {"a"}
     with pytest.raises(OSError, match="bucket does not exist"):
-        BackupStore("s3://absent").names("")
+        BackupStore("s3://absent").list_objects("")
     with pytest.raises(OSError, match="check the name of the bucket"):
-        BackupStore("s3://absent").create("a", b"")
+        BackupStore("s3://absent").create_object("a", b"")
 
 
 def write_backup_object(folder: Path, node: str, number: int, facts: dict[str, Fact], **more: Any) -> Path:
@@ -150,7 +150,7 @@ def write_backup_object(folder: Path, node: str, number: int, facts: dict[str, F
     name, at_ms = objects.make_object_name(SERIES + node, number), number * 1000
     entry = BackupEntry(at_ms, 0, [StoredFact(key, encode_fact(fact)) for key, fact in facts.items()])
     content = BackupObject(name=name, node=node, until_ms=at_ms, entries=[entry], **more)
-    BackupStore(str(folder)).create(name, objects.encrypt_object(content, [KEYS.recipient]))
+    BackupStore(str(folder)).create_object(name, objects.encrypt_object(content, [KEYS.recipient]))
     return folder / name
 
 

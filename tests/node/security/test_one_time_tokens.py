@@ -179,7 +179,7 @@ def test_a_token_used_on_both_sides_of_a_partition_admits_one_node() -> None:
     sync_peers(local, other)
     for side in (local, other):
         assert [entry.id for entry in side.roster.list_revoked()] == [late]
-    local.roster.readmit_node(late)
+    local.roster.set_revoked(late, revoked=False)
     local.join_tokens.withdraw_token(local.join_tokens.list_records(NOW)[0].id, NOW)
     sync_peers(local, other)
     for side in (local, other):

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from gossip.identity import Boot, NodeId
 from node.membership.roster_sync import RosterExchange
-from node.security.roster import MAX_BOOT, MAX_ENTRIES, BadRoster, Roster, RosterEntry
+from node.security.roster import MAX_BOOT, MAX_ENTRIES, BadRoster, Roster, RosterEntry, decode_roster
 
 KEYS = [bytes([65 + number]) * 40 for number in range(6)]
 ADDRESSES = st.sampled_from(["", "a:1", "b:2"])
@@ -33,7 +33,7 @@ def test_merging_is_commutative_associative_idempotent(
     def merge_and_encode(*parts: list[RosterEntry]) -> bytes:
         roster = Roster()
         for part in parts:
-            roster.merge_encoded(Roster(part).encode())
+            roster.merge_entries(decode_roster(Roster(part).encode()))
         return roster.encode()
 
     assert merge_and_encode(a, b) == merge_and_encode(b, a)
@@ -94,7 +94,7 @@ def test_news_carry_the_changed_entries(entries: list[RosterEntry]) -> None:
 def test_nonsense_is_rejected_and_changes_nothing(data: bytes) -> None:
     roster = Roster([RosterEntry(public_key=KEYS[0])])
     before = roster.encode()
-    for receive in (roster.merge_encoded, RosterExchange(roster).handle_message):
+    for receive in (lambda data: roster.merge_entries(decode_roster(data)), RosterExchange(roster).handle_message):
         try:
             receive(data)
         except BadRoster:
@@ -210,10 +210,10 @@ def test_an_old_entry_does_not_undo_a_revocation() -> None:
     assert len(notified) == 2
     assert [each.id for each in roster.list_revoked()] == [entry.id]
     before = roster.encode()
-    assert roster.readmit_node(entry.id)
-    assert not roster.readmit_node(entry.id)
+    assert roster.set_revoked(entry.id, revoked=False)
+    assert not roster.set_revoked(entry.id, revoked=False)
     assert roster.find_admitted(KEYS[0]) == entry.id
-    roster.merge_encoded(before)
+    roster.merge_entries(decode_roster(before))
     roster.merge_entries([RosterEntry(public_key=KEYS[0], revoked=True)])  # as a version without verdicts says it
     assert roster.find_admitted(KEYS[0]) == entry.id
     assert roster.revoke_node(entry.id)

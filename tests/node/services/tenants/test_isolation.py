@@ -91,4 +91,4 @@ def test_a_tenant_gets_no_more_than_the_node_has() -> None:
     assert [address for address in addresses if rules.find_block_reason(address) is None] == ["10.1.0.1", "8.8.8.8"]
     roots = FolderRoots({name: Path(name) for name in ("default", "crm", "payroll")})
     tenant_roots = build_tenant_roots("t", TenantPolicy(roots=("crm", "none")), roots)
-    assert tenant_roots.get_folders() == {"default": Path("default/tenants/t"), "crm": Path("crm")}
+    assert tenant_roots.folders == {"default": Path("default/tenants/t"), "crm": Path("crm")}
