@@ -93,7 +93,7 @@ class Runner:
         log: Callable[..., None],
         workers: int | None = None,
         worker_memory: int | None = None,
-        worker_registry: str = "plugins.registry:Registry.installed",
+        worker_registry: str = "plugins.registry:Registry.from_entry_points",
         cadence: Cadence | None = None,
         policy_of: Callable[[str], TenantPolicy | None] = lambda _: None,
         ask: Ask | None = None,

@@ -96,11 +96,6 @@ class Membership:
         return self._driver.last_heard_at
 
     @property
-    def lag(self) -> float:
-        """How late the last timer of the membership loop was, in seconds."""
-        return self._driver.alarm.lag
-
-    @property
     def refused(self) -> int:
         """Number of messages from nodes that are not on the roster, and of rejected hellos."""
         return self._driver.refused

@@ -134,7 +134,7 @@ class SwimDriver:
         self._probe_interval = settings.config.probe_interval
         self._dialled: dict[NodeId, float] = {}
         self._loop = asyncio.get_running_loop()
-        self.alarm = LagAwareTimer(self._loop, read_boottime, on_due=self._tick, on_late=self._on_timer_late)
+        self._timer = LagAwareTimer(self._loop, read_boottime, on_due=self._tick, on_late=self._on_timer_late)
         self._closed = False
         self.last_heard_at = float("-inf")
         """when the last message from another member arrived"""
@@ -164,7 +164,7 @@ class SwimDriver:
     async def close(self) -> None:
         self._closed = True
         self._unsubscribe()
-        self.alarm.cancel()
+        self._timer.cancel()
         self._sync.close()
         await self.join_attempts.close()
         self._stack.close()
@@ -189,7 +189,7 @@ class SwimDriver:
                     self.left.set()
                 case _:
                     assert_never(effect)
-        self.alarm.set(self._swim.next_deadline())
+        self._timer.set(self._swim.next_deadline())
 
     def propose_addresses(self, addresses: tuple[str, ...], *, untrusted: bool = False) -> None:
         """Try to join at these addresses unless a live member has one of them. `untrusted`: they may be forged."""

@@ -22,7 +22,7 @@ from plugins.option_decoding import OptionErrors, decode_options
 from plugins.registry import Registry
 from collect_node.plugin.testing import check_source, make_context
 
-registry = Registry.installed()
+registry = Registry.from_entry_points()
 info = {f"{one.kind}:{one.name}": one for one in registry.describe()}
 dates, pick = registry.collector("dates"), registry.transform("pick")
 options = decode_options(dates.Options, {"first": "2024-02-27", "last": "2024-03-02"})

@@ -363,9 +363,9 @@ def test_workers_die_with_their_node(tmp_path: Path) -> None:
         async def main():
             desk = Desk(Path({str(tmp_path)!r}))
             await desk.runner.start()
-            desk.runner.submit(job(SLOW, FILE))
+            desk.runner.submit_job(job(SLOW, FILE))
             await desk.until(lambda: any(report.position for report in desk.reports))
-            print(desk.runner.processes()[0], flush=True)
+            print(desk.runner.list_worker_pids()[0], flush=True)
             await asyncio.Event().wait()
 
         asyncio.run(main())

@@ -224,7 +224,7 @@ def test_an_old_entry_does_not_undo_a_revocation() -> None:
 def test_a_roster_file_without_verdicts_is_read() -> None:
     old = [1, [[KEYS[0], 3, "n", "", "", "", True], [KEYS[1], 1, "m", "", "", "", False]]]
     roster = Roster()
-    assert roster.merge_encoded(msgspec.msgpack.encode(old))
+    assert roster.merge_entries(decode_roster(msgspec.msgpack.encode(old)))
     assert [entry.public_key for entry in roster.list_revoked()] == [KEYS[0]]
     assert roster.find_admitted(KEYS[1])
 
