@@ -1,4 +1,4 @@
-"""Measures a node without real data: a collector of synthetic records and a sink that stores nothing.
+"""Measures a node without real data: a source of synthetic records and a sink that stores nothing.
 
 The records are always the same. The sink also serves runs that only produce dead letters.
 """
@@ -38,13 +38,8 @@ class BenchSource(Source[BenchOptions]):
         options = self.options
         filler = _build_filler_columns(options.columns, max(options.record_bytes // options.columns - 1, 1))
         width = max(options.record_bytes, 1)
-        size = min(
-            context.batch_records,
-            context.batch_bytes // width,
-            MAX_BATCH_BYTES // width,
-            MAX_CELLS // options.columns,
-        )
-        size = max(1, size)
+        max_bytes = min(context.batch_bytes, MAX_BATCH_BYTES)
+        size = max(1, min(context.batch_records, max_bytes // width, MAX_CELLS // options.columns))
         position = context.resume
         start = position or context.shard.start or 0
         while start < options.records:

@@ -144,10 +144,9 @@ def plan_boundary(since: Since, bound: Any, rows: BoundaryRows, last_state: Boun
             saved_keys = state.ties if ordering.to_sort_key(bound) == cursor else None
             groups += _group_new_rows(since.value, rows.at_cursor, collected, saved_keys)
     if state.null_cursor:
-        unidentified += _count_unidentified(
-            rows.null_cursor, last_state.null_cursor or [], last_state.null_cursor_count
-        )
-        groups += _group_new_rows(None, rows.null_cursor, last_state.null_cursor or [], state.null_cursor)
+        collected = last_state.null_cursor or []
+        unidentified += _count_unidentified(rows.null_cursor, collected, last_state.null_cursor_count)
+        groups += _group_new_rows(None, rows.null_cursor, collected, state.null_cursor)
     return BoundaryPlan(state, groups, unidentified)
 
 

@@ -12,7 +12,7 @@ from datetime import date
 from typing import Any, NamedTuple
 
 from collect_node.plugin.options import InvalidOption
-from collect_node.plugin.ordering import INSTANT, NUMBER, STRING, SortKey, is_null_marker, to_sort_key
+from collect_node.plugin.ordering import INSTANT, NUMBER, STRING, SortKey, get_domain, is_null_marker, to_sort_key
 
 COMMA, POINT = "1.234,5", "1,234.5"
 EPOCHS = {"epoch": 10**9, "epoch_ms": 10**6, "epoch_us": 10**3, "epoch_ns": 1}
@@ -40,12 +40,8 @@ _DIRECTIVE_PATTERNS = {
 }
 _DIRECTIVE_ALIASES = {"B": "b", "A": "a", "I": "H", "e": "d", "Z": "z"}
 _TIME = r"(?:(?:[ T,:]|, ){H}:{M}(?::{S})?(?: ?{p})?(?: ?{z})?)?".format_map(_DIRECTIVE_PATTERNS)
-_MONTHS = {
-    name: number
-    for number, name in enumerate(
-        ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"], start=1
-    )
-}
+_MONTH_NAMES = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTHS = {name: number for number, name in enumerate(_MONTH_NAMES, start=1)}
 MAX_LAYOUT_LENGTH = 200
 """Characters of a layout. The node checks it when a task is submitted."""
 _COMMA = re.compile(r"[+-]?(?:\d{1,3}(?:[. '\u00a0\u202f]\d{3})+|\d+)(?:,\d+)?", re.ASCII)
@@ -83,7 +79,7 @@ def compile_layout(name: str) -> ValueLayout:
 
 
 def check_layouts(layouts: Mapping[str, str]) -> None:
-    """Raises InvalidOption if the option `formats`, field -> layout, names an unknown layout.
+    """Raise InvalidOption if the option `formats`, field -> layout, names an unknown layout.
 
     This runs in the node, so it does not compile the layouts: each takes about a millisecond.
     """
@@ -115,8 +111,8 @@ def detect_layout(values: Iterable[Any], domain: int | None) -> ValueLayout | No
 
 
 def _choose_best_layout(sample: Sequence[Any], domain: int, names: Sequence[str]) -> ValueLayout | None:
-    standard_count = sum((key := to_sort_key(value)) is not None and key[0] == domain for value in sample)
-    scores = {name: sum(_matches_layout(name, value) for value in sample) for name in names}
+    standard_count = sum(get_domain(value) == domain for value in sample)
+    scores = {name: sum(compile_layout(name).read(value) is not None for value in sample) for name in names}
     best = max(scores.values())
     if best <= standard_count or 2 * best <= len(sample):
         return None
@@ -134,10 +130,6 @@ def _sample_distinct(values: Iterable[Any]) -> list[Any]:
         if len(distinct) == _MAX_SAMPLE_SIZE:
             break
     return list(distinct)
-
-
-def _matches_layout(name: str, value: Any) -> bool:
-    return compile_layout(name).read(value) is not None
 
 
 @functools.lru_cache(maxsize=256)

@@ -1,5 +1,6 @@
 """Converts between records and the messages of queues: reads a message, and builds a key from a record's fields."""
 
+import math
 import re
 from typing import Annotated, Literal
 
@@ -17,6 +18,10 @@ PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
 """Matches `{field}` in the template of a key."""
 _decode = msgspec.json.Decoder(Record).decode
 _decode_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number).decode
+
+
+def to_idle_seconds(idle_timeout: float | Literal["never"]) -> float:
+    return math.inf if idle_timeout == "never" else idle_timeout
 
 
 def decode_message(body: bytes, message_format: str) -> Record | Rejected:

@@ -22,7 +22,6 @@ from collect_node.plugin import CollectError, Permanent, Retryable, context
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 PROBE_TIMEOUT = 5.0
 """Seconds to wait for one address of a host, before the next is tried."""
@@ -109,8 +108,8 @@ class NetworkRules:
             "max_download": max_download,
         }
 
-    def proxy_for(self, host: str) -> str | None:
-        """The proxy for requests to this host; None: connect directly.
+    def find_proxy(self, host: str) -> str | None:
+        """Return the proxy for requests to this host; None: connect directly.
 
         The proxy looks up the host's name, so only a literal address can be checked here. Raises Permanent if it is
         refused.
@@ -118,23 +117,24 @@ class NetworkRules:
         if not self.proxy or any(f".{host}".endswith("." + domain.lower().lstrip(".")) for domain in self.no_proxy):
             return None
         with contextlib.suppress(ValueError):
-            self.check(host, str(ipaddress.ip_address(host)))
+            self.check_address(host, str(ipaddress.ip_address(host)))
         return self.proxy
 
     def find_block_reason(self, address: str) -> str | None:
         """Return why connections to this IP address are refused, or None if they are allowed."""
         ip = ipaddress.ip_address(address.partition("%")[0])
-        forms = _list_address_forms(ip)
-        if _is_in_networks(forms, self.deny):
+        mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None  # what the kernel connects to
+        forms = (ip,) if mapped is None else (ip, mapped)
+        if any(form in network for form in forms for network in self.deny):
             return "denied"
-        if _is_in_networks(forms, self.allow):
+        if any(form in network for form in forms for network in self.allow):
             return None
         for network, reason in _BLOCKED_NETWORKS:
             if ip in network:
                 return reason
         return "reserved" if isinstance(ip, ipaddress.IPv6Address) and ip not in _GLOBAL_V6 else None
 
-    def check(self, host: str, address: str) -> None:
+    def check_address(self, host: str, address: str) -> None:
         """Raise Permanent (code "network") if the address is refused. The message names the remedy."""
         reason = self.find_block_reason(address)
         if reason is None:
@@ -147,7 +147,7 @@ class NetworkRules:
         raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")
 
     async def check_host(self, host: str, port: int) -> list[str]:
-        """For plugins that open their own connections; see `collect_node.plugin.context.Network`.
+        """Resolve and check a host, for plugins with their own connections; see `context.Network`.
 
         A driver may take any address, so all addresses must be allowed.
         """
@@ -160,7 +160,7 @@ class NetworkRules:
             ) from None
         addresses = list(dict.fromkeys(str(entry[4][0]) for entry in address_infos))
         for address in addresses:
-            self.check(host, address)
+            self.check_address(host, address)
         return addresses
 
 
@@ -196,17 +196,6 @@ def enable_keepalive(connection: socket.socket) -> None:
     for name, value in KEEPALIVE.items():
         if hasattr(socket, name):
             connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-def _list_address_forms(ip: Address) -> tuple[Address, ...]:
-    """Return the address, and for an IPv4-mapped IPv6 address also the IPv4 address that the kernel connects to."""
-    mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
-    return (ip,) if mapped is None else (ip, mapped)
-
-
-def _is_in_networks(forms: Iterable[Address], networks: Iterable[Network]) -> bool:
-    networks = tuple(networks)
-    return any(form in network for form in forms for network in networks)
 
 
 def explain_certificate_error(server: str, error: object, remedy: str = _SYSTEM_CA_REMEDY) -> Permanent | None:

@@ -77,10 +77,10 @@ def build_converter(kind: type[OptionsT]) -> Callable[[Mapping[str, Any]], Optio
 
 def list_secrets(kind: type[msgspec.Struct], data: Mapping[str, Any]) -> list[str]:
     """List the names of the secrets that the options use, sorted and unique. The options may be invalid."""
-    names: dict[str, None] = {}
+    names: set[str] = set()
 
     def record_name(name: str) -> str:
-        names[name] = None
+        names.add(name)
         return name
 
     _substitute_secrets(kind, data, record_name)
@@ -179,11 +179,9 @@ def _replace_at_path(data: Any, path: OptionPath, at: str, change: Callable[[Any
         return change(data, at)
     step, rest = path[0], path[1:]
     if isinstance(data, Mapping):
-        keys = list(data) if step == ANY_ITEM else [step] if step in data else []
-        return {
-            **data,
-            **{key: _replace_at_path(data[key], rest, f"{at}/{_escape_pointer(str(key))}", change) for key in keys},
-        }
+        keys = [key for key in data if step in (ANY_ITEM, key)]
+        changed = {key: _replace_at_path(data[key], rest, _extend_pointer(at, key), change) for key in keys}
+        return {**data, **changed}
     if isinstance(data, list) and step == ANY_ITEM:
         return [_replace_at_path(item, rest, f"{at}/{index}", change) for index, item in enumerate(data)]
     return data
@@ -200,11 +198,9 @@ def _substitute_secret(
         return secret(name)
     if strict is None and isinstance(value, dict | list):
         inner = functools.partial(_substitute_secret, strict, secret, problems)
-        return (
-            {key: inner(item, at) for key, item in value.items()}
-            if isinstance(value, dict)
-            else [inner(item, at) for item in value]
-        )
+        if isinstance(value, dict):
+            return {key: inner(item, at) for key, item in value.items()}
+        return [inner(item, at) for item in value]
     if value is None or strict is None or (not strict and isinstance(value, str)):
         return value
     problems.append(
@@ -224,7 +220,8 @@ def _find_struct_problems(
 ) -> Iterator[OptionProblem]:
     """Yield every error of one struct. If no field has one, yield `error`, which converting the whole struct raised."""
     if not isinstance(data, Mapping):
-        yield OptionProblem(pointer=at, message=f"must be a table, not {_describe_type(data)}", value=data)
+        type_name = "nothing" if data is None else type(data).__name__
+        yield OptionProblem(pointer=at, message=f"must be a table, not {type_name}", value=data)
         return
     problems = _find_field_problems(kind, data, at)
     yield next(problems, None) or _report_refusal(at, data, error)
@@ -238,9 +235,9 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], at
             yield _report_unknown(at, key, value, fields)
     for name, field in fields.items():
         if name in data:
-            yield from _find_value_problems(field.type, data[name], f"{at}/{_escape_pointer(name)}")
+            yield from _find_value_problems(field.type, data[name], _extend_pointer(at, name))
         elif field.required:
-            yield OptionProblem(pointer=f"{at}/{_escape_pointer(name)}", message="is missing", remedy=f"add {name}")
+            yield OptionProblem(pointer=_extend_pointer(at, name), message="is missing", remedy=f"add {name}")
 
 
 def _report_refusal(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
@@ -249,7 +246,7 @@ def _report_refusal(at: str, data: Mapping[str, Any], error: msgspec.ValidationE
         return OptionProblem(pointer=at, message=_format_error(error))
     value = mask_secrets(data.get(cause.field))
     return OptionProblem(
-        pointer=f"{at}/{_escape_pointer(cause.field)}",
+        pointer=_extend_pointer(at, cause.field),
         message=cause.message,
         value=_PASSWORD_OPTION.sub(MASK, value) if isinstance(value, str) else value,
         allowed=cause.allowed,
@@ -261,7 +258,7 @@ def _report_unknown(at: str, key: Any, value: Any, known: Iterable[str]) -> Opti
     names = sorted(known)
     near = find_nearest_name(str(key), names)
     return OptionProblem(
-        pointer=f"{at}/{_escape_pointer(str(key))}",
+        pointer=_extend_pointer(at, key),
         message="is not an option of this plugin",
         value=mask_secrets(value),
         allowed=names,
@@ -287,7 +284,7 @@ def _find_nested_problems(kind: Any, value: Any, at: str, error: msgspec.Validat
             return
         if origin is dict and isinstance(value, Mapping):
             for key, item in value.items():
-                yield from _find_value_problems(arguments[1], item, f"{at}/{_escape_pointer(str(key))}")
+                yield from _find_value_problems(arguments[1], item, _extend_pointer(at, key))
         elif origin in (list, tuple) and isinstance(value, list) and arguments:
             for index, item in enumerate(value):
                 yield from _find_value_problems(arguments[0], item, f"{at}/{index}")
@@ -321,19 +318,13 @@ def _format_error(error: msgspec.ValidationError) -> str:
     return str(error).partition(" - at `")[0]
 
 
-def _describe_type(value: Any) -> str:
-    return "nothing" if value is None else type(value).__name__
-
-
-def _escape_pointer(part: str) -> str:
-    """Escape a token of a JSON pointer (RFC 6901)."""
-    return part.replace("~", "~0").replace("/", "~1")
+def _extend_pointer(pointer: str, key: object) -> str:
+    """Append an escaped token to a JSON pointer (RFC 6901)."""
+    return f"{pointer}/" + str(key).replace("~", "~0").replace("/", "~1")
 
 
 def list_recipients(plugin: type[Plugin], options: Any) -> list[str]:
-    """List everything that may receive a secret: the plugin's addresses, and sites that headers such as `ServiceHost`
-    name.
-    """
+    """List all that may receive a secret: the plugin's addresses, and sites named in headers such as `ServiceHost`."""
     tables = (value for name, value in walk_options(options) if name == "headers" and isinstance(value, dict))
     routed = [str(value) for table in tables for name, value in table.items() if _ROUTING_HEADER.fullmatch(name)]
     connected = list(plugin.list_hosts(options))

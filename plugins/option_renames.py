@@ -35,13 +35,13 @@ class OldSpelling(NamedTuple):
 def to_current_spelling(kind: type[msgspec.Struct], table: Mapping[str, Any]) -> tuple[Any, list[OldSpelling]]:
     """Return the options as the plugin names them, and the old spellings that they had. The options may be invalid."""
     speller = _Speller(to_stored=False)
-    return speller.respell(_inspect_renames(kind), table, ""), speller.old_spellings
+    return speller.respell_value(_inspect_renames(kind), table, ""), speller.old_spellings
 
 
 def to_stored_spelling(kind: type[msgspec.Struct], table: Mapping[str, Any]) -> tuple[Any, list[OldSpelling]]:
     """Return the options as the mesh stores them, and the old spellings that they had."""
     speller = _Speller(to_stored=True)
-    return speller.respell(_inspect_renames(kind), table, ""), speller.old_spellings
+    return speller.respell_value(_inspect_renames(kind), table, ""), speller.old_spellings
 
 
 def has_renames(kind: type[msgspec.Struct]) -> bool:
@@ -83,7 +83,7 @@ class _Speller:
         self._to_stored = to_stored
         self.old_spellings: list[OldSpelling] = []
 
-    def respell(self, kind: inspect.Type | None, value: Any, pointer: str) -> Any:
+    def respell_value(self, kind: inspect.Type | None, value: Any, pointer: str) -> Any:
         match kind, value:
             case inspect.Metadata(type=inner, extra=extra), _:
                 for new, old in (extra or {}).get(_VALUES, {}).items():
@@ -91,14 +91,14 @@ class _Speller:
                         self.old_spellings.append(OldSpelling(pointer, f'"{old}"', f'"{new}"'))
                     if value in (old, new):
                         return old if self._to_stored else new
-                return self.respell(inner, value, pointer)
+                return self.respell_value(inner, value, pointer)
             case inspect.UnionType(types=members), _:
                 for member in members:
-                    value = self.respell(member, value, pointer)
+                    value = self.respell_value(member, value, pointer)
             case inspect.CollectionType(item_type=inner), list():
-                return [self.respell(inner, item, f"{pointer}/{index}") for index, item in enumerate(value)]
+                return [self.respell_value(inner, item, f"{pointer}/{index}") for index, item in enumerate(value)]
             case inspect.DictType(value_type=inner), Mapping():
-                return {key: self.respell(inner, item, f"{pointer}/{key}") for key, item in value.items()}
+                return {key: self.respell_value(inner, item, f"{pointer}/{key}") for key, item in value.items()}
             case inspect.StructType(fields=fields), Mapping():
                 return self._respell_table(fields, dict(value), pointer)
         return value
@@ -111,6 +111,6 @@ class _Speller:
                 given = old
                 self.old_spellings.append(OldSpelling(f"{pointer}/{old}", old, new, is_duplicate=new in table))
             if given in table:
-                value = self.respell(field.type, table.pop(given), f"{pointer}/{given}")
+                value = self.respell_value(field.type, table.pop(given), f"{pointer}/{given}")
                 table[old if old and self._to_stored else new] = value
         return table

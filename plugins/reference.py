@@ -46,16 +46,8 @@ def describe_tables(schema: Schema, path: str, definitions: Schema | None = None
             nested[nested_path] = part
             described = field if "description" in field else part
         kind = "table" if nested_path else _describe_type(field)
-        options.append(
-            OptionDoc(
-                key,
-                kind,
-                _describe_default(schema, key),
-                described.get("description", ""),
-                _format_example(key, field),
-                nested_path,
-            )
-        )
+        default, meaning = _describe_default(schema, key), described.get("description", "")
+        options.append(OptionDoc(key, kind, default, meaning, _format_example(key, field), nested_path))
     yield TableDoc(path, schema.get("description", ""), options)
     for nested_path, part in nested.items():
         yield from describe_tables(part, nested_path, definitions)
@@ -105,11 +97,8 @@ def _format_toml_value(value: Any) -> str:
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     if isinstance(value, dict):
-        return (
-            "{ "
-            + ", ".join(f"{_format_toml_key(key)} = {_format_toml_value(inner)}" for key, inner in value.items())
-            + " }"
-        )
+        pairs = (f"{_format_toml_key(key)} = {_format_toml_value(inner)}" for key, inner in value.items())
+        return "{ " + ", ".join(pairs) + " }"
     if isinstance(value, list):
         return "[" + ", ".join(map(_format_toml_value, value)) + "]"
     return json.dumps(value)

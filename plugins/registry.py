@@ -53,20 +53,17 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
 
 
-class _Registration:
+class _Registration(msgspec.Struct):
     """One registered name: how to load its class, then the class or the error."""
 
-    def __init__(self, load: Callable[[], Any], version: str | None) -> None:
-        self.load = load
-        self.distribution = version
-        self.loaded: type[Any] | None = None
-        self.error: str | None = None
+    load: Callable[[], Any]
+    package_version: str | None
+    loaded: type[Any] | None = None
+    error: str | None = None
 
 
 class Registry:
-    """Plugins by kind and name. The constructor makes an empty registry; `from_entry_points` finds the
-    host's plugins.
-    """
+    """Plugins by kind and name. A new registry is empty; `from_entry_points` finds the host's plugins."""
 
     def __init__(self) -> None:
         self._entries: dict[tuple[str, str], _Registration] = {}
@@ -98,12 +95,9 @@ class Registry:
 
     def get(self, kind: str, name: str) -> type[Any]:
         """Return the plugin class. Raises UnknownPlugin."""
-        entry = self._entries.get((kind, name))
-        if entry is None:
-            raise UnknownPlugin(kind, name, self.list_names(kind))
-        plugin = _load_plugin(kind, entry)
-        if plugin is None:
-            raise UnknownPlugin(kind, name, self.list_names(kind), entry.error)
+        if (plugin := self.find_plugin(kind, name)) is None:
+            entry = self._entries.get((kind, name))
+            raise UnknownPlugin(kind, name, self.list_names(kind), None if entry is None else entry.error)
         return plugin
 
     def find_plugin(self, kind: str, name: str) -> type[Plugin] | None:
@@ -133,13 +127,10 @@ class Registry:
         """List the names of a kind, sorted, including broken plugins."""
         return sorted(name for entry_kind, name in self._entries if entry_kind == kind)
 
-    def suggest_name(self, kind: str, name: str) -> str | None:
-        return find_nearest_name(name, self.list_names(kind))
-
     def get_version(self, kind: str, name: str) -> str:
         """Return the version of the class, else that of its package, else "0"."""
         entry = self._entries[kind, name]
-        return str((_load_plugin(kind, entry) or Plugin).version or entry.distribution or "0")
+        return str((_load_plugin(kind, entry) or Plugin).version or entry.package_version or "0")
 
     def list_versions(self) -> dict[str, str]:
         """Map `kind:name` to the version of every working plugin. A node announces this list."""
@@ -149,11 +140,6 @@ class Registry:
         """Describe all plugins by kind and name, broken ones with the reason. Imports every plugin."""
         known = [self.describe_plugin(kind, name) for kind in KINDS for name in self.list_names(kind)]
         return known + self._name_conflicts
-
-    def list_broken(self) -> list[PluginInfo]:
-        return [
-            self.describe_plugin(*key) for key in sorted(self._entries) if not self.find_plugin(*key)
-        ] + self._name_conflicts
 
     def describe_plugin(self, kind: str, name: str) -> PluginInfo:
         entry = self._entries[kind, name]

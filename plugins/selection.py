@@ -99,11 +99,11 @@ def build_record_filter(
         if request.since is None:
             return None
         since, incomparable = request.since, set[Any]()
-        layout = choose_layout(since.field, _get_domain(since.value), sample, layouts)
+        layout = choose_layout(since.field, ordering.get_domain(since.value), sample, layouts)
         if since.value is None or new:
             return RecordFilter(since.field, None, layout)
         cursor = since.value
-        if _get_domain(cursor) == ordering.STRING and layout is not formats.STANDARD:
+        if ordering.get_domain(cursor) == ordering.STRING and layout is not formats.STANDARD:
             key = layout.read(cursor)  # an earlier version stored it in the source's form
             cursor, layout = (cursor, formats.STANDARD) if key is None else (ordering.from_sort_key(key), layout)
         keep = ordering.build_cursor_filter(cursor, inclusive=since.inclusive, read=layout.read, misfits=incomparable)
@@ -123,7 +123,7 @@ def _build_range_filter(
     """Without `covers`, selects the records that arrived late in the part of the range that is already covered."""
     assert request.range is not None
     field, bounds, incomparable = request.range.field, (request.range.from_, request.range.to), set[Any]()
-    layout = choose_layout(field, _get_domain(bounds[0]), sample, layouts)
+    layout = choose_layout(field, ordering.get_domain(bounds[0]), sample, layouts)
     keep = ordering.build_range_filter(*(covers or bounds), read=layout.read, misfits=incomparable)
     whole = ordering.parse_bounds(*(covers or bounds)) == ordering.parse_bounds(*bounds)
     if covers is None and request.ranges:
@@ -132,11 +132,6 @@ def _build_range_filter(
     return RecordFilter(
         field, keep, layout, "the range", incomparable, "outside of the range" if whole else "", reports
     )
-
-
-def _get_domain(bound: Any) -> int | None:
-    key = ordering.to_sort_key(bound)
-    return None if key is None else key[0]
 
 
 def choose_layout(

@@ -91,7 +91,7 @@ class Resources(Protocol):
 
 
 class HeldLock(Protocol):
-    """A lock that this plugin holds. `number`: its fencing token, which grows each time the lock is taken."""
+    """A lock that this plugin holds."""
 
     @property
     def number(self) -> int:

@@ -30,12 +30,7 @@ class Retryable(CollectError):
     code = "retryable"
 
     def __init__(
-        self,
-        message: str,
-        *,
-        after: float | None = None,
-        give_up_after: float | None = None,
-        code: str | None = None,
+        self, message: str, *, after: float | None = None, give_up_after: float | None = None, code: str | None = None
     ) -> None:
         super().__init__(message, code=code)
         self.after = after

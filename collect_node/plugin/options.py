@@ -62,10 +62,7 @@ def formerly(name: str = "", /, **values: str) -> msgspec.Meta:
 
 Idle = Annotated[
     Annotated[float, msgspec.Meta(gt=0)] | Literal["never"],
-    about(
-        "End the run after this many seconds without a new record. `never`: run until the task is stopped.",
-        60,
-    ),
+    about("End the run after this many seconds without a new record. `never`: run until the task is stopped.", 60),
     formerly("idle"),
 ]
 """For sources that have no end, such as queues."""

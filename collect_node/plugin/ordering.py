@@ -19,12 +19,13 @@ value batch by batch, and `advance_cursor` combines the highest values of all sh
 
 In a column of text some values look like numbers. About one or two in 100,000 ids of 24 hexadecimal digits do
 (`123...9e4`). If such an id became the cursor as a number, the later ids would be in another domain and never be
-read. So all strings count as text in two cases: the previous cursor was text, or a first run finds at least MANY text
-values and they are the majority. A text cursor that looks like a number or an instant is written `{"text": "123"}`.
+read. So all strings count as text in two cases: the previous cursor was text, or a first run finds mostly text, and at
+least MIN_TEXT_VALUES of it. A text cursor that looks like a number or an instant is written `{"text": "123"}`.
 
 So a shard may report a number first and text later, or the reverse. The later report has seen more values and wins.
 """
 
+import functools
 import itertools
 import math
 import operator
@@ -55,8 +56,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MIN_SECONDS, MAX_SECONDS = -62_135_596_800, 253_402_300_799
 """Seconds from the epoch to the years 1 and 9999. An offset can exceed them, as in "9999-12-31T23:59:59-23:00"."""
 _INSTANT = re.compile(
-    r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d(?P<fraction>\.\d{1,9})?)?(?:[Zz]|[+-]\d\d(?::?\d\d)?)?)?",
-    re.ASCII,
+    r"\d{4}-\d\d-\d\d(?:[Tt ]\d\d:\d\d(?::\d\d(?P<fraction>\.\d{1,9})?)?(?:[Zz]|[+-]\d\d(?::?\d\d)?)?)?", re.ASCII
 )
 _NUMBER = re.compile(
     r"[+-]?(?:\d+(?P<real>(?:\.\d*)?(?:[eE][+-]?\d{1,3})?)|(?P<bare>\.\d+(?:[eE][+-]?\d{1,3})?))", re.ASCII
@@ -78,10 +78,10 @@ _DAYS = {"day": 1, "week": 7}
 
 
 def _build_comparison(test: Callable[[Any, Any], bool]) -> Callable[[Any, Any], bool]:
-    def compare(self: "LongNumber", other: Any) -> Any:
+    def compare_digits(self: "LongNumber", other: Any) -> Any:
         return test(self.digits, _to_decimal(other)) if isinstance(other, int | float) else NotImplemented
 
-    return compare
+    return compare_digits
 
 
 class LongNumber(float):
@@ -148,14 +148,19 @@ def to_sort_key(value: Any) -> SortKey | None:
     return None
 
 
+def get_domain(value: Any) -> int | None:
+    """Return STRING, NUMBER or INSTANT; None if the value is in no domain."""
+    key = to_sort_key(value)
+    return None if key is None else key[0]
+
+
 def _parse_text(text: str) -> SortKey | None:
     if not text:
         return None
     bare = text.strip(" ")
     if bare and (bare[0].isdigit() or bare[0] in "+-."):
         if match := _INSTANT.fullmatch(bare):
-            nanoseconds = _parse_instant(bare, match["fraction"])
-            if nanoseconds is not None:
+            if (nanoseconds := _parse_instant(bare, match["fraction"])) is not None:
                 return (INSTANT, nanoseconds)
         elif len(bare) <= MAX_NUMBER_LENGTH and (match := _NUMBER.fullmatch(bare)):
             number = _parse_fraction(bare) if match["real"] or match["bare"] else int(bare)
@@ -179,21 +184,7 @@ def _parse_instant(text: str, fraction: str | None) -> int | None:
 
 
 _NULL_MARKERS = frozenset(
-    {
-        "",
-        "na",
-        "n/a",
-        "nan",
-        "nat",
-        "nil",
-        "null",
-        "none",
-        "missing",
-        "unknown",
-        "undefined",
-        "void",
-        "not available",
-    }
+    {"", "na", "n/a", "nan", "nat", "nil", "null", "none", "missing", "unknown", "undefined", "void", "not available"}
 )
 
 
@@ -230,11 +221,9 @@ def from_sort_key(key: SortKey) -> Any:
 def parse_bounds(from_: Any, to: Any) -> tuple[SortKey, SortKey]:
     """Return the sort keys of both ends of a range. Raises ValueError if they differ in domain or are reversed."""
     low, high = to_sort_key(from_), to_sort_key(to)
-    for name, value, key in (("from", from_, low), ("to", to, high)):
-        if key is None:
-            raise ValueError(f"{name} is {value!r}; it must be an instant (RFC 3339), a number or text")
-    assert low is not None
-    assert high is not None
+    if low is None or high is None:
+        name, value = ("from", from_) if low is None else ("to", to)
+        raise ValueError(f"{name} is {value!r}; it must be an instant (RFC 3339), a number or text")
     if low[0] != high[0]:
         raise ValueError(
             f"from is {from_!r} ({DOMAINS[low[0]]}) and to is {to!r} ({DOMAINS[high[0]]}); both must be of one kind"
@@ -278,9 +267,7 @@ def build_cursor_filter(
     if low is None:
         raise ValueError(f"the cursor is {value!r}; it must be an instant, a number or text")
     domain = low[0]
-    if domain == STRING and is_null_marker(
-        low[1]
-    ):  # the previous run found only missing values, so accept every domain
+    if domain == STRING and is_null_marker(low[1]):  # the previous run found only missing values: accept every domain
         return _build_cached_filter(lambda key: key > low or (inclusive and key == low), None, read=read)
     if inclusive:
         return _build_cached_filter(lambda key: key[0] == domain and key >= low, domain, read=read, misfits=misfits)
@@ -352,8 +339,7 @@ def split_range(from_: Any, to: Any, step: str | float | None = None) -> list[tu
         cuts.append(cut)
         if len(cuts) > MAX_STEPS:
             raise ValueError(f"step {step!r} cuts the range into more than {MAX_STEPS} slices; use a larger one")
-    ends = [from_sort_key(cut) for cut in [*cuts, high]]
-    return list(itertools.pairwise(ends))
+    return list(itertools.pairwise(map(from_sort_key, [*cuts, high])))
 
 
 def _build_stepper(low: SortKey, step: str | float) -> Callable[[SortKey, int], SortKey]:
@@ -478,9 +464,7 @@ def merge_reported(known: Any, reported: Any) -> Any:
 def advance_cursor(before: Any, maxima: Iterable[Any]) -> Any:
     """Return the cursor after a run. `before`: the previous cursor. `maxima`: the highest value of each shard."""
     comparable = [maximum for maximum in maxima if to_sort_key(maximum) is not None]
-    best = before
-    for maximum in comparable:
-        best = pick_higher(best, maximum)
+    best = functools.reduce(pick_higher, comparable, before)
     texts = sum(map(is_text_cursor, comparable))
     if is_text(best) or not (is_text_cursor(before) or (texts >= MIN_TEXT_VALUES and 2 * texts > len(comparable))):
         return best
@@ -496,5 +480,4 @@ def is_text_cursor(cursor: Any) -> bool:
 
 def is_text(value: Any) -> bool:
     """Check whether a value or a cursor is in the domain of text."""
-    key = to_sort_key(value)
-    return key is not None and key[0] == STRING
+    return get_domain(value) == STRING

@@ -180,9 +180,7 @@ async def check_failure(
     Users read its text; any other exception is shown as a fault of the plugin. Arguments: as for `check_source`.
     """
     suite = _SourceSuite(
-        make,
-        make_context(options, roots=roots, http=http),
-        request or CollectRequest(task=TASK_ID, run=FIRST_RUN),
+        make, make_context(options, roots=roots, http=http), request or CollectRequest(task=TASK_ID, run=FIRST_RUN)
     )
     try:
         for plan in await suite.check_plan(sharded=True):
@@ -239,9 +237,13 @@ class _SourceSuite:
             )
         return plans
 
-    async def _make_plan(self) -> list[ShardPlan]:
+    async def _create_source(self) -> Source:
         source = self._make()
         await source.initialize(self._context)
+        return source
+
+    async def _make_plan(self) -> list[ShardPlan]:
+        source = await self._create_source()
         plans = [_round_trip(plan, ShardPlan) for plan in await source.plan(self._request)]
         await source.shutdown()
         await source.shutdown()
@@ -251,19 +253,16 @@ class _SourceSuite:
         """Return the records of one shard. Check that positions chain, and that the shard resumes after each batch."""
         await self._check_cancellation(plan, size)
         batches = await self.collect_batches(plan, None, size)
-        records = [record for batch in batches for record in batch.records]
-        rest = list(records)
+        records = rest = _list_records(batches)
         for batch in batches:
             rest = rest[len(batch.records) :]
-            again = await self.collect_batches(plan, _round_trip(batch.end, Any), size)
-            resumed = [record for resumed_batch in again for record in resumed_batch.records]
+            resumed = _list_records(await self.collect_batches(plan, _round_trip(batch.end, Any), size))
             assert resumed == rest, f"shard {plan.key}: resuming from {batch.end!r} does not give the remaining records"
         return records
 
     async def _check_cancellation(self, plan: ShardPlan, size: int) -> None:
         """Check that the source can be cancelled after a batch, and then shuts down without an error."""
-        source = self._make()
-        await source.initialize(self._context)
+        source = await self._create_source()
         stream: Any = source.collect(CollectContext(request=self._request, shard=plan, batch_records=size))
         await anext(stream, None)
         await stream.aclose()
@@ -292,8 +291,7 @@ class _SourceSuite:
         self, plan: ShardPlan, resume: Position, size: int, *, acknowledged: int = 0
     ) -> list[Batch]:
         """Collect a shard. `acknowledged`: how many batches the sinks have stored."""
-        source = self._make()
-        await source.initialize(self._context)
+        source = await self._create_source()
         position, batches = resume, []
         context = CollectContext(request=self._request, shard=plan, resume=resume, batch_records=size)
         async for batch in source.collect(context):
@@ -388,13 +386,13 @@ class _Writer:
             await self._sink.write(_make_batch(records, self._written, end))
             self._written = end
         elif self._written > (self._position or 0):
-            await self._commit(self._sink)
+            await self._commit_records(self._sink)
         else:
             await self._sink.shutdown()
             return False
         return True
 
-    async def _commit(self, sink: Sink) -> None:
+    async def _commit_records(self, sink: Sink) -> None:
         try:
             await sink.commit(self._position, Checkpoint(self._written))
             self._position = self._written
@@ -471,9 +469,7 @@ class _SinkSuite:
         await self.check_published([], "empty", shards=("0000", "0001"))
 
     async def check_second_run(self) -> None:
-        """Check that a later run appends its records, replaces the previous run, or replaces those with the same
-        key.
-        """
+        """Check that a later run appends its records, replaces the previous run, or replaces those with its keys."""
         old, new = self.records[:20], [{**record, "text": "new"} for record in self.records[10:30]]
         kept = {"append": old, "replace": [], "upsert": old[:10]}[self._target.mode]
         for run, records, expected in ((FIRST_RUN, old, old), (SECOND_RUN, new, kept + new)):
@@ -516,11 +512,7 @@ class _SinkSuite:
     ) -> None:
         sink = await self.create_sink()
         summary = RunSummary(
-            task=TASK_ID,
-            run=run,
-            shards=shards,
-            records=len(expected),
-            replaces=self._target.mode == "replace",
+            task=TASK_ID, run=run, shards=shards, records=len(expected), replaces=self._target.mode == "replace"
         )
         await sink.publish(summary)
         await sink.publish(summary)

@@ -280,6 +280,5 @@ def _matches_part(name: str, part: str, exact: set[str]) -> bool:
     name = unicodedata.normalize("NFC", name)  # a Mac decomposes letters with accents
     if not is_pattern(part):
         return name == unicodedata.normalize("NFC", part)
-    return fnmatch.fnmatchcase(name, unicodedata.normalize("NFC", part)) and part.startswith(".") >= name.startswith(
-        "."
-    )
+    is_hidden = name.startswith(".") and not part.startswith(".")
+    return not is_hidden and fnmatch.fnmatchcase(name, unicodedata.normalize("NFC", part))

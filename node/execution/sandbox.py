@@ -24,8 +24,8 @@ class TenantRules(NetworkRules):
         super().__init__(**{**node.arguments, "allow": both})
         self._node, self._tenant = node, tenant
 
-    def check(self, host: str, address: str) -> None:
-        self._node.check(host, address)
+    def check_address(self, host: str, address: str) -> None:
+        self._node.check_address(host, address)
         if (reason := self.find_block_reason(address)) is not None:
             remedy = explain_grant(self._tenant, "networks", address)
             raise Permanent(f"host {host!r} has the address {address}, which is {reason}; {remedy}", code="network")

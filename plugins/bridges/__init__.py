@@ -7,6 +7,4 @@ A task only names a program. Its command is set in `[exec]` of node.toml, so no 
     sink     hands the records of each commit to a program
     lines, singer, airbyte
              the three protocols
-
-The design calls this folder `singer`. It has another name because the three protocols share most of the code.
 """

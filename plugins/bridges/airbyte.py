@@ -22,8 +22,7 @@ from plugins.bridges.source import (
 
 class AirbyteOptions(CatalogOptions, kw_only=True):
     manifest: Annotated[
-        str,
-        about("The manifest, below a root. A standalone connector needs none.", "connectors/shop.yaml"),
+        str, about("The manifest, below a root. A standalone connector needs none.", "connectors/shop.yaml")
     ] = ""
 
     def __post_init__(self) -> None:
@@ -31,10 +30,8 @@ class AirbyteOptions(CatalogOptions, kw_only=True):
             raise InvalidOption("config", "must not inject a manifest or code", remedy="name a file in manifest")
 
 
-class AirbyteSource(CatalogSource):
+class AirbyteSource(CatalogSource[AirbyteOptions]):
     """The streams of an Airbyte connector."""
-
-    Options = AirbyteOptions
 
     @staticmethod
     def list_paths(options: AirbyteOptions) -> tuple[str, ...]:

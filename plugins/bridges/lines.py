@@ -18,10 +18,8 @@ class ExecOptions(ProgramOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = "records"
 
 
-class ExecSource(ProgramSource):
+class ExecSource(ProgramSource[ExecOptions]):
     """The JSON lines that a program prints."""
-
-    Options = ExecOptions
 
     async def build_invocation(self, state: Any) -> Invocation:
         cursor = {} if state is None else {"COLLECT_CURSOR": to_json(state).decode()}
@@ -38,10 +36,8 @@ class ExecSource(ProgramSource):
         return RecordMessage(self.options.stream, message)
 
 
-class ExecSink(ProgramSink):
+class ExecSink(ProgramSink[ProgramSinkOptions]):
     """Gives the records to a program as JSON lines."""
-
-    Options = ProgramSinkOptions
 
     async def write(self, batch: Batch) -> None:
         self.spool_messages(batch.records)

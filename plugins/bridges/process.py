@@ -66,13 +66,13 @@ def build_search_path(program: Program) -> str:
 
 
 class ProgramProcess:
-    """One run of a program: `async with Process(...) as process`.
+    """One run of a program: `async with ProgramProcess(...) as process`.
 
     `failure`: the error that the program has reported in its protocol. It is raised when the program has ended.
     """
 
-    def __init__(self, context: PluginContext, call: Invocation, stdin: IO[bytes] | None = None) -> None:
-        self._context, self._call, self._stdin = context, call, stdin
+    def __init__(self, context: PluginContext, invocation: Invocation, stdin: IO[bytes] | None = None) -> None:
+        self._context, self._invocation, self._stdin = context, invocation, stdin
         self.name: str = context.options.program
         self.failure: CollectError | None = None
         self._last_lines: collections.deque[str] = collections.deque(maxlen=3)
@@ -92,7 +92,7 @@ class ProgramProcess:
             self._errors = asyncio.create_task(self._read_stderr(_open_pipe_reader(self._process.stderr, stack)))
             stack.callback(self._errors.cancel)
             self._stack = stack.pop_all()
-        self.count("starts")
+        self._count_event("starts")
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -119,28 +119,28 @@ class ProgramProcess:
 
     def handle_log_line(self, line: str) -> None:
         if counter := _COUNTER.search(line[:1000]):
-            self.count(counter[1], int(counter[2]))
+            self._count_event(counter[1], int(counter[2]))
         elif line.strip() and "METRIC: " not in line:
             self._last_lines.append(line.strip())
             if level := _LEVEL.search(line[:100]):
-                self.count("warnings" if level[1] else "errors")
+                self._count_event("warnings" if level[1] else "errors")
                 self._logged += 1
                 if self._logged <= MAX_LOGGED_LINES:
                     self._context.log("a program reports a problem", program=self.name, line=line[:1000])
 
-    def count(self, event: str, amount: int = 1) -> None:
+    def _count_event(self, event: str, amount: int = 1) -> None:
         self._context.metrics.count(f"{self.name}:{event}", amount)
 
     def _spawn_program(self, folder: Path) -> "subprocess.Popen[bytes]":
-        program, call = _get_allowed_program(self._context), self._call
-        for name, content in call.files.items():
+        program, invocation = _get_allowed_program(self._context), self._invocation
+        for name, content in invocation.files.items():
             (folder / name).write_bytes(content if isinstance(content, bytes) else to_json(content))
-        paths = {name: str(folder / name) for name in call.files}
+        paths = {name: str(folder / name) for name in invocation.files}
         variables = {name: value for name, value in os.environ.items() if INHERITED_VARIABLES.fullmatch(name)}
-        variables |= {name: paths.get(value, value) for name, value in call.variables.items()}
+        variables |= {name: paths.get(value, value) for name, value in invocation.variables.items()}
         try:
             return subprocess.Popen(  # noqa: S603 -- the command is the operator's, the arguments are ours
-                [*program.command, *(paths.get(word, word) for word in call.arguments)],
+                [*program.command, *(paths.get(word, word) for word in invocation.arguments)],
                 stdin=self._stdin or subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
@@ -171,8 +171,7 @@ class ProgramProcess:
                     await asyncio.sleep(0.005)
         except TimeoutError:
             raise Retryable(
-                f"{self.name} has printed nothing for {seconds:g} s; if it needs longer, raise timeout",
-                code="timeout",
+                f"{self.name} has printed nothing for {seconds:g} s; if it needs longer, raise timeout", code="timeout"
             ) from None
         return chunk
 
@@ -199,7 +198,7 @@ class ProgramProcess:
     def _check_exit_status(self) -> None:
         status = self._process.returncode
         if status or self.failure:
-            self.count("failures")
+            self._count_event("failures")
             how = f"was killed by signal {-status}" if status < 0 else f"ended with exit status {status}"
             # The last line usually names the cause. It comes first, because long messages are cut off.
             words = "; before that: ".join(reversed(self._last_lines)) or "it gave no reason"
@@ -212,8 +211,7 @@ def _get_allowed_program(context: PluginContext) -> Program:
         raise Permanent("this tenant is isolated, so its tasks cannot run programs", code="program")
     if name not in context.programs:
         raise Permanent(
-            f"the program {name!r} is not allowed here; add it to [exec.programs] in node.toml",
-            code="program",
+            f"the program {name!r} is not allowed here; add it to [exec.programs] in node.toml", code="program"
         )
     return context.programs[name]
 

@@ -30,23 +30,16 @@ _SCHEMA_TYPE_BY_CLASS = {
     list: "array",
     dict: "object",
 }
-_SCHEMA_TYPE_BY_KIND = {"boolean": "boolean", "integer": "integer", "number": "number"}
 
 
 class TapOptions(CatalogOptions, kw_only=True):
     metadata: Annotated[
         dict[str, dict[str, Any]],
-        about(
-            "Singer metadata by stream. `*` matches any text.",
-            {"orders": {"replication-method": "LOG_BASED"}},
-        ),
+        about("Singer metadata by stream. `*` matches any text.", {"orders": {"replication-method": "LOG_BASED"}}),
     ] = msgspec.field(default_factory=dict)
     catalog: Annotated[
         Literal["--catalog", "--properties", "none"],
-        about(
-            "How the tap takes its catalog. Old taps need `--properties`. `none`: it has no `--discover`.",
-            "none",
-        ),
+        about("How the tap takes its catalog. Old taps need `--properties`. `none`: it has no `--discover`.", "none"),
     ] = "--catalog"
 
     def __post_init__(self) -> None:
@@ -58,10 +51,8 @@ class TapOptions(CatalogOptions, kw_only=True):
             yield report_ignored("catalog_ttl", 'with catalog = "none"')
 
 
-class TapSource(CatalogSource):
+class TapSource(CatalogSource[TapOptions]):
     """The streams of a Singer tap."""
-
-    Options = TapOptions
 
     def build_discovery(self) -> Invocation:
         return Invocation([*_CONFIG, "--discover"], {"config.json": self.options.config})
@@ -121,8 +112,7 @@ class TapSource(CatalogSource):
                 self.fields[stream] = parse_field_kinds(schema)
             case {"type": "BATCH"}:
                 raise Permanent(
-                    f"{process.name} sends files, not records; remove batch_config from config",
-                    code="program",
+                    f"{process.name} sends files, not records; remove batch_config from config", code="program"
                 )
         return None
 
@@ -137,10 +127,7 @@ class TapSource(CatalogSource):
 def _get_stream_metadata(entry: Record) -> Record:
     """Return the metadata of the stream itself. It is added to the entry if it is missing."""
     entry["metadata"] = entry.get("metadata") or []
-    for item in entry["metadata"]:
-        if not item["breadcrumb"]:
-            break
-    else:
+    if (item := next((part for part in entry["metadata"] if not part["breadcrumb"]), None)) is None:
         entry["metadata"].append(item := {"breadcrumb": [], "metadata": {}})
     metadata: Record = item["metadata"]
     return metadata
@@ -162,17 +149,13 @@ class TargetOptions(ProgramSinkOptions, kw_only=True):
     ] = ""
     properties: Annotated[
         dict[str, dict[str, Any]],
-        about(
-            "The JSON Schema of fields, in place of the inferred one.",
-            {"price": {"type": ["number", "null"]}},
-        ),
+        about("The JSON Schema of fields, in place of the inferred one.", {"price": {"type": ["number", "null"]}}),
     ] = msgspec.field(default_factory=dict)
 
 
-class TargetSink(ProgramSink):
+class TargetSink(ProgramSink[TargetOptions]):
     """Gives the records to a Singer target."""
 
-    Options = TargetOptions
     modes = frozenset({"append", "upsert"})
 
     async def initialize(self, context: PluginContext) -> None:
@@ -183,7 +166,7 @@ class TargetSink(ProgramSink):
         """Stream -> field -> the type that the source reported."""
 
     async def write(self, batch: Batch) -> None:
-        stream = self.context.options.stream or batch.stream or "records"
+        stream = self.options.stream or batch.stream or "records"
         for record in batch.records:
             if missing := [name for name in self.shard.key if record.get(name) is None]:
                 raise RecordError(record, f"no value in the key field {missing[0]!r}", code="key")
@@ -196,7 +179,7 @@ class TargetSink(ProgramSink):
     def list_preamble(self) -> Iterator[Record]:
         for stream, fields in self._types.items():
             inferred = {name: _infer_schema(types, self._kinds[stream].get(name, "")) for name, types in fields.items()}
-            schema = {"type": "object", "properties": inferred | self.context.options.properties}
+            schema = {"type": "object", "properties": inferred | self.options.properties}
             yield {"type": "SCHEMA", "stream": stream, "schema": schema, "key_properties": self.shard.key}
 
     def build_invocation(self, config: bytes) -> Invocation:
@@ -205,9 +188,8 @@ class TargetSink(ProgramSink):
 
 def _infer_schema(types: set[type], kind: str) -> Record:
     """Infer the JSON Schema of a field with values of these types. `kind`: its type according to the source."""
-    names = {_SCHEMA_TYPE_BY_CLASS.get(value_type, "string") for value_type in types - {type(None)}} or {
-        _SCHEMA_TYPE_BY_KIND.get(kind, "string")
-    }
+    names = {_SCHEMA_TYPE_BY_CLASS.get(value_type, "string") for value_type in types - {type(None)}}
+    names = names or {kind if kind in ("boolean", "integer", "number") else "string"}
     if "integer" in names and ("number" in names or kind == "number"):
         names = names - {"integer"} | {"number"}
     schema: Record = {"type": [*sorted(names), "null"]}

@@ -6,13 +6,14 @@ program once. They count as stored when it has ended with status 0.
 A program cannot store positions, so the shard continues from its last reported position.
 """
 
+import abc
 import asyncio
 import contextlib
 import shutil
 import tempfile
 import uuid
 from collections.abc import Iterable
-from typing import IO, Annotated, Any
+from typing import IO, Annotated, Any, TypeVar
 
 from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from collect_node.plugin.exact_json import to_json
@@ -24,8 +25,7 @@ PART_PLACEHOLDER = b"{part}"
 
 class ProgramSinkOptions(ProgramOptions, kw_only=True):
     appends: Annotated[
-        bool,
-        about("The program keeps the records from its earlier starts. If not, `config` must use `{part}`.", True),
+        bool, about("The program keeps the records from its earlier starts. If not, `config` must use `{part}`.", True)
     ] = False
 
     def __post_init__(self) -> None:
@@ -38,15 +38,18 @@ class ProgramSinkOptions(ProgramOptions, kw_only=True):
             )
 
 
-class ProgramSink(AppendSink):
+OptionsT = TypeVar("OptionsT", bound=ProgramSinkOptions)
+
+
+class ProgramSink(AppendSink[OptionsT]):
     """The base class of all sink bridges. A protocol adds `write` and `build_invocation`."""
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._file: IO[bytes] | None = None
 
-    def build_invocation(self, config: bytes) -> Invocation:
-        raise NotImplementedError
+    @abc.abstractmethod
+    def build_invocation(self, config: bytes) -> Invocation: ...
 
     def list_preamble(self) -> Iterable[Any]:
         """Return the messages that the program gets before the records."""
@@ -71,14 +74,14 @@ class ProgramSink(AppendSink):
     async def _run_program(self, file: IO[bytes]) -> None:
         file.seek(0)
         part = f"{int(self.context.clock())}-{uuid.uuid4().hex[:12]}".encode()
-        call = self.build_invocation(to_json(self.context.options.config).replace(PART_PLACEHOLDER, part))
-        async with ProgramProcess(self.context, call, file) as process:
+        invocation = self.build_invocation(to_json(self.options.config).replace(PART_PLACEHOLDER, part))
+        async with ProgramProcess(self.context, invocation, file) as process:
             async for _ in process.read_lines():
                 pass
 
     def _lock_target(self) -> contextlib.AbstractAsyncContextManager[object]:
-        """If a run has several shards, they take turns: two programs that append to one file would damage it."""
-        locks, options = self.context.locks, self.context.options
+        """Let the shards of a run take turns: two programs that append to one file would damage it."""
+        locks, options = self.context.locks, self.options
         if locks is None or self.shard.shard == "0" or not options.appends:
             return contextlib.nullcontext()
         return locks.hold(f"{options.program}.{self.shard.task}", wait=options.timeout)

@@ -6,13 +6,14 @@ count and digest. If both match, the repeated records are skipped. If they diffe
 nothing is skipped. So no record is lost, and a program that repeats itself exactly gives each record once.
 """
 
+import abc
 import asyncio
 import codecs
 import contextlib
 import fnmatch
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -41,6 +42,7 @@ _SORTED = msgspec.json.Encoder(order="deterministic")
 """Some taps print the fields in a different order at each start."""
 _KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "object": "json", "array": "json"}
 _FORMATS = {"date-time": "timestamp", "date": "date"}
+OptionsT = TypeVar("OptionsT", bound=ProgramOptions)
 
 
 class RecordMessage(NamedTuple):
@@ -125,8 +127,8 @@ class _Batcher:
             self._ensure_batch("")
 
 
-class ProgramSource(Source):
-    """The base class of all source bridges. A protocol adds `build_invocation` and `interpret_message`.
+class ProgramSource(Source[OptionsT]):
+    """The base class of all source bridges.
 
     `fields`: stream -> field -> type, as far as the program has reported them.
     """
@@ -141,15 +143,15 @@ class ProgramSource(Source):
         await super().initialize(context)
         self.fields: dict[str, dict[str, str]] = {}
 
+    @abc.abstractmethod
     async def build_invocation(self, state: Any) -> Invocation:
         """Return how to start the program from this state. None: from the beginning."""
-        raise NotImplementedError
 
+    @abc.abstractmethod
     def interpret_message(
         self, message: Record | Rejected, process: ProgramProcess
     ) -> RecordMessage | StateMessage | None:
         """Return the record or state that a line of its output holds, if any."""
-        raise NotImplementedError
 
     def check_complete(self) -> None:
         """Raise a CollectError if the program has ended without an error, but its output was not complete."""
@@ -169,8 +171,8 @@ class ProgramSource(Source):
             checkpoint.rows = 0
 
     async def _run_program(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
-        call = await self.build_invocation(from_json(state))
-        async with ProgramProcess(self.context, call) as process:
+        invocation = await self.build_invocation(from_json(state))
+        async with ProgramProcess(self.context, invocation) as process:
             async for lines in process.read_lines():
                 for batch in batcher.split_batches(
                     self.interpret_message(parse_message(line), process) for line in lines if line.strip()
@@ -189,34 +191,31 @@ class CatalogOptions(ProgramOptions, kw_only=True):
     ] = msgspec.field(default_factory=list)
     catalog_ttl: Annotated[
         float,
-        about(
-            "Seconds to cache the catalog. Runs start sooner, but may miss new fields for that long.",
-            3600,
-            ge=0,
-        ),
+        about("Seconds to cache the catalog. Runs start sooner, but may miss new fields for that long.", 3600, ge=0),
     ] = 0.0
 
 
-class CatalogSource(ProgramSource):
-    """A program with a catalog of streams. A protocol also adds `build_discovery`, `read_catalog` and
-    `describe_stream`.
-    """
+CatalogOptionsT = TypeVar("CatalogOptionsT", bound=CatalogOptions)
 
-    def build_discovery(self) -> Invocation:
-        raise NotImplementedError
 
+class CatalogSource(ProgramSource[CatalogOptionsT]):
+    """A program with a catalog of streams."""
+
+    @abc.abstractmethod
+    def build_discovery(self) -> Invocation: ...
+
+    @abc.abstractmethod
     async def read_catalog(self, process: ProgramProcess) -> list[Record]:
         """Read the entries of the catalog. May raise LookupError, TypeError or ValueError."""
-        raise NotImplementedError
 
-    def describe_stream(self, entry: Record) -> Stream:
-        raise NotImplementedError
+    @abc.abstractmethod
+    def describe_stream(self, entry: Record) -> Stream: ...
 
     async def discover(self) -> list[Stream]:
         return [self.describe_stream(entry) for entry in await self.load_catalog()]
 
     async def warm_up(self) -> None:
-        """A run starts the program twice. Only discovery can happen early, because the second start reads records."""
+        """Discover the catalog. The run's second start of the program cannot happen early, because it reads records."""
         if self.options.catalog_ttl:
             await self.load_catalog()
         else:
@@ -224,16 +223,16 @@ class CatalogSource(ProgramSource):
                 await self._discover_catalog(self.build_discovery(), WARM_LEAD_SECONDS)
 
     async def load_catalog(self) -> list[Record]:
-        key = self._build_cache_key(call := self.build_discovery())
+        key = self._build_cache_key(invocation := self.build_discovery())
         if cached := await self.context.cache.get("catalog", [key]):
             return list(from_json(cached[key]))
-        return await self._discover_catalog(call, self.options.catalog_ttl)
+        return await self._discover_catalog(invocation, self.options.catalog_ttl)
 
-    def _build_cache_key(self, call: Invocation) -> str:
-        return to_json([self.options.program, self.options.catalog_ttl, call]).decode()
+    def _build_cache_key(self, invocation: Invocation) -> str:
+        return to_json([self.options.program, self.options.catalog_ttl, invocation]).decode()
 
-    async def _discover_catalog(self, call: Invocation, ttl: float) -> list[Record]:
-        async with ProgramProcess(self.context, call) as process:
+    async def _discover_catalog(self, invocation: Invocation, ttl: float) -> list[Record]:
+        async with ProgramProcess(self.context, invocation) as process:
             try:
                 entries = await self.read_catalog(process)
             except (LookupError, TypeError, ValueError):
@@ -241,7 +240,7 @@ class CatalogSource(ProgramSource):
         if not entries:
             raise Permanent(f"{process.name} lists no streams; check plugin, program and config", code="program")
         if ttl:
-            await self.context.cache.put("catalog", {self._build_cache_key(call): to_json(entries)}, ttl=ttl)
+            await self.context.cache.put("catalog", {self._build_cache_key(invocation): to_json(entries)}, ttl=ttl)
         return entries
 
     def match_streams(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> list[Record]:

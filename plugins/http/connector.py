@@ -34,7 +34,7 @@ class FilteringResolver(AbstractResolver):
         results = await self._system.resolve(host, port, family)
         allowed = [result for result in results if self._rules.find_block_reason(result["host"]) is None]
         if results and not allowed:
-            self._rules.check(host, results[0]["host"])
+            self._rules.check_address(host, results[0]["host"])
         return allowed
 
     async def close(self) -> None:
@@ -49,7 +49,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
 
     def create_socket(info: tuple[Any, ...]) -> socket.socket:
         family, kind, protocol, _, address = info
-        rules.check(str(address[0]), str(address[0]))
+        rules.check_address(str(address[0]), str(address[0]))
         sock = socket.socket(family=family, type=kind, proto=protocol)
         sock.setblocking(False)
         enable_keepalive(sock)
@@ -57,7 +57,7 @@ def open_session(rules: NetworkRules, connections_per_host: int) -> aiohttp.Clie
 
     async def apply_proxy(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         require_valid_host(request.url.raw_host or "")
-        if (proxy := rules.proxy_for(request.url.host or "")) is not None:
+        if (proxy := rules.find_proxy(request.url.host or "")) is not None:
             request.update_proxy(URL(proxy), None, None)
         return await handler(request)
 

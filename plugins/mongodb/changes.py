@@ -10,22 +10,20 @@ A position has the resume token of the change stream. During the snapshot, it al
 import asyncio
 import datetime as dt
 import functools
-from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from collections.abc import AsyncIterator, Mapping
+from typing import Annotated, Any, NamedTuple
 
 from bson.codec_options import CodecOptions
 from bson.min_key import MinKey
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, Record, Rejected, ShardPlan
+from collect_node.plugin import Batch, CollectContext, Permanent, Record, Rejected
 from collect_node.plugin.options import Idle, about, formerly
-from plugins.mongodb.connection import MongoOptions, translate_mongo_errors
+from plugins.messages import to_idle_seconds
+from plugins.mongodb.connection import Collection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.queries import match_id_range
-from plugins.mongodb.source import MongoSource, find_max_value, read_pages
+from plugins.mongodb.source import MongoBaseSource, find_max_id, read_pages
 from plugins.mongodb.values import decode_documents, find_non_json_kinds, from_position, to_position
-
-if TYPE_CHECKING:
-    from plugins.mongodb.connection import Collection
 
 CHANGE_KINDS = {"insert": "insert", "update": "update", "replace": "update", "delete": "delete"}
 """MongoDB's name of a change -> the name in a record."""
@@ -40,9 +38,7 @@ class MongoChangesOptions(MongoOptions, kw_only=True):
     """What to follow."""
 
     initial_snapshot: Annotated[
-        bool,
-        about("Whether the first run begins by reading the existing documents.", False),
-        formerly("existing"),
+        bool, about("Whether the first run begins by reading the existing documents.", False), formerly("existing")
     ] = True
     idle_timeout: Idle = 5.0
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
@@ -58,33 +54,21 @@ class _ChangeChunk(NamedTuple):
     fields: Mapping[str, str] = {}
 
 
-class MongoChanges(MongoSource):
+class MongoChanges(MongoBaseSource[MongoChangesOptions]):
     """Changes of a MongoDB collection. Each record is a document as it is after the change."""
 
     modes = frozenset({"incremental"})
-    sharded = False
     resumes_last_run = True
     operational_options = frozenset({"idle_timeout", "password", "timeout"})
-    Options = MongoChangesOptions
-
-    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:  # noqa: ARG002 -- the contract's
-        await self.check_connection()
-        return [ShardPlan(key="0")]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the existing documents if nothing was collected before, then the changes until there are no more."""
-        options: MongoChangesOptions = self.context.options
-        since = context.request.since
-        known = context.resume or (None if since is None else since.value)
-        position = context.resume
+        options, position = self.options, context.resume
+        known = context.resume or (None if context.request.since is None else context.request.since.value)
         with translate_mongo_errors(options):
             collection = await self._mongo.require_collection()
-            checkpoint = (
-                await _open_checkpoint(collection, existing=options.initial_snapshot)
-                if known is None
-                else from_position(known)
-            )
-            async for chunk in _read_chunks(collection, checkpoint, context, options.idle_timeout):
+            checkpoint = await self._open_checkpoint(collection) if known is None else from_position(known)
+            async for chunk in _read_chunks(collection, checkpoint, context, to_idle_seconds(options.idle_timeout)):
                 end = to_position(chunk.end)
                 yield Batch(
                     stream=options.stream,
@@ -97,20 +81,19 @@ class MongoChanges(MongoSource):
                 )
                 position = end
 
-
-async def _open_checkpoint(collection: "Collection", *, existing: bool) -> dict[str, Any]:
-    async with await collection.watch() as stream:
-        checkpoint = {"token": stream.resume_token}
-    return {**checkpoint, "after": MinKey()} if existing else checkpoint
+    async def _open_checkpoint(self, collection: Collection) -> dict[str, Any]:
+        async with await collection.watch() as stream:
+            checkpoint = {"token": stream.resume_token}
+        return {**checkpoint, "after": MinKey()} if self.options.initial_snapshot else checkpoint
 
 
 async def _read_chunks(
-    collection: "Collection", checkpoint: dict[str, Any], context: CollectContext, idle: float | str
+    collection: Collection, checkpoint: dict[str, Any], context: CollectContext, idle: float
 ) -> AsyncIterator[_ChangeChunk]:
     token = checkpoint["token"]
     if context.resume is None:
         yield _ChangeChunk(checkpoint, [], [])  # so that another attempt continues from the same token
-    if "after" in checkpoint and (last := await find_max_value(collection, "_id")) is not None:
+    if "after" in checkpoint and (last := await find_max_id(collection)) is not None:
         build_filter = functools.partial(match_id_range, end=last)
         async for page, document in read_pages(collection, build_filter, checkpoint["after"], context):
             decoded, rejected = decode_documents(page)
@@ -122,7 +105,7 @@ async def _read_chunks(
 
 
 async def _stream_changes(
-    collection: "Collection", token: Any, context: CollectContext, idle: float | str
+    collection: Collection, token: Any, context: CollectContext, idle: float
 ) -> AsyncIterator[_ChangeChunk]:
     clock = asyncio.get_running_loop().time
     stream = await collection.with_options(codec_options=_RAW).watch(
@@ -135,7 +118,7 @@ async def _stream_changes(
             if change is not None:
                 last_change_at = clock()
                 chunk = _add_change(chunk, change)
-            elif idle != "never" and clock() - last_change_at >= float(idle):
+            elif clock() - last_change_at >= idle:
                 break
             full = len(chunk.records) >= context.batch_records or chunk.size >= context.batch_bytes
             if full or clock() - started_at >= (FLUSH_INTERVAL if chunk.size else IDLE_CHECKPOINT_INTERVAL):

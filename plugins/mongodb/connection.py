@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 from urllib.parse import urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
@@ -17,8 +17,7 @@ if TYPE_CHECKING:
     from pymongo.asynchronous.collection import AsyncCollection
     from pymongo.server_description import ServerDescription
 
-    Collection = AsyncCollection[dict[str, Any]]
-
+Collection: TypeAlias = "AsyncCollection[dict[str, Any]]"
 SCHEMES = ("mongodb", "mongodb+srv")
 INTERNAL_PREFIX = "_collect_"
 """Prefix of the collections in which sinks keep their state."""
@@ -112,16 +111,16 @@ class MongoConnection:
             self._start_host_check(server.address).result()
         return checked
 
-    async def get_collection(self) -> "Collection":
+    async def get_collection(self) -> Collection:
         return (await self.get_client()).get_default_database()[self._options.collection]
 
-    async def list_collections(self) -> "list[Collection]":
+    async def list_collections(self) -> list[Collection]:
         """List the collections that the user may read."""
         database = (await self.get_client()).get_default_database()
         names = await database.list_collection_names(authorizedCollections=True)
         return [database[name] for name in sorted(names) if not name.startswith(("system.", INTERNAL_PREFIX))]
 
-    async def require_collection(self) -> "Collection":
+    async def require_collection(self) -> Collection:
         """Return the collection. Raises Permanent if the database has none of this name."""
         wanted, known = self._options.collection, [collection.name for collection in await self.list_collections()]
         if wanted not in known:
@@ -154,8 +153,7 @@ def translate_mongo_errors(options: MongoOptions) -> Iterator[None]:
 def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
     from pymongo import errors
 
-    parts = urlsplit(options.url)
-    user, _, server = parts.netloc.rpartition("@")
+    user, _, server = urlsplit(options.url).netloc.rpartition("@")
     text = str(error).partition(", full error: ")[0]
     if (untrusted := explain_certificate_error(server, text)) is not None:
         return untrusted
@@ -163,8 +161,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
         case errors.ServerSelectionTimeoutError():
             reason = text.partition(" (configured timeouts")[0]
             return Retryable(
-                f"no MongoDB server answers at {server}: {reason}; check url and the network",
-                code="unreachable",
+                f"no MongoDB server answers at {server}: {reason}; check url and the network", code="unreachable"
             )
         case errors.ConfigurationError():
             return Permanent(f"url: {text}", code="options")
@@ -193,8 +190,7 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
             )
         case errors.OperationFailure(code=code) if code == NO_REPLICA_SET:
             return Permanent(
-                f"{server} is a single server, which has no change streams; make it a replica set of one",
-                code="server",
+                f"{server} is a single server, which has no change streams; make it a replica set of one", code="server"
             )
         case errors.OperationFailure(code=code) if code not in PERMANENT_CODES:
             return Retryable(f"{options.collection}: {text}", code="server")

@@ -1,49 +1,47 @@
 """Fixes the upper bound of an incremental run, and chooses the documents that belong to the run.
 
 The bound is the highest value of the cursor field at planning time, in the order of `collect_node.plugin.ordering`.
-BSON orders
-values differently: by type first, and text without regard to what it means. Documents above the bound were written
-during the run, and the next run collects them. `plugins.boundary` explains what happens to those at the bound.
+BSON orders values differently: by type first, and text without regard to what it means. Documents above the bound were
+written during the run, and the next run collects them. `plugins.boundary` explains what happens to those at the bound.
 """
 
 from collections.abc import AsyncIterator
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from collect_node.plugin import Batch, Record, Rejected, Since, ordering
 from plugins.boundary import BoundaryRows, KeyGroup, KeyList, build_equality_test
+from plugins.mongodb.connection import Collection
 from plugins.mongodb.queries import MongoFilter, match_superset
 from plugins.mongodb.values import decode_documents
-
-if TYPE_CHECKING:
-    from plugins.mongodb.connection import Collection
 
 _TEXT_TYPES = ["string", "binData"]
 """BSON types whose highest value the server cannot tell."""
 
 
-class CursorWindow(msgspec.Struct, omit_defaults=True):
+class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest", "future_apart": "apart"}):
     """The cursor values that a shard collects, besides being above the cursor.
 
     `bound`: the highest one; None if the plan found no value. `below`: the bound itself belongs to another shard.
-    `latest`: times from this one on cannot become the cursor. `apart`: these belong to another shard. `group`: collect
-    these documents only.
+    `max_time`: times from this one on cannot become the cursor. `future_apart`: these belong to another shard. `group`:
+    collect these documents only.
     """
 
     bound: Any
-    latest: str
+    max_time: str
     below: bool = False
-    apart: bool = False
+    future_apart: bool = False
     group: KeyGroup | None = None
 
     def build_filter(self, since: Since) -> MongoFilter:
         """Return a filter for at least the documents of the shard."""
         if self.group is None:
             return match_superset(since.field, since.value)
-        value = self.group.value
-        return match_superset(since.field, self.latest) if value is None else match_superset(since.field, value, value)
+        if self.group.value is None:
+            return match_superset(since.field, self.max_time)
+        return match_superset(since.field, self.group.value, self.group.value)
 
 
 class WindowFilter:
@@ -51,7 +49,7 @@ class WindowFilter:
 
     def __init__(self, window: CursorWindow, since: Since) -> None:
         self._window, self._since = window, since
-        self._is_future = ordering.build_cursor_filter(window.latest, inclusive=True)
+        self._is_future = ordering.build_cursor_filter(window.max_time, inclusive=True)
         self._is_above = ordering.build_cursor_filter(window.bound, inclusive=window.below)
         self._has_key = None if window.group is None else window.group.build_key_filter()
 
@@ -72,7 +70,7 @@ class WindowFilter:
         if future and self._since.keyed:
             best = ordering.MaxValue().include_values(values).best
             batch.max_cursor = "" if best is None else best
-        elif not self._window.apart:
+        elif not self._window.future_apart:
             reason = f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
             batch.rejected = [*batch.rejected, *(Rejected(record, reason, "no-cursor") for record in future)]
 
@@ -88,21 +86,18 @@ class WindowFilter:
         batch.max_cursor = "" if value is None else None
 
 
-async def find_bound(collection: "Collection", user_filter: MongoFilter, since: Since, max_time: str) -> Any:
+async def find_bound(collection: Collection, user_filter: MongoFilter, since: Since, max_time: str) -> Any:
     """Return the highest value of the field, but at least the cursor."""
     field = since.field
     unusable = {"$nor": [{field: {"$gte": datetime.fromisoformat(max_time)}}, {field: float("inf")}]}
     candidates = [user_filter, match_superset(field, since.value), unusable]
     by_type = {"$group": {"_id": {"$type": f"${field}"}, "value": {"$max": f"${field}"}}}
     maxima: dict[str, Any] = {}
-    async for page in _decode_batches(
-        await collection.aggregate_raw_batches([{"$match": {"$and": candidates}}, by_type])
-    ):
+    steps: list[MongoFilter] = [{"$match": {"$and": candidates}}, by_type]
+    async for page in _decode_batches(await collection.aggregate_raw_batches(steps)):
         maxima |= {row["_id"]: row["value"] for row in page}
-    is_new, is_future = (
-        ordering.build_cursor_filter(since.value),
-        ordering.build_cursor_filter(max_time, inclusive=True),
-    )
+    is_new = ordering.build_cursor_filter(since.value)
+    is_future = ordering.build_cursor_filter(max_time, inclusive=True)
     tracker = ordering.MaxValue().include_values(
         value for kind, value in maxima.items() if kind not in _TEXT_TYPES and is_new(value)
     )
@@ -116,21 +111,16 @@ async def find_bound(collection: "Collection", user_filter: MongoFilter, since: 
 
 
 async def find_boundary_documents(
-    collection: "Collection", user_filter: MongoFilter, since: Since, window: CursorWindow
+    collection: Collection, user_filter: MongoFilter, since: Since, window: CursorWindow
 ) -> BoundaryRows:
     """Find the ids of the documents at the cursor and at the upper bound, and of those far in the future."""
     result, field = BoundaryRows(KeyList(), KeyList(), KeyList()), since.field
-    ends = [
-        (value, keys)
-        for value, keys in ((since.value, result.at_cursor), (window.bound, result.at_bound))
-        if value is not None
-    ]
-    tests = [(ordering.build_cursor_filter(window.latest, inclusive=True), result.null_cursor)]
+    ends = [end for end in ((since.value, result.at_cursor), (window.bound, result.at_bound)) if end[0] is not None]
+    tests = [(ordering.build_cursor_filter(window.max_time, inclusive=True), result.null_cursor)]
     tests += [(build_equality_test(value), keys) for value, keys in ends]
-    filters = [match_superset(field, window.latest), *(match_superset(field, value, value) for value, _ in ends)]
-    async for page in _decode_batches(
-        collection.find_raw_batches({"$and": [user_filter, {"$or": filters}]}, {field: 1})
-    ):
+    filters = [match_superset(field, window.max_time), *(match_superset(field, value, value) for value, _ in ends)]
+    query = {"$and": [user_filter, {"$or": filters}]}
+    async for page in _decode_batches(collection.find_raw_batches(query, {field: 1})):
         for record in page:
             for has_value, keys in tests:
                 if has_value(ordering.get_field(record, field)):

@@ -20,9 +20,7 @@ def match_id_range(low: Any, end: Any) -> MongoFilter:
     """Match the documents with `low < _id <= end`. None: no such limit."""
     limits = {"$gt": low, "$lte": end}
     used = {operator: value for operator, value in limits.items() if value is not None}
-    if len(used) == 2 and _get_comparison_type(low) == _get_comparison_type(
-        end
-    ):  # then all between them are of this kind, too
+    if len(used) == 2 and _get_comparison_type(low) == _get_comparison_type(end):  # then so are all between them
         return {"_id": used}
     tests = [{operator: ["$_id", {"$literal": value}]} for operator, value in used.items()]
     return {"$expr": {"$and": tests}} if tests else {}
@@ -30,11 +28,6 @@ def match_id_range(low: Any, end: Any) -> MongoFilter:
 
 def _get_comparison_type(value: Any) -> type[Any]:
     return float if isinstance(value, int | float | Decimal128) and not isinstance(value, bool) else type(value)
-
-
-def match_at_most(field: str, value: Any) -> MongoFilter:
-    """Match all documents except those with a higher value of the same kind."""
-    return {"$nor": [{field: {"$gt": value}}]}
 
 
 def match_superset(field: str, low: Any, high: Any = None) -> MongoFilter:

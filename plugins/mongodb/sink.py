@@ -35,15 +35,13 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.options import about
 from plugins.mongodb import verify
-from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors
-from plugins.mongodb.staging import POSITIONS, StagingCollection, publish_run
+from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
 from plugins.mongodb.values import ENCODE_OPTIONS, BsonKind, apply_bson_types
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession
-
-    from plugins.mongodb.connection import Collection
 
 DOLLAR = ord("$")
 MAX_DOCUMENT_BYTES = 16_000_000
@@ -67,17 +65,14 @@ class MongoSink(Sink[MongoSinkOptions]):
 
     modes = frozenset({"upsert", "append", "replace"})
 
-    def __init__(self) -> None:
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._mongo = MongoConnection(self.options, context.network)
         self._buffer = WriteBuffer()
         self._staging: StagingCollection | None = None
 
-    async def initialize(self, context: PluginContext) -> None:
-        await super().initialize(context)
-        self._mongo = MongoConnection(context.options, context.network)
-
     @property
     def needs_commit(self) -> bool:
-        """Whether the sink asks for a commit."""
         return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
@@ -184,31 +179,15 @@ class MongoSink(Sink[MongoSinkOptions]):
         """Return the shard's position. Its checkpoint is created if it is missing."""
         from pymongo import ReturnDocument
 
-        context = self._context
-        shard_fields = {
-            "task": context.task,
-            "collection": self._target.name,
-            "run": context.run,
-            "shard": context.shard,
-        }
+        context, null = self._context, encode_position(None)
+        shard_fields = {**match_run(self._target, context.task, context.run), "shard": context.shard}
         self._checkpoint_filter = {"_id": " ".join(shard_fields.values())}
-        checkpoint: Any = await self._positions.find_one_and_update(
-            self._checkpoint_filter,
-            {
-                "$setOnInsert": {
-                    **shard_fields,
-                    "position": encode_position(None),
-                    "high": encode_position(None),
-                    "records": 0,
-                    "marks": [],
-                }
-            },
-            upsert=True,
-            return_document=ReturnDocument.AFTER,
+        initial = {**shard_fields, "position": null, "high": null, "records": 0, "marks": []}
+        stored: Any = await self._positions.find_one_and_update(
+            self._checkpoint_filter, {"$setOnInsert": initial}, upsert=True, return_document=ReturnDocument.AFTER
         )
-        return Checkpoint(
-            msgspec.json.decode(checkpoint["position"]), checkpoint["records"], msgspec.json.decode(checkpoint["high"])
-        )
+        position, max_cursor = (msgspec.json.decode(stored[name]) for name in ("position", "high"))
+        return Checkpoint(position, stored["records"], max_cursor)
 
     def _encode_record(self, record: Record, source_kinds: Mapping[str, str]) -> bytes:
         """Encode the record as BSON. Raises RecordError if MongoDB cannot hold it."""
@@ -217,10 +196,8 @@ class MongoSink(Sink[MongoSinkOptions]):
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
             types = self.options.types
-            data = bson.encode(
-                apply_bson_types(record, types, source_kinds) if types or source_kinds else record,
-                codec_options=ENCODE_OPTIONS,
-            )
+            typed = apply_bson_types(record, types, source_kinds) if types or source_kinds else record
+            data = bson.encode(typed, codec_options=ENCODE_OPTIONS)
         except (BSONError, ValueError, OverflowError, TypeError) as error:
             raise RecordError(record, str(error), code="value") from None
         if len(data) > MAX_DOCUMENT_BYTES:
@@ -230,7 +207,7 @@ class MongoSink(Sink[MongoSinkOptions]):
         return data
 
     def _build_key_filter(self, data: bytes) -> dict[str, Any]:
-        """`$eq`: an object in a record is a value, never an operator."""
+        """Match the key with `$eq`: an object in a record is a value, never an operator."""
         document = RawBSONDocument(data)
         return {field: {"$eq": document[field]} for field in self._context.key}
 
@@ -274,7 +251,7 @@ class MongoSink(Sink[MongoSinkOptions]):
 
 
 def _build_erase_conditions(erasure: Erasure) -> list[dict[str, Any]]:
-    """A value may be stored as text, or with a type of its own."""
+    """Build the conditions on the field. A value may be stored as text, or with a type of its own."""
     if erasure.before:
         return [
             {"$lt": dt.datetime.fromisoformat(erasure.before)},

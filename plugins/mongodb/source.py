@@ -13,7 +13,7 @@ for its field; see `plugins.mongodb.incremental`.
 import functools
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NamedTuple
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 from bson import json_util
@@ -29,13 +29,12 @@ from collect_node.plugin import (
     Since,
     Source,
     Stream,
-    ordering,
 )
 from collect_node.plugin.options import about
 from plugins.boundary import BoundaryState, find_future_limit, plan_boundary
-from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_bound, find_boundary_documents
-from plugins.mongodb.queries import MongoFilter, match_at_most, match_id_range, match_superset
+from plugins.mongodb.queries import MongoFilter, match_id_range, match_superset
 from plugins.mongodb.values import (
     decode_documents,
     decode_native,
@@ -47,9 +46,6 @@ from plugins.mongodb.values import (
 )
 from plugins.selection import build_record_filter, check_field, slice_range
 
-if TYPE_CHECKING:
-    from plugins.mongodb.connection import Collection
-
 MAX_SHARDS = 1024
 SAMPLES_PER_SHARD = 20
 """Documents sampled for each shard. More make the shards more equal."""
@@ -60,6 +56,7 @@ FIRST_SHARD = "0000"
 """The shard that reports the documents that no shard can select."""
 DISCOVER_SAMPLE_SIZE = 100
 """Documents of a collection whose fields `discover` lists."""
+OptionsT = TypeVar("OptionsT", bound=MongoOptions)
 
 
 class MongoSourceOptions(MongoOptions, kw_only=True):
@@ -73,16 +70,12 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class MongoSource(Source):
-    """Documents of a MongoDB collection."""
-
-    modes = frozenset({"full", "incremental", "range"})
-    operational_options = frozenset({"password", "timeout"})
-    Options: ClassVar[type[Any]] = MongoSourceOptions
+class MongoBaseSource(Source[OptionsT]):
+    """The base class of the MongoDB sources."""
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._mongo = MongoConnection(context.options, context.network)
+        self._mongo = MongoConnection(self.options, context.network)
         self.source_state: dict[str, Any] = {}
 
     async def check_connection(self) -> None:
@@ -94,19 +87,26 @@ class MongoSource(Source):
         with translate_mongo_errors(self.options):
             return [await _describe_collection(collection) for collection in await self._mongo.list_collections()]
 
+    async def shutdown(self) -> None:
+        await self._mongo.close()
+
+
+class MongoSource(MongoBaseSource[MongoSourceOptions]):
+    """Documents of a MongoDB collection."""
+
+    modes = frozenset({"full", "incremental", "range"})
+    operational_options = frozenset({"password", "timeout"})
+
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         with translate_mongo_errors(self.options):
             collection = await self._mongo.require_collection()
-            selects = request.range or request.since
-            if selects is not None:
-                await _check_field(collection, selects.field)
+            if (selector := request.range or request.since) is not None:
+                await _check_field(collection, selector.field)
             if request.range is not None:
                 slices = enumerate(slice_range(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
             windows = [None] if request.since is None else await self._plan_windows(collection, request, request.since)
-            last = await find_max_value(
-                collection, "_id"
-            )  # after the bound, or documents below it could lie beyond the end
+            last = await find_max_id(collection)  # after the bound, or documents below it could lie beyond the end
             shards = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
             cuts = await _find_split_points(collection, shards, last)
         ends = [*cuts, None if last is None else to_position(last)]
@@ -118,7 +118,7 @@ class MongoSource(Source):
         ]
 
     async def _plan_windows(
-        self, collection: "Collection", request: CollectRequest, since: Since
+        self, collection: Collection, request: CollectRequest, since: Since
     ) -> Sequence[CursorWindow | None]:
         """Return the window of the ordinary shards, followed by one for each group at the boundary."""
         max_time = find_future_limit(self.context.clock())
@@ -133,7 +133,7 @@ class MongoSource(Source):
         if boundary.unidentified:
             await self.context.alert(boundary.describe_loss(collection.name, since.field), critical=True)
         ordinary = msgspec.structs.replace(
-            window, below=boundary.covers_bound, apart=boundary.state.null_cursor is not None
+            window, below=boundary.covers_bound, future_apart=boundary.state.null_cursor is not None
         )
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 
@@ -150,11 +150,10 @@ class MongoSource(Source):
                 position = to_position(MinKey())
                 missing = await _count_missing(collection, selection.field, expected=context.request.range is None)
                 yield Batch(stream=stream, records=[], start=None, end=position, dropped=missing)
-            low = context.shard.start if position is None else position
+            start = context.shard.start if position is None else position
+            low = None if start is None else from_position(start)
             build_filter = functools.partial(self._build_filter, context)
-            async for page, last in read_pages(
-                collection, build_filter, None if low is None else from_position(low), context
-            ):
+            async for page, last in read_pages(collection, build_filter, low, context):
                 end = to_position(last["_id"])
                 decoded, rejected = decode_documents(page)
                 kept, dropped = (decoded, ()) if selection is None else selection.filter_records(decoded)
@@ -165,9 +164,6 @@ class MongoSource(Source):
                     within.filter_batch(batch)
                 yield batch
                 position = end
-
-    async def shutdown(self) -> None:
-        await self._mongo.close()
 
     def _build_filter(self, context: CollectContext, low: Any) -> MongoFilter:
         """Build the filter for the rest of the shard after this `_id`."""
@@ -180,7 +176,7 @@ class MongoSource(Source):
             window = _parse_window(shard)
             parts.append(match_superset(since.field, since.value) if window is None else window.build_filter(since))
             if isinstance(limit, str) and (until := from_position(limit)) is not None:
-                parts.append(match_at_most(since.field, until))
+                parts.append({"$nor": [{since.field: {"$gt": until}}]})  # keeps values of other kinds
         return {"$and": parts}
 
     @property
@@ -194,7 +190,7 @@ def _parse_window(shard: ShardPlan) -> CursorWindow | None:
 
 
 async def read_pages(
-    collection: "Collection", build_filter: Callable[[Any], MongoFilter], low: Any, context: CollectContext
+    collection: Collection, build_filter: Callable[[Any], MongoFilter], low: Any, context: CollectContext
 ) -> AsyncIterator[tuple[bytes, dict[str, Any]]]:
     """Yield the documents as BSON, page by page, each page with its last document, as the driver returns it.
 
@@ -216,8 +212,7 @@ async def read_pages(
                 while (page := _find_page_bounds(rest, at, max_records, size)).full:
                     last = decode_native(rest[page.last : page.end])
                     yield rest[at : page.end], last
-                    low = last["_id"]
-                    at = page.end
+                    low, at = last["_id"], page.end
                 rest = rest[at:]
                 fitting = max(1, min(max_records, size * count // len(data)))
                 if cursor.alive and not count // 2 <= fitting <= count * 2:
@@ -244,13 +239,13 @@ def _find_page_bounds(data: bytes, start: int, max_records: int, size: int) -> _
     return _PageBounds(last, at, full=count == max_records or at - start >= size)
 
 
-async def find_max_value(collection: "Collection", field: str) -> Any:
-    """Return the highest value of a field in BSON order, or None if there is no value."""
-    document = await collection.find_one({}, {field: 1}, sort=[(field, -1)])
-    return None if document is None else ordering.get_field(document, field)
+async def find_max_id(collection: Collection) -> Any:
+    """Return the highest `_id` in BSON order, or None if there are no documents."""
+    document = await collection.find_one({}, {"_id": 1}, sort=[("_id", -1)])
+    return None if document is None else document.get("_id")
 
 
-async def _find_split_points(collection: "Collection", shards: int, last: Any) -> list[str]:
+async def _find_split_points(collection: Collection, shards: int, last: Any) -> list[str]:
     """Find the values of `_id` that cut the collection into about this many equal parts."""
     if last is None or shards < 2:
         return []
@@ -261,20 +256,20 @@ async def _find_split_points(collection: "Collection", shards: int, last: Any) -
     return [cut for cut in dict.fromkeys(wanted) if cut != to_position(last)]
 
 
-async def _check_field(collection: "Collection", field: str) -> None:
+async def _check_field(collection: Collection, field: str) -> None:
     """Raise Permanent if there are documents, but none has the field."""
     sample = await collection.find_one()
     if sample and await collection.find_one({field: {"$exists": True}}, {"_id": 1}) is None:
         check_field(field, list(sample), collection.name)
 
 
-async def _count_missing(collection: "Collection", field: str, *, expected: bool) -> list[Dropped]:
+async def _count_missing(collection: Collection, field: str, *, expected: bool) -> list[Dropped]:
     """Count the documents that no range and no cursor can select, because the field has no value."""
     count = await collection.count_documents({field: None})
     return [Dropped(f"no value in {field!r}", count, expected=expected)] if count else []
 
 
-async def _describe_collection(collection: "Collection") -> Stream:
+async def _describe_collection(collection: Collection) -> Stream:
     fields: dict[str, str] = {}
     async for document in collection.find(limit=DISCOVER_SAMPLE_SIZE):
         for name, value in document.items():

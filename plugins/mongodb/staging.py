@@ -17,18 +17,15 @@ published, so a node that was paused midway cannot overwrite a newer result.
 
 import hashlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkContext
-from plugins.mongodb.connection import INTERNAL_PREFIX
+from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
 from plugins.runs import Publication, decide_publication, rank_run
-
-if TYPE_CHECKING:
-    from plugins.mongodb.connection import Collection
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
 RUNS = f"{INTERNAL_PREFIX}runs"
@@ -39,7 +36,7 @@ CONVERSION_FAILURE = 241
 class StagingCollection:
     """The staged records of one shard."""
 
-    def __init__(self, target: "Collection", context: SinkContext) -> None:
+    def __init__(self, target: Collection, context: SinkContext) -> None:
         self._target = target
         self._context = context
         self._staged = get_staging_collection(target, context.task, context.run)
@@ -58,9 +55,9 @@ class StagingCollection:
                 "write there; choose another collection, or use mode upsert with a key",
                 code="table-taken",
             )
-        run = _build_run_document(self._target, context.task, context.run)
+        run = match_run(self._target, context.task, context.run)
         stored: Any = await runs.find_one_and_update(
-            {"_id": run.pop("_id")},
+            {"_id": _format_run_id(self._target, context.task, context.run)},
             {"$setOnInsert": {**run, "generation": context.generation, "state": "open"}},
             upsert=True,
             return_document=ReturnDocument.AFTER,
@@ -69,9 +66,7 @@ class StagingCollection:
             raise _build_superseded_error(context.run)
 
     async def write(self, documents: Sequence[bytes]) -> None:
-        """Store each as `{shard, mark, record}`. The server adds the `_id`; the driver would take longer for
-        it.
-        """
+        """Store each as `{shard, mark, record}`. The server adds the `_id`, which would take the driver longer."""
         if documents:
             empty = bson.encode({"shard": self._context.shard, "mark": self._commit_id, "record": {}})
             # BSON: 4 bytes of length, the fields, a zero. So the empty record has 5 bytes.
@@ -87,25 +82,22 @@ class StagingCollection:
         return count, commit_id if count else None
 
 
-async def publish_run(target: "Collection", run: RunSummary) -> None:
+async def publish_run(target: Collection, run: RunSummary) -> None:
     """Add the finished shards of a run to the target, or replace the target's documents by them."""
     runs = target.database[RUNS]
-    run_document = await runs.find_one({"_id": _build_run_document(target, run.task, run.run)["_id"]})
+    run_document = await runs.find_one({"_id": _format_run_id(target, run.task, run.run)})
     if run_document is not None and run_document["state"] != "complete":
         await _publish_staged(target, runs, run, run_document)
     if run.complete:
-        older = {"task": run.task, "collection": target.name, "run": {"$lt": run.run}}
-        await target.database[POSITIONS].delete_many(older)
+        await target.database[POSITIONS].delete_many(match_run(target, run.task, {"$lt": run.run}))
 
 
-async def _publish_staged(
-    target: "Collection", runs: "Collection", run: RunSummary, run_document: dict[str, Any]
-) -> None:
+async def _publish_staged(target: Collection, runs: Collection, run: RunSummary, run_document: dict[str, Any]) -> None:
     if run_document["state"] == "dropped":
         if run.replaces:
             return
         raise _build_superseded_error(run.run)
-    others = {"task": run.task, "collection": target.name, "run": {"$ne": run.run}}
+    others = match_run(target, run.task, {"$ne": run.run})
     before = await runs.find_one({**others, "state": {"$in": PUBLISHED_STATES}}, sort=[("generation", -1), ("run", -1)])
     publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
     if publication is Publication.DEFER or (publication is Publication.LATE and run.replaces):
@@ -127,7 +119,7 @@ async def _publish_staged(
             await _drop_old_run(target, older, replaces=replaces)
 
 
-async def _move_staged(target: "Collection", run: RunSummary, run_document: dict[str, Any], *, replaces: bool) -> bool:
+async def _move_staged(target: Collection, run: RunSummary, run_document: dict[str, Any], *, replaces: bool) -> bool:
     """Return False if another node has published this run, or a newer one, in the meantime."""
     from pymongo.errors import OperationFailure
 
@@ -155,28 +147,23 @@ async def _move_staged(target: "Collection", run: RunSummary, run_document: dict
     return True
 
 
-async def _list_commit_ids(target: "Collection", run: RunSummary) -> list[ObjectId]:
+async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId]:
     """List the ids of all commits. Raises Retryable if committed records are missing."""
-    query = {"task": run.task, "collection": target.name, "run": run.run, "shard": {"$in": list(run.shards)}}
+    query = {**match_run(target, run.task, run.run), "shard": {"$in": list(run.shards)}}
     shards = await target.database[POSITIONS].find(query).to_list()
-    commit_ids, records = (
-        [commit_id for shard in shards for commit_id in shard["marks"]],
-        sum(shard["records"] for shard in shards),
-    )
-    staged_count = await get_staging_collection(target, run.task, run.run).count_documents(
-        {"mark": {"$in": commit_ids}}
-    )
+    commit_ids = [commit_id for shard in shards for commit_id in shard["marks"]]
+    records, staging = sum(shard["records"] for shard in shards), get_staging_collection(target, run.task, run.run)
+    staged_count = await staging.count_documents({"mark": {"$in": commit_ids}})
     if staged_count < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
-            "records that this run committed are missing: "
-            f"somebody has emptied a collection {INTERNAL_PREFIX}…; submit the "
-            "task again",
+            f"records that this run committed are missing: somebody has emptied a collection {INTERNAL_PREFIX}…; "
+            "submit the task again",
             code="sink-lost",
         )
     return commit_ids
 
 
-async def _drop_old_run(target: "Collection", run: dict[str, Any], *, replaces: bool) -> None:
+async def _drop_old_run(target: Collection, run: dict[str, Any], *, replaces: bool) -> None:
     """Discard the leftovers of an older run. If the result then lacks its records, mark the run as dropped."""
     await get_staging_collection(target, run["task"], run["run"]).drop()
     runs, query = target.database[RUNS], {"_id": run["_id"]}
@@ -186,12 +173,17 @@ async def _drop_old_run(target: "Collection", run: dict[str, Any], *, replaces: 
         await runs.update_one(query, {"$set": {"state": "dropped"}})
 
 
-def _build_run_document(target: "Collection", task: str, run: str) -> dict[str, str]:
-    return {"_id": f"{task} {run} {target.name}", "task": task, "collection": target.name, "run": run}
+def match_run(target: Collection, task: str, run: Any) -> dict[str, Any]:
+    """Match the documents of a run in `RUNS` or `POSITIONS`. `run`: its id, or a condition on it."""
+    return {"task": task, "collection": target.name, "run": run}
 
 
-def get_staging_collection(target: "Collection", task: str, run: str) -> "Collection":
-    digest = hashlib.blake2b(f"{task} {run} {target.name}".encode(), digest_size=8).hexdigest()
+def _format_run_id(target: Collection, task: str, run: str) -> str:
+    return f"{task} {run} {target.name}"
+
+
+def get_staging_collection(target: Collection, task: str, run: str) -> Collection:
+    digest = hashlib.blake2b(_format_run_id(target, task, run).encode(), digest_size=8).hexdigest()
     return target.database[f"{INTERNAL_PREFIX}staged_{digest}"]
 
 

@@ -47,10 +47,6 @@ def _to_extended_json(value: Any) -> Any:
     return json_util.default(value, _EXTENDED)
 
 
-def _convert_binary(value: Binary) -> Any:
-    return str(value.as_uuid()) if value.subtype == UUID_SUBTYPE else _to_extended_json(value)
-
-
 _DECODERS: dict[type[Any], Callable[[Any], Any]] = {
     ObjectId: ObjectId.__str__,
     dt.datetime: lambda value: value.isoformat(timespec="milliseconds") + "Z",
@@ -58,7 +54,7 @@ _DECODERS: dict[type[Any], Callable[[Any], Any]] = {
     Int64: int,
     float: lambda value: value if value - value == 0 else str(value),
     bytes: lambda value: base64.b64encode(value).decode(),
-    Binary: _convert_binary,
+    Binary: lambda value: str(value.as_uuid()) if value.subtype == UUID_SUBTYPE else _to_extended_json(value),
     **dict.fromkeys((Code, DatetimeMS, DBRef, MaxKey, MinKey, Regex, Timestamp), _to_extended_json),
 }
 
@@ -98,10 +94,8 @@ _LENIENT = _OPTIONS.with_options(unicode_decode_error_handler="replace")
 
 def decode_documents(data: bytes) -> tuple[list[Record], list[Rejected]]:
     """Decode concatenated BSON documents into records. Documents with text that is not UTF-8 are rejected."""
-    try:
+    with contextlib.suppress(bson.errors.InvalidBSON):
         return bson.decode_all(data, _OPTIONS), []
-    except bson.errors.InvalidBSON:
-        pass
     good, bad, at = list[Record](), list[Rejected](), 0
     while at < len(data):
         end = at + read_document_size(data, at)[0]
@@ -154,8 +148,6 @@ def describe_bson_type(value: Any) -> str:
 
 
 BsonKind = Annotated[Literal["binary", "date", "decimal", "objectid", "uuid"], formerly(objectid="id")]
-
-
 _KINDS: dict[str, BsonKind] = {"timestamp": "date", "binary": "binary", "decimal": "decimal"}
 
 

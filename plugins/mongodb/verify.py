@@ -6,22 +6,19 @@ alone. Counting stops at `MAX_VERIFIED_ROWS`, so that it costs the same for any 
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from collect_node.plugin import Position, RunSummary, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from plugins.mongodb.connection import INTERNAL_PREFIX
-from plugins.mongodb.staging import POSITIONS, PUBLISHED_STATES, RUNS, get_staging_collection
-
-if TYPE_CHECKING:
-    from plugins.mongodb.connection import Collection
+from plugins.mongodb.connection import INTERNAL_PREFIX, Collection
+from plugins.mongodb.staging import POSITIONS, PUBLISHED_STATES, RUNS, get_staging_collection, match_run
 
 TASKS = f"{INTERNAL_PREFIX}tasks"
 
 
-async def read_history(target: "Collection", task: str) -> SinkHistory:
+async def read_history(target: Collection, task: str) -> SinkHistory:
     state = await _read_state(target, task)
     staged = await target.database[RUNS].find_one(
         {"task": task, "collection": target.name, "state": {"$in": PUBLISHED_STATES}},
@@ -32,25 +29,24 @@ async def read_history(target: "Collection", task: str) -> SinkHistory:
     return SinkHistory(identity=state.get("identity", ""), generation=generation, run=run, lists_old_runs=False)
 
 
-async def write_identity(target: "Collection", task: str, identity: str) -> None:
+async def write_identity(target: Collection, task: str, identity: str) -> None:
     await _update_state(target, task, {"$set": {"identity": identity}})
 
 
-async def record_published(target: "Collection", run: RunSummary) -> None:
+async def record_published(target: Collection, run: RunSummary) -> None:
     """Record the present size of the collection. Also record an upsert, which has no document in `RUNS`."""
     change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target)}}
-    if not await target.database[RUNS].find_one({"task": run.task, "collection": target.name, "run": run.run}):
+    if not await target.database[RUNS].find_one(match_run(target, run.task, run.run)):
         change["$max"] = {"upserted": {"generation": run.generation, "run": run.run}}
     await _update_state(target, run.task, change)
 
 
-async def record_deletions(target: "Collection", documents: int) -> None:
+async def record_deletions(target: Collection, documents: int) -> None:
     """Record that the sink deletes this many documents, so that no task takes them for lost."""
-    lower = {"$inc": {"min_documents": -documents}}
-    await target.database[TASKS].update_many({"collection": target.name}, lower)
+    await target.database[TASKS].update_many({"collection": target.name}, {"$inc": {"min_documents": -documents}})
 
 
-async def verify_published(target: "Collection", task: str, *, accept: bool) -> str:
+async def verify_published(target: Collection, task: str, *, accept: bool) -> str:
     documents = await _count_documents(target)
     if accept:
         await _update_state(target, task, {"$set": {"min_documents": documents}})
@@ -61,28 +57,22 @@ async def verify_published(target: "Collection", task: str, *, accept: bool) -> 
     return ""
 
 
-async def restart_emptied_upsert(target: "Collection", context: SinkContext) -> None:
+async def restart_emptied_upsert(target: Collection, context: SinkContext) -> None:
     """Forget the positions of an upsert whose collection was dropped or emptied since it committed records.
 
     Call it before each shard, because the next commit fills the collection again and hides the loss. A wrong alarm only
     repeats upserts.
     """
     if context.mode == "upsert" and not context.consumed and not await target.find_one({}, {"_id": 1}):
-        committed = {
-            "task": context.task,
-            "collection": target.name,
-            "run": context.run,
-            "records": {"$gt": 0},
-        }
+        committed = {**match_run(target, context.task, context.run), "records": {"$gt": 0}}
         await target.database[POSITIONS].delete_many(committed)
 
 
 async def verify_shards(
-    target: "Collection", context: SinkContext, shards: Sequence[str], *, discard: bool
+    target: Collection, context: SinkContext, shards: Sequence[str], *, discard: bool
 ) -> dict[str, Position]:
     await restart_emptied_upsert(target, context)
-    run = {"task": context.task, "collection": target.name, "run": context.run}
-    positions = target.database[POSITIONS]
+    run, positions = match_run(target, context.task, context.run), target.database[POSITIONS]
     stored = await positions.find({**run, "shard": {"$in": list(shards)}}).to_list()
     damaged = []
     if marks := [mark for shard in stored for mark in shard["marks"]]:
@@ -97,18 +87,17 @@ async def verify_shards(
             damaged = [shard["shard"] for shard in stored if staged.get(shard["shard"], 0) < shard["records"]]
     if damaged and discard:  # their staged records lose their marks, and are never published
         await positions.delete_many({**run, "shard": {"$in": damaged}})
-    intact = {shard["shard"] for shard in stored}.difference(damaged)
-    return {shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] in intact}
+    return {shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] not in damaged}
 
 
-async def _count_documents(target: "Collection") -> int:
+async def _count_documents(target: Collection) -> int:
     return await target.count_documents({}, limit=MAX_VERIFIED_ROWS)
 
 
-async def _read_state(target: "Collection", task: str) -> dict[str, Any]:
+async def _read_state(target: Collection, task: str) -> dict[str, Any]:
     return await target.database[TASKS].find_one({"_id": f"{task} {target.name}"}) or {}
 
 
-async def _update_state(target: "Collection", task: str, change: dict[str, Any]) -> None:
+async def _update_state(target: Collection, task: str, change: dict[str, Any]) -> None:
     change = {**change, "$setOnInsert": {"task": task, "collection": target.name}}
     await target.database[TASKS].update_one({"_id": f"{task} {target.name}"}, change, upsert=True)

@@ -31,8 +31,7 @@ class RabbitOptions(PluginOptions, kw_only=True):
     )
 
     url: Annotated[
-        str,
-        about("Server, user and virtual host. `amqps` encrypts.", "amqps://collect@mq.example.org/shop"),
+        str, about("Server, user and virtual host. `amqps` encrypts.", "amqps://collect@mq.example.org/shop")
     ]
     password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "MQ"})] = None
 

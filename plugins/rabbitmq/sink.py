@@ -8,12 +8,11 @@ import asyncio
 import hashlib
 from typing import Annotated
 
-import msgspec
-
 from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Record, RecordError, SinkContext
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
 from plugins.messages import fill_key
+from plugins.positions import encode_position
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 
 MAX_UNCONFIRMED = 500
@@ -27,8 +26,7 @@ class RabbitSinkOptions(RabbitOptions, kw_only=True):
     """Where to publish."""
 
     exchange: Annotated[
-        str,
-        about("The exchange. It must exist. The default exchange routes by queue name.", "shop"),
+        str, about("The exchange. It must exist. The default exchange routes by queue name.", "shop")
     ] = ""
     routing_key: Annotated[
         str,
@@ -56,9 +54,7 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
 
         keys = [self._build_routing_key(record) for record in batch.records]
         batch_identity = (self.shard.task, self.shard.run, self.shard.shard, batch.end)
-        id_prefix = hashlib.blake2b(
-            msgspec.json.encode(batch_identity, order="deterministic"), digest_size=12
-        ).hexdigest()
+        id_prefix = hashlib.blake2b(encode_position(batch_identity).encode(), digest_size=12).hexdigest()
         with translate_amqp_errors(self.options):
             channel = await self._rabbit.get_channel()
             for start in range(0, len(keys), MAX_UNCONFIRMED):

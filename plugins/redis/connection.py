@@ -5,12 +5,10 @@ Redis stores bytes. A record gets them as text if they are UTF-8, and otherwise 
 
 import asyncio
 import base64
-import contextlib
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source, Stream
+from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import Secret, about, check_driver_url
 from plugins.net import explain_certificate_error, resolve_host
@@ -18,6 +16,7 @@ from plugins.net import explain_certificate_error, resolve_host
 if TYPE_CHECKING:
     from redis.asyncio import Redis
 
+Client: TypeAlias = "Redis"
 SCHEMES = ("redis", "rediss")
 DEFAULT_PORT = 6379
 URL_OPTIONS = frozenset({
@@ -34,10 +33,7 @@ class RedisOptions(PluginOptions, kw_only=True):
 
     url: Annotated[
         str,
-        about(
-            "Server, user and number of the database. `rediss` encrypts.",
-            "rediss://collect@cache.example.org/0",
-        ),
+        about("Server, user and number of the database. `rediss` encrypts.", "rediss://collect@cache.example.org/0"),
     ]
     password: Annotated[Secret | None, about("The password.", {"secret": "CACHE"})] = None
 
@@ -46,14 +42,17 @@ class RedisOptions(PluginOptions, kw_only=True):
 
 
 class RedisConnection:
-    """The connection of one plugin. It opens on first use."""
+    """The connection of one plugin. It opens on first use, and stays open until `close`.
+
+    `async with` gives the driver's client, and raises the driver's errors as CollectErrors.
+    """
 
     def __init__(self, context: PluginContext) -> None:
         self._options: RedisOptions = context.options
         self._network = context.network
         self._redis: Redis | None = None
 
-    async def get_client(self) -> "Redis":
+    async def __aenter__(self) -> Client:
         if self._redis is None:
             from redis.asyncio import Redis
 
@@ -70,6 +69,12 @@ class RedisConnection:
             pool = self._redis.connection_pool
             pool.connection_class = _pin_address(address, pool.connection_class)
         return self._redis
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        from redis.exceptions import RedisError
+
+        if isinstance(error, RedisError | OSError):
+            raise _translate_error(error, self._options) from error
 
     async def close(self) -> None:
         redis, self._redis = self._redis, None
@@ -104,7 +109,10 @@ class CancellationWatch:
             raise asyncio.CancelledError
 
 
-class RedisBaseSource(Source):
+OptionsT = TypeVar("OptionsT", bound=RedisOptions)
+
+
+class RedisBaseSource(Source[OptionsT]):
     """The base class of all Redis sources. Each reads one shard."""
 
     operational_options = frozenset({"idle_timeout", "password"})
@@ -117,22 +125,8 @@ class RedisBaseSource(Source):
         """Connect, and look for what the source reads."""
         await self.discover()
 
-    async def discover(self) -> list[Stream]:
-        raise NotImplementedError
-
     async def shutdown(self) -> None:
         await self._connection.close()
-
-
-@contextlib.contextmanager
-def translate_redis_errors(options: RedisOptions) -> Iterator[None]:
-    """Raise the driver's errors as CollectErrors."""
-    from redis.exceptions import RedisError
-
-    try:
-        yield
-    except (RedisError, OSError) as error:
-        raise _translate_error(error, options) from error
 
 
 def _translate_error(error: Exception, options: RedisOptions) -> CollectError:

@@ -5,17 +5,14 @@ least once. While the database grows or shrinks, it may be found twice.
 """
 
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Stream
 from collect_node.plugin.options import about
 from plugins.messages import decode_message
-from plugins.redis.connection import RedisBaseSource, RedisOptions, decode_fields, decode_value, translate_redis_errors
-
-if TYPE_CHECKING:
-    from redis.asyncio import Redis
+from plugins.redis.connection import Client, RedisBaseSource, RedisOptions, decode_fields, decode_value
 
 END_POSITION = "end"
 """The position after the last page."""
@@ -35,22 +32,19 @@ class RedisKeysOptions(RedisOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class RedisSource(RedisBaseSource):
+class RedisSource(RedisBaseSource[RedisKeysOptions]):
     """Redis keys and their values: hashes, strings, lists and sets."""
 
     effect = Effect.AT_LEAST_ONCE
-    Options = RedisKeysOptions
 
     async def discover(self) -> list[Stream]:
-        with translate_redis_errors(self.options):
-            count = await (await self._connection.get_client()).dbsize()
-            return [Stream(name=self.options.keys, key=("_key",), records=count)]
+        async with self._connection as redis:
+            return [Stream(name=self.options.keys, key=("_key",), records=await redis.dbsize())]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """A batch may have no records: Redis applies the pattern after it fetches a page."""
         position, count = context.resume, min(FIRST_PAGE_KEYS, context.batch_records)
-        with translate_redis_errors(self.options):
-            redis = await self._connection.get_client()
+        async with self._connection as redis:
             while position != END_POSITION:
                 cursor, keys = await redis.scan(int(position or 0), match=self.options.keys, count=count)
                 items = await _read_keys(redis, list(dict.fromkeys(keys)), json=self.options.json)
@@ -79,7 +73,7 @@ _COMMANDS: dict[bytes, Callable[[Any, bytes], Any]] = {
 }
 
 
-async def _read_keys(redis: "Redis", keys: list[Any], *, json: bool) -> list[Record | Rejected | Dropped]:
+async def _read_keys(redis: Client, keys: list[Any], *, json: bool) -> list[Record | Rejected | Dropped]:
     """Read the values of the keys. A key that has expired in the meantime is left out."""
     async with redis.pipeline(transaction=False) as pipeline:
         for key in keys:

@@ -10,21 +10,12 @@ import asyncio
 import itertools
 import uuid
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
 from collect_node.plugin.options import Idle, about
-from plugins.messages import MessageFormat, decode_message
-from plugins.redis.connection import (
-    CancellationWatch,
-    RedisBaseSource,
-    RedisOptions,
-    decode_value,
-    translate_redis_errors,
-)
-
-if TYPE_CHECKING:
-    from redis.asyncio import Redis
+from plugins.messages import MessageFormat, decode_message, to_idle_seconds
+from plugins.redis.connection import CancellationWatch, Client, RedisBaseSource, RedisOptions, decode_value
 
 MOVE_BATCH_SIZE = 1000
 """Elements that are moved together."""
@@ -55,13 +46,12 @@ class RedisListOptions(RedisOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
 
 
-class RedisList(RedisBaseSource):
+class RedisList(RedisBaseSource[RedisListOptions]):
     """Elements of a Redis list. Removes them after all sinks have stored them."""
 
     modes = frozenset({"incremental"})
     resumes_last_run = True
     replayable = False
-    Options = RedisListOptions
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -70,20 +60,19 @@ class RedisList(RedisBaseSource):
         self._stored = 0
 
     async def discover(self) -> list[Stream]:
-        with translate_redis_errors(self.options):
-            count: int = await (await self._connection.get_client()).llen(self.options.key)
-            return [Stream(name=self.options.key, records=count)]
+        async with self._connection as redis:
+            return [Stream(name=self.options.key, records=await redis.llen(self.options.key))]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield elements until the list has been idle for a while."""
         options, clock = self.options, asyncio.get_running_loop().time
         position, start_count = context.resume, int(str(context.resume or 0).partition(".")[0])
         cancellation = CancellationWatch()
-        with translate_redis_errors(options):
-            redis = await self._register_reader(context.request.task)
+        async with self._connection as redis:
+            await self._register_reader(redis, context.request.task)
             count = self._stored = start_count
             last_item_at, max_records = clock(), context.batch_records
-            while options.idle_timeout == "never" or clock() - last_item_at < float(options.idle_timeout):
+            while clock() - last_item_at < to_idle_seconds(options.idle_timeout):
                 bodies = await self._take_elements(redis, max_records)
                 if not bodies:
                     cancellation.raise_if_cancelled()
@@ -107,34 +96,31 @@ class RedisList(RedisBaseSource):
         count, _, reader = str(position).partition(".")
         if reader != self._reader:  # an earlier reader took them; its list went back
             return
-        with translate_redis_errors(self.options):
-            redis = await self._connection.get_client()
+        async with self._connection as redis:
             await redis.ltrim(self._get_processing_key(self._reader), int(count) - self._stored, -1)
             self._stored = int(count)
 
     async def shutdown(self) -> None:
         """Give back what the sinks have not stored."""
         if self._readers:
-            with translate_redis_errors(self.options):
-                await self._requeue_elements(await self._connection.get_client(), self._reader)
+            async with self._connection as redis:
+                await self._requeue_elements(redis, self._reader)
             self._readers = ""
         await super().shutdown()
 
     def _get_processing_key(self, reader: str) -> str:
         return f"{self._readers}:{reader}"
 
-    async def _register_reader(self, task: str) -> "Redis":
+    async def _register_reader(self, redis: Client, task: str) -> None:
         """Register this reader, and requeue what earlier ones have left."""
-        redis = await self._connection.get_client()
         self._readers = f"{self.options.key}:taken:{task}"
         readers: Any = await redis.smembers(self._readers)
         for reader in readers:
             await self._requeue_elements(redis, decode_value(reader))
         await redis.sadd(self._readers, self._reader)
-        return redis
 
-    async def _requeue_elements(self, redis: "Redis", reader: str) -> None:
-        """The elements return to the end from which they came, in their order."""
+    async def _requeue_elements(self, redis: Client, reader: str) -> None:
+        """Return the elements to the end from which they came, in their order."""
         taken, side = self._get_processing_key(reader), self.options.side.upper()
         while left := await redis.llen(taken):
             async with redis.pipeline() as pipeline:
@@ -143,7 +129,7 @@ class RedisList(RedisBaseSource):
                 await pipeline.execute()
         await redis.srem(self._readers, reader)
 
-    async def _take_elements(self, redis: "Redis", max_records: int) -> list[bytes]:
+    async def _take_elements(self, redis: Client, max_records: int) -> list[bytes]:
         """Return the next elements, or an empty list if none arrived within a second."""
         key, taken, side = self.options.key, self._get_processing_key(self._reader), self.options.side.upper()
         moved: Any = await redis.register_script(_MOVE_SCRIPT)(

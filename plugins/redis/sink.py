@@ -33,17 +33,9 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.messages import PLACEHOLDER, fill_key
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
-from plugins.redis.connection import (
-    RedisConnection,
-    RedisOptions,
-    decode_fields,
-    decode_value,
-    encode_fields,
-    translate_redis_errors,
-)
+from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
 
 if TYPE_CHECKING:
-    from redis.asyncio import Redis
     from redis.asyncio.client import Pipeline
 
 MAX_MERGED_RECORDS = 2000
@@ -62,8 +54,7 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
     list: Annotated[str | None, about("Add each record to the end of this list, as JSON.", "orders")] = None
     stream: Annotated[str | None, about("Add each record to this stream.", "orders")] = None
     max_length: Annotated[
-        Annotated[int, msgspec.Meta(ge=1)] | None,
-        about("Keep about this many entries in the stream.", 1_000_000),
+        Annotated[int, msgspec.Meta(ge=1)] | None, about("Keep about this many entries in the stream.", 1_000_000)
     ] = None
 
     def __post_init__(self) -> None:
@@ -88,21 +79,18 @@ class RedisSink(Sink[RedisSinkOptions]):
 
     @property
     def needs_commit(self) -> bool:
-        """Whether the sink asks for a commit."""
         return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
         options = self.options
         if context.mode == "upsert" and options.hash is None:
             raise Permanent("a list and a stream cannot upsert: remove mode and key, or use hash", code="options")
-        self._checkpoint_key = self._state_key(context.task, context.run, context.shard)
-        with translate_redis_errors(options):
-            checkpoint: Any = await (await self._connection.get_client()).hgetall(self._checkpoint_key)
-            self._records = int(checkpoint.get(b"records", 0))
-            position, max_cursor = (
-                msgspec.json.decode(checkpoint.get(name, b"null")) for name in (b"position", b"high")
-            )
-            return Checkpoint(position, self._records, max_cursor)
+        self._checkpoint_key = self._build_state_key(context.task, context.run, context.shard)
+        async with self._connection as redis:
+            checkpoint: Any = await redis.hgetall(self._checkpoint_key)
+        self._records = int(checkpoint.get(b"records", 0))
+        position, max_cursor = (msgspec.json.decode(checkpoint.get(name, b"null")) for name in (b"position", b"high"))
+        return Checkpoint(position, self._records, max_cursor)
 
     async def write(self, batch: Batch) -> None:
         encode = self._encode_record if self.options.list is None else to_json
@@ -116,33 +104,30 @@ class RedisSink(Sink[RedisSinkOptions]):
         steps = self._buffer.take_batches()
         if not steps or not is_same_position(steps[-1].end, to.position):
             steps.append(BufferedBatch(to.position, []))
-        with translate_redis_errors(self.options):
-            redis = await self._connection.get_client()
+        async with self._connection as redis:
             for step in steps:
                 await self._commit_batch(redis, expected, step, to.max_cursor)
                 expected = step.end
 
     async def publish(self, run: RunSummary) -> None:
         """Only note the run: records are visible once they are committed."""
-        key = self._state_key(run.task, "published")
-        with translate_redis_errors(self.options):
-            async with (await self._connection.get_client()).pipeline() as pipeline:
-                # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.
-                pipeline.zadd(key, {f"{run.generation:020d} {run.run}": 0})
-                pipeline.zremrangebyrank(key, 0, -2)
-                await pipeline.execute()
+        key = self._build_state_key(run.task, "published")
+        async with self._connection as redis, redis.pipeline() as pipeline:
+            # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.
+            pipeline.zadd(key, {f"{run.generation:020d} {run.run}": 0})
+            pipeline.zremrangebyrank(key, 0, -2)
+            await pipeline.execute()
 
     async def read_history(self, task: str) -> SinkHistory:
-        with translate_redis_errors(self.options):
-            redis: Any = await self._connection.get_client()
-            identity = await redis.get(self._state_key(task, "identity")) or b""
-            newest = await redis.zrange(self._state_key(task, "published"), -1, -1) or [b"0 "]
+        async with self._connection as redis:
+            identity: Any = await redis.get(self._build_state_key(task, "identity")) or b""
+            newest: Any = await redis.zrange(self._build_state_key(task, "published"), -1, -1) or [b"0 "]
         generation, _, run = newest[0].decode().partition(" ")
         return SinkHistory(identity=identity.decode(), generation=int(generation), run=run, lists_old_runs=False)
 
     async def write_identity(self, task: str, identity: str) -> None:
-        with translate_redis_errors(self.options):
-            await (await self._connection.get_client()).set(self._state_key(task, "identity"), identity)
+        async with self._connection as redis:
+            await redis.set(self._build_state_key(task, "identity"), identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- see the module
         return ""
@@ -154,36 +139,33 @@ class RedisSink(Sink[RedisSinkOptions]):
         *,
         discard: bool,  # noqa: ARG002 -- nothing is staged
     ) -> Mapping[str, Position]:
-        with translate_redis_errors(self.options):
-            async with (await self._connection.get_client()).pipeline(transaction=False) as pipeline:
-                for shard in shards:
-                    pipeline.hget(self._state_key(context.task, context.run, shard), "position")
-                positions = await pipeline.execute()
+        async with self._connection as redis, redis.pipeline(transaction=False) as pipeline:
+            for shard in shards:
+                pipeline.hget(self._build_state_key(context.task, context.run, shard), "position")
+            positions = await pipeline.execute()
         return {shard: msgspec.json.decode(data) for shard, data in zip(shards, positions, strict=True) if data}
 
     async def erase_records(self, erasure: Erasure) -> int:
         if (template := self.options.hash) is None:
             raise Permanent("it cannot delete from a list or a stream; ask its consumers", code="plugin")
-        found = set()
-        with translate_redis_errors(self.options):
-            redis: Any = await self._connection.get_client()
+        erased_keys = set()
+        async with self._connection as redis:
             pattern = PLACEHOLDER.sub("*", re.sub(r"[*?\[\\]", r"\\\g<0>", template))
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
-                value = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
+                value: Any = None if key.startswith(b"_collect:") else await redis.hget(key, erasure.field)
                 if (
                     value is not None
                     and erasure.matches_value(decode_value(value))
                     and await _matches_key_template(redis, key, template)
                 ):
-                    found.add(key)
+                    erased_keys.add(key)
                     if not erasure.plan:
                         await redis.delete(key)
-        return len(found)
+        return len(erased_keys)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         pattern = f"_collect:{erasure.task}:*"
-        with translate_redis_errors(self.options):
-            redis: Any = await self._connection.get_client()
+        async with self._connection as redis:
             async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
                 stored = await redis.hmget(key, "position", "high")
                 if erasure.occurs_in_checkpoint(*(msgspec.json.decode(text or b"null") for text in stored)):
@@ -194,7 +176,7 @@ class RedisSink(Sink[RedisSinkOptions]):
         self._buffer.take_batches()
         await self._connection.close()
 
-    def _state_key(self, *names: str) -> str:
+    def _build_state_key(self, *names: str) -> str:
         options = self.options
         return f"_collect:{':'.join(names)}:{options.hash or options.list or options.stream}"
 
@@ -208,7 +190,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             return options.stream, fields
         return fill_key(options.hash or "", record, "key"), fields
 
-    async def _commit_batch(self, redis: "Redis", expected: Position, step: BufferedBatch, max_cursor: Any) -> None:
+    async def _commit_batch(self, redis: Client, expected: Position, step: BufferedBatch, max_cursor: Any) -> None:
         from redis.exceptions import WatchError
 
         async with redis.pipeline() as pipeline:

@@ -6,23 +6,21 @@ entries that were ever added. So the source notices if entries were removed befo
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Stream
 from collect_node.plugin.options import Idle, about, formerly
+from plugins.messages import to_idle_seconds
 from plugins.redis.connection import (
     CancellationWatch,
+    Client,
     RedisBaseSource,
     RedisOptions,
     decode_fields,
     decode_value,
-    translate_redis_errors,
 )
-
-if TYPE_CHECKING:
-    from redis.asyncio import Redis
 
 POLL_INTERVAL = 1.0
 """Seconds to wait for new entries before checking again."""
@@ -46,16 +44,15 @@ class _StreamPosition(NamedTuple):
     number: int
 
 
-class RedisStream(RedisBaseSource):
+class RedisStream(RedisBaseSource[RedisStreamOptions]):
     """Entries of a Redis stream."""
 
     modes = frozenset({"incremental"})
     resumes_last_run = True
-    Options = RedisStreamOptions
 
     async def discover(self) -> list[Stream]:
-        with translate_redis_errors(self.options):
-            _, count = await self._read_stream_info(await self._connection.get_client())
+        async with self._connection as redis:
+            _, count = await self._read_stream_info(redis)
             return [Stream(name=self.options.key, key=("_id",), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -64,8 +61,7 @@ class RedisStream(RedisBaseSource):
         checkpoint = context.resume or (since.value if since is not None else None)
         clock, position = asyncio.get_running_loop().time, context.resume
         cancellation = CancellationWatch()
-        with translate_redis_errors(options):
-            redis = await self._connection.get_client()
+        async with self._connection as redis:
             last, count = await self._read_stream_info(redis)
             removed = last.number - count
             start = _StreamPosition("0-0", removed) if options.initial_snapshot else last
@@ -76,7 +72,7 @@ class RedisStream(RedisBaseSource):
                 yield Batch(options.stream, [], position, list(current), dropped=lost if checkpoint else [])
                 position = list(current)
             last_entry_at, max_records = clock(), context.batch_records
-            while options.idle_timeout == "never" or clock() - last_entry_at < float(options.idle_timeout):
+            while clock() - last_entry_at < to_idle_seconds(options.idle_timeout):
                 reply: Any = await redis.xread(
                     {options.key: current.id}, count=max_records, block=int(POLL_INTERVAL * 1000)
                 )
@@ -91,7 +87,7 @@ class RedisStream(RedisBaseSource):
                 position, last_entry_at = list(current), clock()
                 max_records = max(1, min(context.batch_records, context.batch_bytes * len(records) // size))
 
-    async def _read_stream_info(self, redis: "Redis") -> tuple[_StreamPosition, int]:
+    async def _read_stream_info(self, redis: Client) -> tuple[_StreamPosition, int]:
         """Return the last entry, and how many entries the stream has."""
         info: Any = await redis.xinfo_stream(self.options.key)
         count = int(info["length"])

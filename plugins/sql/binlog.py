@@ -136,10 +136,7 @@ def _to_sort_key(position: BinlogPosition) -> tuple[int, str, int]:
 def _advance_position(event: Any, position: BinlogPosition, table: tuple[str, str]) -> BinlogPosition:
     """Return the position after a non-row event. For most events it is a transaction boundary."""
     if isinstance(event, RotateEvent):
-        same = (event.next_binlog, event.position) == (
-            position.file,
-            position.at,
-        )  # each connection begins with such an event
+        same = (event.next_binlog, event.position) == (position.file, position.at)  # as at the start of a connection
         return position if same else BinlogPosition(event.next_binlog, event.position)
     if isinstance(event, HeartbeatLogEvent) or not event.packet.log_pos:
         return position

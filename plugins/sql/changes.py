@@ -16,6 +16,7 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Source, Stream
 from collect_node.plugin.options import Idle, InvalidOption, about, formerly
+from plugins.messages import to_idle_seconds
 from plugins.sql import relation
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
 from plugins.sql.database import match_keys
@@ -101,14 +102,13 @@ class MysqlChanges(Source[MysqlChangesOptions]):
 
     async def _describe_table(self, db: Mysql) -> Relation:
         table = await relation.describe_table(db, None, self.options.table, ())
-        unsupported = next((column for column in table.key if column.kind not in SUPPORTED_KEY_KINDS), None)
-        if unsupported is not None:
-            raise Permanent(
-                f"{table.name}: changes cannot be followed by the key {unsupported.name}, "
-                f"which holds {unsupported.kind} values; "
-                'use the source sql with mode = "incremental"',
-                code="key",
-            )
+        for column in table.key:
+            if column.kind not in SUPPORTED_KEY_KINDS:
+                raise Permanent(
+                    f"{table.name}: changes cannot be followed by the key {column.name}, which holds {column.kind} "
+                    'values; use the source sql with mode = "incremental"',
+                    code="key",
+                )
         return table
 
     async def _read_changes(
@@ -127,25 +127,18 @@ class MysqlChanges(Source[MysqlChangesOptions]):
         if context.resume is None:
             yield [], log_position  # so that another attempt continues from the same place
         if log_position.copying:
-            async for chunk in KeysetScan(db, table, table.order).read_chunks(
-                log_position.after, None, context.batch_records
-            ):
+            scan = KeysetScan(db, table, table.order)
+            async for chunk in scan.read_chunks(log_position.after, None, context.batch_records):
                 log_position = msgspec.structs.replace(log_position, after=chunk.end)
                 yield [{**record, CHANGE: "read"} for record in chunk.records], log_position
             log_position = msgspec.structs.replace(log_position, copying=False, after=None)
         last_change_at = time.monotonic()
-        log, schema = await self._open_connection(), self.options.parsed_url.database
-        async for changes in stream_changes(
-            db, log, (schema, table.name), table.key, log_position, context.batch_records
-        ):
+        log, name = await self._open_connection(), (options.parsed_url.database, table.name)
+        async for changes in stream_changes(db, log, name, table.key, log_position, context.batch_records):
             yield await _fetch_current_rows(db, table, changes.rows), changes.position
             if changes.rows:
                 last_change_at = time.monotonic()
-            elif (
-                not changes.behind
-                and options.idle_timeout != "never"
-                and time.monotonic() - last_change_at >= options.idle_timeout
-            ):
+            elif not changes.behind and time.monotonic() - last_change_at >= to_idle_seconds(options.idle_timeout):
                 return
 
 

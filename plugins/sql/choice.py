@@ -13,13 +13,14 @@ import itertools
 import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
-from collect_node.plugin import CollectContext, Dropped, Permanent, Record, Rejected, ordering
-from plugins.boundary import build_equality_test
-from plugins.sql.database import Column, Database, SqlCondition, join_or
+import msgspec
 
-TIME_KINDS = ("date", "datetime", "timestamp")
+from collect_node.plugin import CollectContext, Dropped, Permanent, Position, Record, Rejected, ordering
+from plugins.boundary import KeyGroup, build_equality_test
+from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_or
+
 MIN_CURSOR_TIME = "0001-01-01"
 """Lower times, such as zero dates and `-infinity`, cannot become a cursor."""
 FIRST_SHARD = "0000"
@@ -31,25 +32,17 @@ def is_natively_ordered(column: Column) -> bool:
     return _get_domain(column) is not None
 
 
-def where_null(column: Column) -> SqlCondition:
-    return SqlCondition(f"{column.quoted} IS NULL")
-
-
 def where_not_null(column: Column) -> SqlCondition:
     return SqlCondition(f"{column.quoted} IS NOT NULL")
 
 
 def where_null_cursor(db: Database, column: Column, max_time: str) -> SqlCondition:
     """Select the rows without a usable cursor value: NULL, or a time that is out of range."""
+    is_null = SqlCondition(f"{column.quoted} IS NULL")
     if not max_time or column.kind not in TIME_KINDS:
-        return where_null(column)
-    return join_or(
-        [
-            where_null(column),
-            build_comparison(db, column, "<", MIN_CURSOR_TIME),
-            build_comparison(db, column, ">=", max_time),
-        ]
-    )
+        return is_null
+    too_early = build_comparison(db, column, "<", MIN_CURSOR_TIME)
+    return join_or([is_null, too_early, build_comparison(db, column, ">=", max_time)])
 
 
 def is_usable_time(text: str, max_time: str) -> bool:
@@ -66,21 +59,34 @@ def _get_domain(column: Column) -> int | None:
 def build_comparison(db: Database, column: Column, operator: str, bound: Any) -> SqlCondition:
     """Build the condition `column operator bound`. Raises Permanent if the two are of different kinds."""
     key = ordering.to_sort_key(bound)
-    domain = _get_domain(column)
-    if key is None or key[0] != domain:
-        raise Permanent(
-            f"the field {column.name!r} holds {column.kind} values; {_suggest_bound(column, key)}", code="range"
-        )
+    if key is None or key[0] != _get_domain(column):
+        hint = f"{key and key[1]!r} cannot be compared with them"
+        if key is not None and key[0] == ordering.INSTANT and column.kind == "integer":
+            hint = f"if these are seconds since 1970, write {key[1] // 10**9} for this time"
+        raise Permanent(f"the field {column.name!r} holds {column.kind} values; {hint}", code="range")
     if column.kind == "integer" and isinstance(key[1], float):
         bound = math.floor(key[1]) if operator in (">", "<=") else math.ceil(key[1])
     placeholder, value = db.bind_value(column, bound)
     return SqlCondition(f"{column.quoted} {operator} {placeholder}", (value,))
 
 
-def _suggest_bound(column: Column, key: ordering.SortKey | None) -> str:
-    if key is not None and key[0] == ordering.INSTANT and column.kind == "integer":
-        return f"if these are seconds since 1970, write {key[1] // 10**9} for this time"
-    return f"{key and key[1]!r} cannot be compared with them"
+class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest", "null_cursors_apart": "apart"}):
+    """The rows of a shard. `by`: the sort order. "odd" sorts by the key, and takes only the rows with null cursors.
+
+    `to`: the last position. `until`: the highest value of the field when the run was planned. `below`: the rows with
+    this value are in another shard. `max_time`: times at or after this are unusable; "": no limit.
+    `null_cursors_apart`: the rows without a usable value are in another shard. `group`: only these rows. `horizon`: the
+    cursor must not rise above this value, although the run collects higher ones.
+    """
+
+    by: Literal["key", "field", "odd"] = "key"
+    to: Position = None
+    until: Any = None
+    below: bool = False
+    max_time: str = ""
+    null_cursors_apart: bool = False
+    group: KeyGroup | None = None
+    horizon: Any = None
 
 
 class FilterResult(NamedTuple):
@@ -93,43 +99,16 @@ class FilterResult(NamedTuple):
 
 
 class RowFilter:
-    """Filters the rows that the database cannot filter.
+    """Filters the rows that the database cannot filter. `native`: the field's column, if the database compared it."""
 
-    Args:
-        context: The shard.
-        native: The column of the field, if the database has already compared its values.
-        until: The highest value that belongs to the run.
-        below: `until` itself is excluded.
-        max_time: Times at or after this are unusable as a cursor. "": no limit.
-        skip_null_cursors: Another shard collects the rows without a usable cursor value.
-        only_null_cursors: The shard collects only such rows.
-        horizon: The cursor must not rise above this value.
-
-    """
-
-    def __init__(
-        self,
-        context: CollectContext,
-        native: Column | None,
-        *,
-        until: Any = None,
-        below: bool = False,
-        max_time: str = "",
-        skip_null_cursors: bool = False,
-        only_null_cursors: bool = False,
-        horizon: Any = None,
-    ) -> None:
-        request, covers = context.request, context.shard.covers
-        self._native, self._ranged = native, request.range is not None
+    def __init__(self, context: CollectContext, native: Column | None, span: ShardSpan) -> None:
+        request, covers, until, max_time = context.request, context.shard.covers, span.until, span.max_time
+        self._native, self._span, self._ranged = native, span, request.range is not None
         self._sinks_deduplicate = request.since is not None and request.since.keyed
         self._reports_dropped = context.shard.key.startswith(FIRST_SHARD)
-        self._max_time, self._skip_null_cursors, self._only_null_cursors, self._horizon = (
-            max_time,
-            skip_null_cursors,
-            only_null_cursors,
-            horizon,
+        self._is_past_end = (
+            _match_nothing if until is None else ordering.build_cursor_filter(until, inclusive=span.below)
         )
-        self._is_above_bound = _match_nothing if until is None else ordering.build_cursor_filter(until, inclusive=below)
         self._is_in_future = ordering.build_cursor_filter(max_time, inclusive=True) if max_time else _match_nothing
         bound: Any = None
         try:
@@ -143,7 +122,7 @@ class RowFilter:
             raise Permanent(str(error), code="range") from None
         if bound is None and until is not None:  # a first run: `until` decides which kind of values have a place
             bound, self._keep = until, self._is_comparable
-        self._kind = None if (key := ordering.to_sort_key(bound)) is None else key[0]
+        self._domain = ordering.get_domain(bound)
 
     def filter_records(self, records: list[Record]) -> FilterResult:
         verdicts = [self.should_collect(record[self._field]) for record in records]
@@ -151,21 +130,20 @@ class RowFilter:
         null_cursor_rows = [record for record, verdict in zip(records, verdicts, strict=True) if verdict is None]
         if self._ranged:
             return FilterResult(kept, dropped=self._count_dropped(null_cursor_rows) if self._reports_dropped else ())
-        if self._sinks_deduplicate and (null_cursor_rows or self._horizon is not None):
+        if self._sinks_deduplicate and (null_cursor_rows or self._span.horizon is not None):
             wanted = itertools.compress(records, (verdict is not False for verdict in verdicts))
             return FilterResult([*wanted], max_cursor=self._find_max_cursor(kept))
-        if self._skip_null_cursors:
+        if self._span.null_cursors_apart:
             return FilterResult(kept)
-        return FilterResult(
-            kept, [Rejected(record, self._explain_rejection(record), "no-cursor") for record in null_cursor_rows]
-        )
+        remedy = "so later runs could not tell whether the record is new; give every sink a key to collect such records"
+        rejected = [Rejected(row, f"{self._describe_unusable(row)}, {remedy}", "no-cursor") for row in null_cursor_rows]
+        return FilterResult(kept, rejected)
 
     def filter_group(self, value: Any, records: list[Record]) -> FilterResult:
         """Keep the rows of a `boundary.KeyGroup` that still have its value."""
         if value is None:
-            return FilterResult(
-                [record for record in records if self.should_collect(record[self._field]) is None], max_cursor=""
-            )
+            null_cursor_rows = [record for record in records if self.should_collect(record[self._field]) is None]
+            return FilterResult(null_cursor_rows, max_cursor="")
         is_equal = build_equality_test(value)
         return FilterResult([record for record in records if is_equal(record[self._field])])
 
@@ -174,33 +152,25 @@ class RowFilter:
         if value is None or value == "":
             return None
         if self._native is not None:
-            timed = self._max_time and self._native.kind in TIME_KINDS
-            return None if timed and not is_usable_time(value, self._max_time) else True
-        if self._kind is None and ordering.to_sort_key(value) is None:
+            timed = self._span.max_time and self._native.kind in TIME_KINDS
+            return None if timed and not is_usable_time(value, self._span.max_time) else True
+        if self._domain is None and ordering.to_sort_key(value) is None:
             return None
         if self._keep(value):
-            return None if self._is_in_future(value) else not (self._only_null_cursors or self._is_above_bound(value))
+            return None if self._is_in_future(value) else not (self._span.by == "odd" or self._is_past_end(value))
         return False if self._is_comparable(value) else None
 
     def _is_comparable(self, value: Any) -> bool:
-        if self._kind == ordering.STRING and isinstance(value, str):
-            return True
-        key = ordering.to_sort_key(value)
-        return key is not None and key[0] == self._kind
+        is_text = self._domain == ordering.STRING and isinstance(value, str)
+        return is_text or (self._domain is not None and ordering.get_domain(value) == self._domain)
 
     def _find_max_cursor(self, records: list[Record]) -> Any:
         """Return the value to which these rows may move the cursor, or "" if they must not move it."""
         tracker = ordering.MaxValue().include_values(record[self._field] for record in records)
-        value = tracker.text if self._kind == ordering.STRING and tracker.texts else tracker.best
-        if self._horizon is not None and ordering.build_cursor_filter(self._horizon)(value):
-            return ordering.unwrap_cursor(self._horizon)
+        value = tracker.text if self._domain == ordering.STRING and tracker.texts else tracker.best
+        if self._span.horizon is not None and ordering.build_cursor_filter(self._span.horizon)(value):
+            return ordering.unwrap_cursor(self._span.horizon)
         return "" if value is None else value
-
-    def _explain_rejection(self, record: Record) -> str:
-        return (
-            f"{self._describe_unusable(record)}, so later runs could not tell whether the record is new; "
-            "give every sink a key to collect such records"
-        )
 
     def _count_dropped(self, records: list[Record]) -> list[Dropped]:
         """Count the rows by reason. Rows without a value are in no range, which needs no warning."""
@@ -215,11 +185,11 @@ class RowFilter:
         key = ordering.to_sort_key(record[self._field])
         if key is not None and self._is_in_future(record[self._field]):
             return f"the time in {self._field!r} lies in the future"
-        if key is None or self._kind is None or self._native is not None:
+        if key is None or self._domain is None or self._native is not None:
             return f"no value in {self._field!r}"
         kinds = ordering.DOMAINS
         remedy = "write the bounds as the column has its values, or convert it in a query"
-        return f"the value in {self._field!r} is of the kind {kinds[key[0]]}, not {kinds[self._kind]} ({remedy})"
+        return f"the value in {self._field!r} is of the kind {kinds[key[0]]}, not {kinds[self._domain]} ({remedy})"
 
 
 def _match_nothing(_value: Any) -> bool:

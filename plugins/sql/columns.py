@@ -46,8 +46,7 @@ class SchemaManager:
         self._rules: dict[str, WriteRules] = {}
 
     def quote_table(self, name: str) -> str:
-        """Return the quoted, schema-qualified name of a table."""
-        return self._db.quote_name(*filter(None, [self.schema, name]))
+        return self._db.quote_table(self.schema, name)
 
     async def describe_table(self, name: str) -> TableSchema | None:
         """Return the cached description of a table, or None if it does not exist."""
@@ -56,8 +55,12 @@ class SchemaManager:
             self._tables[name] = table
         return table
 
-    def forget_table(self, name: str) -> None:
-        """Remove a dropped table from the cache."""
+    async def describe_columns(self, name: str) -> dict[str, Column]:
+        """Return the columns of a table as `index_columns` does."""
+        return index_columns(self._db, await self.describe_table(name))
+
+    async def drop_table(self, name: str) -> None:
+        await self._db.execute(f"DROP TABLE IF EXISTS {self.quote_table(name)}")
         self._tables.pop(name, None)
 
     async def read_rules(self, name: str) -> WriteRules:
@@ -69,9 +72,8 @@ class SchemaManager:
     async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
         """Find the foreign keys of a table, or with `incoming` those that refer to it."""
         pairs: dict[tuple[Any, ...], list[tuple[str, str]]] = {}
-        for key, schema, other, *pair in await self._db.read_foreign_keys(self.schema, name, incoming=incoming):
-            quoted_name = self._db.quote_name(schema, other) if schema else self.quote_table(other)
-            pairs.setdefault((key, quoted_name), []).append((pair[0], pair[1]))
+        for key, schema, other, child, parent in await self._db.read_foreign_keys(self.schema, name, incoming=incoming):
+            pairs.setdefault((key, self._db.quote_table(schema or self.schema, other)), []).append((child, parent))
         keys = []
         for (_, other), parts in pairs.items():
             child, parent = (other, self.quote_table(name)) if incoming else (self.quote_table(name), other)
@@ -101,7 +103,7 @@ class SchemaManager:
         self.check_names(name, values)
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
-            known = {} if table is None else index_columns(self._db, table)
+            known = index_columns(self._db, table)
             new = {
                 field: self._choose_kind(field, values[field], hints)
                 for field in values
@@ -153,9 +155,7 @@ class SchemaManager:
             with contextlib.suppress(Permanent):  # also if another shard was faster
                 await self._db.copy_definition(self.schema, name, staging, unchecked)
         if await self.describe_table(staging) is not None:
-            await self.ensure_columns(
-                staging, [Column(name=SHARD_COLUMN, quoted="", select="", kind="text")], {SHARD_COLUMN}
-            )
+            await self.ensure_columns(staging, [Column(name=SHARD_COLUMN, kind="text")], {SHARD_COLUMN})
 
     async def add_batch_column(self, staging: str) -> None:
         """Add the column `BATCH_COLUMN` with an index, so that the rows of one INSERT can be found quickly."""
@@ -164,11 +164,8 @@ class SchemaManager:
             assert table is not None
             if BATCH_COLUMN not in table.columns:
                 return [self._build_add_column(staging, BATCH_COLUMN, "integer")]
-            index = (
-                f"CREATE INDEX {self._db.quote_name(f'{staging}_batch')} "
-                f"ON {self.quote_table(staging)} ({BATCH_COLUMN})"
-            )
-            return [] if any(known.columns == (BATCH_COLUMN,) for known in table.indexes) else [index]
+            index = f"{self._db.quote_name(f'{staging}_batch')} ON {self.quote_table(staging)} ({BATCH_COLUMN})"
+            return [] if any(known.columns == (BATCH_COLUMN,) for known in table.indexes) else [f"CREATE INDEX {index}"]
 
         await self._apply_ddl(staging, plan_ddl)
 
@@ -176,7 +173,7 @@ class SchemaManager:
         """Create a table with the key columns of `keyed_table` and one more text column, if it is missing."""
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
-            quoted_name, listed = self.quote_table(name), self._join_quoted(key)
+            quoted_name, listed = self.quote_table(name), self._db.quote_columns(key)
             text = f"'{'x' * MAX_NAME_LENGTH}' AS {self._db.quote_name(extra)}"
             create = (
                 f"CREATE TABLE IF NOT EXISTS {quoted_name} AS "
@@ -199,7 +196,7 @@ class SchemaManager:
             self._tables.pop(name, None)
             try:
                 for statement in statements:
-                    await self._db.execute_ddl(statement)
+                    await self._db.execute(statement)
             except CollectError as error:
                 if last or (isinstance(error, Retryable) and error.code != "conflict"):
                     raise
@@ -209,10 +206,9 @@ class SchemaManager:
         """Choose the kind of a new column. None: all values are null, and nothing else indicates its kind."""
         if field in self._types or not self._db.typed:
             return self._types.get(field, "")
-        if KIND_PATTERN.fullmatch(hints.get(field, "")) and kinds.can_hold(
-            Column(name="", quoted="", select="", kind=hints[field]), values, check=True
-        ):
-            return hints[field]
+        hint = hints.get(field, "")
+        if KIND_PATTERN.fullmatch(hint) and kinds.can_hold(Column(name=field, kind=hint), values, check=True):
+            return hint
         return kinds.infer_kind(values)
 
     def _build_create_table(self, name: str, wanted: Mapping[str, str | None], key: Sequence[str]) -> str:
@@ -220,7 +216,7 @@ class SchemaManager:
         parts = [
             self._format_column(field, columns[field], in_key=field in key) for field in dict.fromkeys([*key, *columns])
         ]
-        parts += [f"PRIMARY KEY ({self._join_quoted(key)})"] if key else []
+        parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
         return f"CREATE TABLE IF NOT EXISTS {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
 
     def _build_widenings(
@@ -241,16 +237,13 @@ class SchemaManager:
             return []
         digest = hashlib.blake2b("\0".join([name, *key]).encode(), digest_size=6).hexdigest()
         index = self._db.quote_name(f"collect_{digest}")
-        return [f"CREATE UNIQUE INDEX {index} ON {self.quote_table(name)} ({self._join_quoted(key)})"]
+        return [f"CREATE UNIQUE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_columns(key)})"]
 
     def _build_add_column(self, name: str, field: str, kind: str) -> str:
         return f"ALTER TABLE {self.quote_table(name)} ADD COLUMN {self._format_column(field, kind)}"
 
     def _format_column(self, field: str, kind: str, *, in_key: bool = False) -> str:
         return f"{self._db.quote_name(field)} {self._db.get_native_type(kind, in_key=in_key)}".rstrip()
-
-    def _join_quoted(self, names: Sequence[str]) -> str:
-        return ", ".join(map(self._db.quote_name, names))
 
     def check_names(self, table: str, fields: Collection[str]) -> None:
         """Raise Permanent if the database cannot tell two fields apart, or would truncate a name."""
@@ -263,9 +256,8 @@ class SchemaManager:
         for name in (table, *fields):
             if len(name.encode()) > self._db.max_name_bytes:
                 raise Permanent(
-                    f"the name {name!r} is longer than {self._db.max_name_bytes} bytes, "
-                    f"which {self._db.name} does not allow; "
-                    "rename the field",
+                    f"the name {name!r} is longer than {self._db.max_name_bytes} bytes, which {self._db.name} does not "
+                    "allow; rename the field",
                     code="column",
                 )
 
@@ -274,6 +266,6 @@ def _list_kinds(table: TableSchema | None) -> list[str]:
     return [] if table is None else [column.kind for column in table.columns.values()]
 
 
-def index_columns(db: Database, table: TableSchema) -> dict[str, Column]:
+def index_columns(db: Database, table: TableSchema | None) -> dict[str, Column]:
     """Return the columns by name, in lower case if the database does not tell upper from lower case."""
-    return {db.fold_case(name): column for name, column in table.columns.items()}
+    return {} if table is None else {db.fold_case(name): column for name, column in table.columns.items()}

@@ -35,8 +35,7 @@ class SqlOptions(PluginOptions, kw_only=True):
 
     url: Annotated[str, about("The database, without the password.", *list_example_urls())] = ""
     path: Annotated[
-        str,
-        about("An SQLite file, below a root: the same as `url` with `sqlite:` before it.", "data/shop.db"),
+        str, about("An SQLite file, below a root: the same as `url` with `sqlite:` before it.", "data/shop.db")
     ] = ""
     password: Annotated[Secret | None, about("The password of the user in `url`.", {"secret": "SHOP_DB"})] = None
     tls: Annotated[
@@ -68,9 +67,7 @@ class SqlOptions(PluginOptions, kw_only=True):
             url = parse_database_url(self.url) if self.url else None
         except PasswordInUrl:
             raise InvalidOption(
-                "password",
-                "is part of the URL",
-                remedy='remove it there, and set password = { secret = "NAME" }',
+                "password", "is part of the URL", remedy='remove it there, and set password = { secret = "NAME" }'
             ) from None
         except ValueError as error:
             raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
@@ -78,22 +75,18 @@ class SqlOptions(PluginOptions, kw_only=True):
             require_package("url", url.dialect.driver, "sql")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
-        if self.parsed_url.path:
-            if self.password:
-                yield report_ignored("password", "on a database that is a file")
-            if self.tls != "auto":
-                yield report_ignored("tls", "on a database that is a file")
+        if self.parsed_url.path and self.password:
+            yield report_ignored("password", "on a database that is a file")
+        if self.parsed_url.path and self.tls != "auto":
+            yield report_ignored("tls", "on a database that is a file")
 
     @property
     def parsed_url(self) -> DatabaseUrl:
-        if self.url:
-            return parse_database_url(self.url)
-        return parse_database_url(
-            next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path) + self.path
-        )
+        prefix = "" if self.url else next(dialect.prefix for dialect in load_dialects() if dialect.is_default_for_path)
+        return parse_database_url(self.url or prefix + self.path)
 
 
-def paths(options: SqlOptions) -> tuple[str, ...]:
+def list_database_files(options: SqlOptions) -> tuple[str, ...]:
     """List the files that the node must allow."""
     return tuple(filter(None, [options.parsed_url.path]))
 
@@ -102,7 +95,7 @@ async def connect_database(context: PluginContext, *, target: str = "") -> Datab
     """Open a new connection. `target`: see `ConnectionSettings`."""
     options: SqlOptions = context.options
     url = options.parsed_url
-    access = ConnectionSettings(
+    settings = ConnectionSettings(
         url=url,
         address="" if url.path else await resolve_host(context.network, url.host, url.port),
         file=context.roots.resolve(url.path) if url.path else Path(),
@@ -111,4 +104,4 @@ async def connect_database(context: PluginContext, *, target: str = "") -> Datab
         timeout=options.timeout,
         target=target,
     )
-    return await access.create_database().connect()
+    return await settings.create_database().connect()

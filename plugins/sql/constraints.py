@@ -15,8 +15,6 @@ from collect_node.plugin import Permanent
 from plugins.sql.columns import BATCH_COLUMN, SchemaManager
 from plugins.sql.database import PLACEHOLDER, Database, ForeignKey, SqlCondition
 
-EVERY_ROW = SqlCondition("1 = 1")
-
 
 class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
     """What a staging table cannot enforce itself. `table` and `staging` are quoted names.
@@ -42,7 +40,7 @@ class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
                 reason = f"another row has the same value in the unique index on ({', '.join(names)})"
                 raise Permanent(f"table {self.table}: {reason}", code="refused")
         if self.needs_trial_insert and columns:
-            listed = ", ".join(map(db.quote_name, columns))
+            listed = db.quote_columns(columns)
             async with db.savepoint(keep=False):
                 await db.execute(f"{db.build_insert_prefix(self.table, listed)} SELECT {listed} {rows}", batch)
 
@@ -121,11 +119,8 @@ async def find_references(schemas: SchemaManager, names: Collection[str]) -> dic
 async def find_referring_table(db: Database, keys: Sequence[ForeignKey], where: SqlCondition) -> str | None:
     """Find a table with a row that refers to one of the selected rows, and is not itself selected."""
     for key in keys:
-        columns, referenced = (", ".join(map(db.quote_name, names)) for names in (key.columns, key.referenced))
-        text, values = (
-            f"({columns}) IN (SELECT {referenced} FROM {key.parent} WHERE {where.text})",
-            where.values,
-        )
+        referenced = f"SELECT {db.quote_columns(key.referenced)} FROM {key.parent} WHERE {where.text}"
+        text, values = f"({db.quote_columns(key.columns)}) IN ({referenced})", where.values
         if key.child == key.parent:
             text, values = f"{text} AND ({where.text}) IS NOT TRUE", values * 2
         if await db.fetch_rows(f"SELECT 1 FROM {key.child} WHERE {text} LIMIT 1", *values):

@@ -14,15 +14,15 @@ from collect_node.plugin import CollectContext, CollectRequest, Permanent, Shard
 from plugins import boundary
 from plugins.boundary import BoundaryRows, KeyGroup, KeyList
 from plugins.sql.choice import (
-    TIME_KINDS,
     RowFilter,
+    ShardSpan,
     build_comparison,
     is_natively_ordered,
     is_usable_time,
     where_not_null,
     where_null_cursor,
 )
-from plugins.sql.database import Column, Database, SqlCondition, join_and, join_or
+from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
 from plugins.sql.keyset import Keyset
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
@@ -34,12 +34,11 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
     if is_natively_ordered(column):
         timed = column.kind in TIME_KINDS
         usable = build_comparison(db, column, "<", max_time) if timed else where_not_null(column)
-        value = await KeysetScan(
-            db, relation, [replace(db.build_sort_key(column), select=column.select, decode=column.to_json)], [usable]
-        ).find_edge(last=True)
+        key = replace(db.build_sort_key(column), select=column.select, decode=column.to_json)
+        value = await KeysetScan(db, relation, [key], [usable]).find_edge(last=True)
         if value is None or (timed and not is_usable_time(value, max_time)):
             return None
-        if (ordering.to_sort_key(value) or [ordering.STRING])[0] == ordering.STRING:
+        if ordering.get_domain(value) in (None, ordering.STRING):
             raise Permanent(
                 f"{relation.name}: the highest value of {column.name!r} is {value!r}, which cannot be a cursor; "
                 "correct these rows, or leave them out with a query",
@@ -105,4 +104,5 @@ def _where_cursor_equals(db: Database, column: Column, value: Any, max_time: str
 
 
 def _make_filter(request: CollectRequest, max_time: str, bound: Any) -> RowFilter:
-    return RowFilter(CollectContext(request=request, shard=ShardPlan(key="")), None, until=bound, max_time=max_time)
+    context = CollectContext(request=request, shard=ShardPlan(key=""))
+    return RowFilter(context, None, ShardSpan(until=bound, max_time=max_time))

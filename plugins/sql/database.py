@@ -23,6 +23,7 @@ MAX_LOCK_RETRY_SECONDS = 3600.0
 KINDS = (
     "boolean", "integer", "decimal", "number", "text", "date", "time", "datetime", "timestamp", "binary", "json"
 )  # fmt: skip
+TIME_KINDS = ("date", "datetime", "timestamp")
 KIND_PATTERN = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\))?")
 """All that may name the type of a column: a kind, and digits in brackets."""
 ALIAS = "collect_query"
@@ -43,8 +44,8 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     name: str
-    quoted: str
-    select: str
+    quoted: str = ""
+    select: str = ""
     kind: str = ""
     type: str = ""
     is_large: bool = False
@@ -119,9 +120,7 @@ class TableIndex(NamedTuple):
 
 
 class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
-    """A table or view as the database describes it. `key`: the columns that identify a row; empty if it has no such
-    columns.
-    """
+    """A table or view as the database describes it. `key`: the columns that identify a row, if it has such columns."""
 
     columns: Mapping[str, Column]
     key: tuple[str, ...] = ()
@@ -151,9 +150,9 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_rows(cls, rows: Sequence[Row], unique_indexes: int, triggers: Sequence[Row]) -> Self:
-        """`rows`: the name of each column, and whether it is not null, defaulted, generated and frozen.
+        """Build the rules from the code of each trigger, and from one row for each column.
 
-        `triggers`: the code of each trigger.
+        A row has the column's name, and whether it is not null, defaulted, generated and frozen.
         """
         fields = ("not_null", "defaulted", "generated", "frozen")
         sets = {field: frozenset(row[0] for row in rows if row[n]) for n, field in enumerate(fields, 1)}
@@ -175,6 +174,9 @@ class SqlCondition(msgspec.Struct, frozen=True):
 
     text: str
     values: tuple[Any, ...] = ()
+
+
+EVERY_ROW = SqlCondition("1 = 1")
 
 
 class RowPage(NamedTuple):
@@ -224,9 +226,15 @@ class Database(abc.ABC):
     @abc.abstractmethod
     async def connect(self) -> Self: ...
 
-    @abc.abstractmethod
     def quote_name(self, *names: str) -> str:
         """Build a quoted identifier, such as "schema"."table"."""
+        return ".".join('"' + name.replace('"', '""') + '"' for name in names)
+
+    def quote_table(self, schema: str | None, name: str) -> str:
+        return self.quote_name(schema, name) if schema else self.quote_name(name)
+
+    def quote_columns(self, names: Iterable[str]) -> str:
+        return ", ".join(map(self.quote_name, names))
 
     @abc.abstractmethod
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
@@ -248,11 +256,11 @@ class Database(abc.ABC):
 
     @abc.abstractmethod
     async def execute(self, statement: str, *values: Any) -> None:
-        """Execute a statement that returns nothing."""
+        """Execute a statement that returns nothing. Change tables outside of transactions, which MySQL would end."""
 
-    @abc.abstractmethod
     async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
         """Fetch all rows of a small result."""
+        return (await self.fetch_page(statement, values)).rows
 
     @abc.abstractmethod
     async def fetch_page(
@@ -325,10 +333,6 @@ class Database(abc.ABC):
         await self.execute(f"DELETE FROM {table} WHERE {where.text}", *where.values)  # noqa: S608 -- quoted
 
     @abc.abstractmethod
-    async def execute_ddl(self, statement: str) -> None:
-        """Execute a statement that changes tables. Call it outside of transactions, because MySQL would end them."""
-
-    @abc.abstractmethod
     def build_alter_type(self, table: str, column: Column, kind: str) -> str:
         """Build the statement that gives a column a wider type."""
 
@@ -336,9 +340,16 @@ class Database(abc.ABC):
         """Return the name by which the database finds a column. Most databases are case-insensitive."""
         return name.lower()
 
-    @abc.abstractmethod
     def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
         """Build the end of an INSERT that updates the row with the same key instead, if there is one."""
+        updated = [self.quote_name(name) for name in columns if name not in key]
+        action = f"UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in updated)}" if updated else "NOTHING"
+        return f"ON CONFLICT ({self.quote_columns(key)}) DO {action}"
+
+    async def upsert_row(self, table: str, row: Mapping[str, Any], key: Sequence[str]) -> None:
+        """Insert or update one row of a table of the sink's own, whose column names need no quotes."""
+        insert = f"INSERT INTO {table} ({', '.join(row)}) VALUES ({', '.join(PLACEHOLDER * len(row))})"  # noqa: S608
+        await self.execute(f"{insert} {self.build_upsert_clause([*row], key)}", *row.values())
 
     @abc.abstractmethod
     async def insert_rows(
@@ -405,20 +416,13 @@ def build_lock_wait_error(message: str) -> Retryable:
     return Retryable(message, code="busy", after=1.0, give_up_after=MAX_LOCK_RETRY_SECONDS)
 
 
-def build_on_conflict(db: Database, columns: Sequence[str], key: Sequence[str]) -> str:
-    """Build the upsert clause in the syntax of PostgreSQL and SQLite."""
-    updated = [db.quote_name(name) for name in columns if name not in key]
-    action = f"UPDATE SET {', '.join(f'{name} = excluded.{name}' for name in updated)}" if updated else "NOTHING"
-    return f"ON CONFLICT ({', '.join(map(db.quote_name, key))}) DO {action}"
-
-
 def join_or(conditions: Iterable[SqlCondition]) -> SqlCondition:
     return _join_conditions(" OR ", [*conditions])
 
 
 def join_and(conditions: Iterable[SqlCondition]) -> SqlCondition:
     """Combine conditions with AND. Without any, select all rows."""
-    return _join_conditions(" AND ", [*conditions] or [SqlCondition("1 = 1")])
+    return _join_conditions(" AND ", [*conditions] or [EVERY_ROW])
 
 
 def _join_conditions(operator: str, conditions: Sequence[SqlCondition]) -> SqlCondition:

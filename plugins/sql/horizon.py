@@ -81,7 +81,7 @@ async def find_horizon(
 
 
 def _may_commit_below(transaction: OpenTransaction, time: int | None) -> bool:
-    """A transaction that has not written yet counts too, because `now()` stays at the time when it began."""
+    """Count a transaction that has not written yet too, because `now()` stays at the time when it began."""
     start = _estimate_start(transaction, time)
     return transaction.writes if start is None or time is None else start < time
 

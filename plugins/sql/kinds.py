@@ -10,7 +10,7 @@ from decimal import Decimal
 from typing import Any
 
 from collect_node.plugin import ordering
-from plugins.sql.database import Column
+from plugins.sql.database import TIME_KINDS, Column
 
 MAX_INT64 = 2**63 - 1
 MAX_TINYINT = 127
@@ -25,7 +25,6 @@ _LOSSY_TYPES: dict[str, set[type]] = {
     "number": {Decimal},
 }
 """Numbers and booleans that a column cannot hold without loss."""
-_TIMES = ("date", "datetime", "timestamp")
 _TIME_OF_DAY = re.compile(r"-?\d{1,3}:\d\d(:\d\d(\.\d+)?)?", re.ASCII)
 
 
@@ -56,9 +55,7 @@ def find_common_kind(kinds: Iterable[str]) -> str | None:
     bases = set(map(strip_precision, distinct))
     if bases <= {*_NUMERIC}:
         return _merge_decimals(distinct) if bases == {"decimal"} else max(bases, key=_NUMERIC.index)
-    if bases <= {"date", "datetime"}:
-        return "datetime"
-    return "text"
+    return "datetime" if bases <= {"date", "datetime"} else "text"
 
 
 def widen_kind(column: Column, values: Sequence[Any]) -> str:
@@ -90,7 +87,7 @@ def can_hold(column: Column, values: Sequence[Any], *, check: bool) -> bool:
     if kind in ("", "json", "text"):
         return True
     types = set(map(type, values))
-    if list in types or dict in types:
+    if types & {list, dict, *_LOSSY_TYPES.get(kind, {bool, int, float, Decimal})}:
         return False
     if _LOSSY_TYPES.get(kind, {bool, int, float, Decimal}) & types:
         return False
@@ -103,10 +100,6 @@ def _can_hold_value(column: Column, kind: str, value: Any) -> bool:
     if kind == "integer":
         number = re.fullmatch(r"[+-]?\d+", str(int(value) if isinstance(value, bool) else value), re.ASCII)
         return number is not None and abs(int(number[0])) <= (column.max_length or MAX_INT64)
-    if kind in ("decimal", "number"):
-        key = ordering.to_sort_key(value)
-        return key is not None and key[0] == ordering.NUMBER
-    if kind in _TIMES:
-        key = ordering.to_sort_key(value)
-        return key is not None and key[0] == ordering.INSTANT
+    if kind in ("decimal", "number", *TIME_KINDS):
+        return ordering.get_domain(value) == (ordering.INSTANT if kind in TIME_KINDS else ordering.NUMBER)
     return kind != "time" or _TIME_OF_DAY.fullmatch(value) is not None

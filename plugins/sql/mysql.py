@@ -7,6 +7,7 @@ Values are sent as literals that the driver escapes. Never give it a dict of val
 
 import array
 import asyncio
+import base64
 import contextlib
 import logging
 import re
@@ -21,6 +22,7 @@ from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import from_json, to_json, to_text
 from plugins.sql.database import (
     PLACEHOLDER,
+    TIME_KINDS,
     Column,
     Row,
     RowPage,
@@ -32,14 +34,17 @@ from plugins.sql.database import (
     build_lock_wait_error,
 )
 from plugins.sql.kinds import MAX_INT64
-from plugins.sql.server import CLEANUP_TIMEOUT, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
-from plugins.sql.url import ConnectionSettings, Dialect, build_unreachable_error, strip_query_wrapper, tls_context
+from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
+from plugins.sql.url import (
+    ConnectionSettings,
+    Dialect,
+    build_unreachable_error,
+    create_tls_context,
+    strip_query_wrapper,
+)
 from plugins.sql.values import (
     describe_decimal,
     format_datetime,
-    format_utc_datetime,
-    from_base64,
-    from_bits,
     serialize_values,
     shorten_float32,
     to_base64,
@@ -56,8 +61,7 @@ UTF8_CHAR_BYTES = 4
 """The bytes that the server counts per character."""
 NO_TABLE, LOCK_TIMEOUT = 1146, 1205
 MIN_CLIENT_ERROR, CANNOT_CONNECT = 2000, 2003
-"""Error numbers from CLIENT upwards come from the driver: the connection broke."""
-TIME_KINDS = ("timestamp", "datetime", "date")
+"""Error numbers from `MIN_CLIENT_ERROR` upwards come from the driver: the connection broke."""
 DATE_LENGTH = 10
 """Characters of a date without a time."""
 MAX_INSERT_ROWS = 5000
@@ -109,13 +113,7 @@ _AS_TEXT = {
     FieldType.TIME,
 }
 """The driver's own objects for these would lose zero dates, and take longer."""
-_BITS = {
-    FieldType.TINY: 8,
-    FieldType.SHORT: 16,
-    FieldType.INT24: 24,
-    FieldType.LONG: 32,
-    FieldType.LONGLONG: 64,
-}
+_BITS = {FieldType.TINY: 8, FieldType.SHORT: 16, FieldType.INT24: 24, FieldType.LONG: 32, FieldType.LONGLONG: 64}
 _LARGE_TYPES = {
     FieldType.TINY_BLOB,
     FieldType.MEDIUM_BLOB,
@@ -128,40 +126,21 @@ _KINDS: dict[int, tuple[str, Callable[[Any], Any] | None]] = {
     **dict.fromkeys((*_BITS, FieldType.YEAR), ("integer", None)),
     FieldType.FLOAT: ("number", shorten_float32),
     FieldType.DOUBLE: ("number", None),
-    FieldType.TIMESTAMP: ("timestamp", format_utc_datetime),
+    FieldType.TIMESTAMP: ("timestamp", lambda text: f"{format_datetime(text)}Z"),
     FieldType.DATETIME: ("datetime", format_datetime),
     FieldType.DATE: ("date", None),
     FieldType.TIME: ("time", trim_fraction),
-    FieldType.BIT: ("integer", from_bits),
+    FieldType.BIT: ("integer", int.from_bytes),
     FieldType.JSON: ("json", from_json),
 }
 
-_CREDENTIALS_REMEDY = "check the user in the URL and the secret that `password` names"
 _PRIVILEGE_REMEDY = "ask for the privilege, or use another user"
 _LOG_PURGED_REMEDY = (
     "the server no longer has the changes since the last run; delete the task and submit it again, and let the server "
     "keep its binary log for longer than the task may pause"
 )
 _TIMEOUT_REMEDY = "raise timeout, or create an index on the columns of key and range"
-_BAD_VALUE = (
-    1118,
-    1264,
-    1265,
-    1292,
-    1300,
-    1365,
-    1366,
-    1367,
-    1406,
-    1416,
-    1690,
-    3140,
-    3157,
-    3643,
-    3751,
-    3988,
-    4078,
-)
+_BAD_VALUE = (1118, 1264, 1265, 1292, 1300, 1365, 1366, 1367, 1406, 1416, 1690, 3140, 3157, 3643, 3751, 3988, 4078)
 """Errors for a value that is malformed, too long or out of range."""
 _BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 1644, 1761, 1762, 3819, 4025)
 """Errors for a row that breaks NOT NULL, UNIQUE, a foreign key or CHECK, has no partition, or fails a trigger."""
@@ -169,7 +148,7 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     **dict.fromkeys((1021, 1114), (Retryable, "disk-full", "free some space on the disk of the server")),
     1040: (Retryable, "busy", "raise max_connections on the server, or limit the shards that run at once"),
     1044: (Permanent, "permission", _PRIVILEGE_REMEDY),
-    1045: (Permanent, "credentials", _CREDENTIALS_REMEDY),
+    1045: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1046: (Permanent, "options", "name the database in the URL, as in mysql://user@host/database"),
     1049: (Permanent, "source-missing", "check the database in the URL"),
     1142: (Permanent, "permission", _PRIVILEGE_REMEDY),
@@ -180,7 +159,7 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
     1213: (Retryable, "conflict", "two transactions waited for each other"),
     1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
     1236: (Permanent, "source-changed", _LOG_PURGED_REMEDY),
-    1698: (Permanent, "credentials", _CREDENTIALS_REMEDY),
+    1698: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1792: (Permanent, "query", "a source may only read"),
     1969: (Permanent, "timeout", _TIMEOUT_REMEDY),
     3024: (Permanent, "timeout", _TIMEOUT_REMEDY),
@@ -232,10 +211,10 @@ class Mysql(ServerDatabase):
     null_test = "<=> NULL"  # IS NULL is also true of a zero date
     row_comparisons = False
 
-    def __init__(self, access: ConnectionSettings) -> None:
+    def __init__(self, settings: ConnectionSettings) -> None:
         from asyncmy.errors import MySQLError
 
-        super().__init__(access, (MySQLError,))
+        super().__init__(settings, (MySQLError,))
         self.connection: Any = None
         """The driver's connection, for reading the binary log."""
         self._transport: Any = None
@@ -247,12 +226,12 @@ class Mysql(ServerDatabase):
     async def connect(self) -> Self:
         from asyncmy.converters import conversions
 
-        url, timeout = self._access.url, self._access.timeout
-        settings = {
-            "host": self._access.address or url.host,
+        url, timeout = self._settings.url, self._settings.timeout
+        arguments = {
+            "host": self._settings.address or url.host,
             "port": url.port,
             "user": url.user,
-            "password": self._access.password,
+            "password": self._settings.password,
             "db": url.database or None,
             "conv": {key: value for key, value in conversions.items() if key not in _AS_TEXT},
             "autocommit": True,
@@ -260,7 +239,7 @@ class Mysql(ServerDatabase):
             "connect_timeout": self._connect_timeout,
         }
         async with self.guard_call(self._connect_timeout):
-            self.connection = await _open_connection(settings, self._access)
+            self.connection = await _open_connection(arguments, self._settings)
         self._transport = self.connection._transport  # noqa: SLF001 -- the driver has no options for keepalive
         detect_dead_peer(self._transport)
         self._mariadb = "MariaDB" in self.connection.server_version
@@ -282,22 +261,18 @@ class Mysql(ServerDatabase):
         if column.kind.startswith("decimal"):
             return PLACEHOLDER, Decimal(str(value))
         if column.kind == "binary":
-            return PLACEHOLDER, from_base64(value)
+            return PLACEHOLDER, base64.b64decode(value)
         if column.key_type.startswith(("float", "double")) and isinstance(value, float):
             return PLACEHOLDER, _round_as_stored(value, column.key_type)
         return PLACEHOLDER, value.removesuffix("Z") if column.kind in TIME_KINDS else value
 
     def build_sort_key(self, column: Column) -> SortKey:
-        """ENUM and SET are sorted by their numbers, so positions hold these numbers."""
+        """Use the numbers of ENUM and SET values as positions, because the server sorts by them."""
         key = super().build_sort_key(column)
         changes: dict[str, Any] = {"arithmetic": not column.key_type}  # the year 24 would mean 2024
         if column.key_type in ("enum", "set"):
-            changes |= {
-                "select": f"CAST({column.quoted} AS UNSIGNED)",
-                "decode": None,
-                "members": column.members,
-            }
-            changes["bind"] = _bind_number
+            changes |= {"select": f"CAST({column.quoted} AS UNSIGNED)", "decode": None, "bind": _bind_number}
+            changes["members"] = column.members
         elif column.kind == "number":
             changes |= {"select": f"({column.quoted} + 0e0)", "decode": None, "bind": _bind_number}
         elif column.kind == "time":
@@ -312,9 +287,6 @@ class Mysql(ServerDatabase):
     async def execute(self, statement: str, *values: Any) -> None:
         async with self.guard_call():
             await self.connection.cursor().execute(self._interpolate_values(statement, values))
-
-    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
-        return (await self.fetch_page(statement, values)).rows
 
     async def fetch_page(
         self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
@@ -356,7 +328,7 @@ class Mysql(ServerDatabase):
         if self._interrupted and self.connection is not None:
             self._interrupted = False
             with contextlib.suppress(CollectError, TimeoutError):
-                await asyncio.wait_for(self._kill_query(), min(CLEANUP_TIMEOUT, self._access.timeout))
+                await asyncio.wait_for(self._kill_query(), min(CLEANUP_TIMEOUT, self._settings.timeout))
 
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
         statement = (
@@ -368,7 +340,7 @@ class Mysql(ServerDatabase):
         return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        source = self.quote_name(*filter(None, [schema, name]))
+        source = self.quote_table(schema, name)
         try:
             columns = {column.name: column for column in await self.describe_columns(source)}
         except Permanent as error:
@@ -391,15 +363,12 @@ class Mysql(ServerDatabase):
         )
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
-        """The server refuses to prepare more than one statement, so `source` cannot hold a second one."""
+        """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
         async with self.guard_call():
             prepared = await self.connection.prepare(f"SELECT * FROM {source} LIMIT 0")
             result = await prepared.execute(())
             await prepared.close()
         return [self._describe_column(field) for field in result.fields]
-
-    async def execute_ddl(self, statement: str) -> None:
-        await self.execute(statement)
 
     def get_native_type(self, kind: str, *, in_key: bool = False) -> str:
         digits = [*map(int, re.findall(r"\d+", kind)), 0][:2] if "(" in kind else [65, 30]
@@ -408,10 +377,8 @@ class Mysql(ServerDatabase):
         return f"DECIMAL({digits[0]},{digits[1]})" if digits <= [65, 30] and digits[1] <= 30 else _TYPES["text"]
 
     def build_alter_type(self, table: str, column: Column, kind: str) -> str:
-        null = "" if column.nullable else " NOT NULL"
-        return (
-            f"ALTER TABLE {table} MODIFY {column.quoted} {self.get_native_type(kind, in_key=not column.nullable)}{null}"
-        )
+        new_type = self.get_native_type(kind, in_key=not column.nullable) + ("" if column.nullable else " NOT NULL")
+        return f"ALTER TABLE {table} MODIFY {column.quoted} {new_type}"
 
     def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
         """MySQL updates the row that has the same value in any unique index, and compares text by its collation.
@@ -425,15 +392,9 @@ class Mysql(ServerDatabase):
         return f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
 
     async def read_rules(self, schema: str | None, name: str) -> WriteRules:
-        source = self.quote_name(*filter(None, [schema, name]))
+        source = self.quote_table(schema, name)
         columns = [
-            (
-                column,
-                null == "NO",
-                default is not None or "auto_increment" in extra,
-                _GENERATED.search(extra),
-                False,
-            )
+            (column, null == "NO", default is not None or "auto_increment" in extra, _GENERATED.search(extra), False)
             for column, _, null, _, default, extra in await self.fetch_rows(f"SHOW COLUMNS FROM {source}")
         ]
         unique = {row[2] for row in await self.fetch_rows(f"SHOW INDEX FROM {source}") if not row[1]}
@@ -445,11 +406,10 @@ class Mysql(ServerDatabase):
 
     async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         if not unchecked and await self.fetch_rows(_IS_ORDINARY, schema, name):
-            source, target = (self.quote_name(*filter(None, [schema, table])) for table in (name, copy))
-            await self.execute_ddl(f"CREATE TABLE {target} LIKE {source}")
+            await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} LIKE {self.quote_table(schema, name)}")
 
     async def delete_where(self, table: str, where: SqlCondition) -> None:
-        """The catalogue hides the foreign keys of tables that the user may not read. These must not cascade either."""
+        """Let no foreign key cascade. The catalogue hides those of tables that the user may not read."""
         async with self.suspend_foreign_keys():
             await super().delete_where(table, where)
 
@@ -465,7 +425,7 @@ class Mysql(ServerDatabase):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        target, listed = self.quote_name(*filter(None, [schema, table])), ", ".join(map(self.quote_name, columns))
+        target, listed = self.quote_table(schema, table), self.quote_columns(columns)
         for start in range(0, len(next(iter(columns.values()))), MAX_INSERT_ROWS):
             chunk = [column[start : start + MAX_INSERT_ROWS] for column in columns.values()]
             await self._insert_in_packets(f"{self.build_insert_prefix(target, listed)} VALUES", chunk, on_conflict)
@@ -473,9 +433,7 @@ class Mysql(ServerDatabase):
     async def _insert_in_packets(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> None:
         """Insert rows with statements that fit into max_allowed_packet. The server disconnects after a larger one."""
         count = len(columns[0])
-        upper_bound = 2 * len(to_json([prefix, columns, suffix])) + 16 * count * len(
-            columns
-        )  # with escapes and prefixes
+        upper_bound = 2 * len(to_json([prefix, columns, suffix])) + 16 * count * len(columns)  # escapes and prefixes
         if upper_bound > self._max_packet and count > 1:
             await self._insert_in_packets(prefix, [column[: count // 2] for column in columns], suffix)
             await self._insert_in_packets(prefix, [column[count // 2 :] for column in columns], suffix)
@@ -493,9 +451,7 @@ class Mysql(ServerDatabase):
             await self.execute(statement)
 
     async def _try_bulk_insert(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> bool:
-        """Use MariaDB's binary bulk protocol, which is three times as fast. Returns False if the rows do not
-        qualify.
-        """
+        """Use MariaDB's binary bulk protocol, which is three times as fast. Returns False if the rows do not fit it."""
         filled = [column for column in columns if column.count(None) < len(column)]
         if not filled:
             return False
@@ -514,7 +470,7 @@ class Mysql(ServerDatabase):
     def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         types = set(map(type, values))
         if column.kind == "binary":
-            return [None if value is None else from_base64(value) for value in values]
+            return [None if value is None else base64.b64decode(value) for value in values]
         if column.kind in TIME_KINDS:
             return [None if value is None else _format_utc_time(to_text(value)) for value in values]
         if column.kind == "number" and int in types:
@@ -527,11 +483,11 @@ class Mysql(ServerDatabase):
         code, quoted, scale = field.type_code, self.quote_name(field.name), field.scale
         if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
             signs = (scale > 0) + (not field.flags & FieldFlag.UNSIGNED)
-            kind, json = describe_decimal(field.length - signs, scale)
+            kind, convert = describe_decimal(field.length - signs, scale)
         elif code in _KINDS:
-            kind, json = _KINDS[code]
+            kind, convert = _KINDS[code]
         else:
-            kind, json = ("binary", to_base64) if field.charsetnr == BINARY_CHARSET else ("text", None)
+            kind, convert = ("binary", to_base64) if field.charsetnr == BINARY_CHARSET else ("text", None)
         return Column(
             name=field.name,
             quoted=quoted,
@@ -542,7 +498,7 @@ class Mysql(ServerDatabase):
             type=FIXED_BINARY if code == FieldType.STRING and field.charsetnr == BINARY_CHARSET else "",
             nullable=not field.flags & FieldFlag.NOT_NULL,
             key_type=_get_key_type(field),
-            to_json=json,
+            to_json=convert,
         )
 
     async def _list_json_columns(self, schema: str | None, table: str) -> list[str]:
@@ -564,7 +520,7 @@ class Mysql(ServerDatabase):
 
     async def _kill_query(self) -> None:
         """Stop a statement that was interrupted. The server would otherwise work on it to the end."""
-        other = Mysql(self._access)
+        other = Mysql(self._settings)
         try:
             await other.connect()
             await other.execute(f"KILL QUERY {self.connection.thread_id()}")
@@ -581,31 +537,28 @@ class Mysql(ServerDatabase):
     def _translate_error(self, error: BaseException) -> CollectError:
         number = _get_error_number(error)
         if number in (0, CANNOT_CONNECT):
-            return build_unreachable_error(self._access, error.__cause__ or error)
+            return build_unreachable_error(self._settings, error.__cause__ or error)
         if number == LOCK_TIMEOUT:
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
         if str(OVERFLOW_MARKER) in str(error) and "BIGINT UNSIGNED" in str(error):
             reason = "a row with another key has the same value in a unique index, as the table's collation compares it"
             return Permanent(f"{self.label}: {reason}", code="refused")
         lost = (Retryable, "unreachable", "") if number >= MIN_CLIENT_ERROR else (Permanent, "query", "")
-        kind, code, remedy = _ERRORS.get(number, lost)
-        return kind(
-            f"{self.label}: {strip_query_wrapper(str(error.args[-1]))}" + (f"; {remedy}" if remedy else ""), code=code
-        )
+        return self._build_error(strip_query_wrapper(str(error.args[-1])), *_ERRORS.get(number, lost))
 
 
-async def _open_connection(settings: dict[str, Any], access: ConnectionSettings) -> Any:
+async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettings) -> Any:
     import asyncmy
 
-    tls, server = access.tls, (access.url.host, access.url.port)
+    tls, server = settings.tls, (settings.url.host, settings.url.port)
     if tls != "off" and (tls != "auto" or server not in _without_tls):
         try:
-            return await asyncmy.connect(**settings, ssl=tls_context(access))
+            return await asyncmy.connect(**arguments, ssl=create_tls_context(settings))
         except asyncmy.errors.OperationalError as error:
             if tls != "auto" or not isinstance(error.__cause__, ssl.SSLError):
                 raise
             _without_tls.add(server)
-    return await asyncmy.connect(**settings)
+    return await asyncmy.connect(**arguments)
 
 
 def _format_utc_time(text: str) -> str:

@@ -47,9 +47,7 @@ class TableOwnership:
         await self._schemas.ensure_table(
             CLAIMS_TABLE, {field: [] for field in _FIELDS}, dict.fromkeys(_FIELDS, "text"), _FIELDS
         )
-        tables = await self._state.select_rows(
-            TABLES, "name, staging"
-        )  # first, because `OPENED` is stored before these
+        tables = await self._state.select_rows(TABLES, "name, staging")  # first, as `OPENED` is stored before these
         await self.refresh_claims()
         if unclaimed := [row for row in tables if not self.has_claim(row[0], TableClaim.OPENED)]:
             async with self._db.transaction():
@@ -59,9 +57,8 @@ class TableOwnership:
 
     async def refresh_claims(self) -> None:
         """Read the claims that were stored since the last call."""
-        statement = (
-            f"SELECT name, claim, field FROM {self._schemas.quote_table(CLAIMS_TABLE)} WHERE task = {PLACEHOLDER}"
-        )
+        table = self._schemas.quote_table(CLAIMS_TABLE)
+        statement = f"SELECT name, claim, field FROM {table} WHERE task = {PLACEHOLDER}"
         for name, claim, field in await self._db.fetch_rows(statement, self._task):
             self._claims.setdefault((name, claim), set()).add(field)
 
@@ -75,12 +72,8 @@ class TableOwnership:
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
         """Store a claim on a table, or on some of its columns. Needs a transaction."""
         for column in sorted({*map(self._db.fold_case, columns)} - self.get_columns(name, claim)):
-            await self._db.execute(
-                f"INSERT INTO {self._schemas.quote_table(CLAIMS_TABLE)} ({', '.join(_FIELDS)}) VALUES "
-                f"({', '.join(PLACEHOLDER * 4)}) "
-                f"{self._db.build_upsert_clause(_FIELDS, _FIELDS)}",
-                *(self._task, name, claim.value, column),
-            )
+            row = {"task": self._task, "name": name, "claim": claim.value, "field": column}
+            await self._db.upsert_row(self._schemas.quote_table(CLAIMS_TABLE), row, _FIELDS)
 
     async def record_existing_rows(self, name: str) -> None:
         """Store whether the table has rows before the task's first upsert. Call it outside of transactions."""
@@ -103,8 +96,7 @@ class TableOwnership:
         if table is not None and written.issuperset(map(self._db.fold_case, fields)):
             return
         self._schemas.check_names(name, fields)
-        existing = {} if table is None else index_columns(self._db, table)
-        missing = {*map(self._db.fold_case, fields)} - {*existing}
+        missing = {*map(self._db.fold_case, fields)} - {*index_columns(self._db, table)}
         async with self._db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
@@ -112,8 +104,7 @@ class TableOwnership:
 
     async def find_fixed_columns(self, name: str) -> set[str]:
         """Find the columns whose type the user has chosen. The sink never changes these."""
-        table, created = await self._schemas.describe_table(name), self.get_columns(name, TableClaim.CREATED)
-        columns = {} if table is None else index_columns(self._db, table)
+        columns, created = await self._schemas.describe_columns(name), self.get_columns(name, TableClaim.CREATED)
         return {field for field, column in columns.items() if field not in created or has_limit(column)}
 
     async def _adopt_legacy_table(self, name: str, staging: str) -> None:

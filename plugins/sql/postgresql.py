@@ -6,6 +6,7 @@ a pooler such as PgBouncer may sit in between.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import asyncio
+import base64
 import contextlib
 import functools
 import hashlib
@@ -32,15 +33,19 @@ from plugins.sql.database import (
     TableSchema,
     WriteRules,
     build_lock_wait_error,
-    build_on_conflict,
 )
-from plugins.sql.server import CLEANUP_TIMEOUT, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
-from plugins.sql.url import ConnectionSettings, Dialect, build_unreachable_error, strip_query_wrapper, tls_context
+from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
+from plugins.sql.url import (
+    ConnectionSettings,
+    Dialect,
+    build_unreachable_error,
+    create_tls_context,
+    strip_query_wrapper,
+)
 from plugins.sql.values import (
     describe_decimal,
     encode_float,
     format_datetime,
-    from_base64,
     serialize_values,
     shorten_float32,
     to_base64,
@@ -86,7 +91,6 @@ _AS_TEXT: dict[str, tuple[str, JsonConverter]] = {
 _MAX_INTEGERS = {"int2": 2**15 - 1, "int4": 2**31 - 1}
 _NATIVE_ARRAYS = {"int2[]", "int4[]", "int8[]", "text[]", "varchar[]", "bool[]"}
 
-_CREDENTIALS_REMEDY = "check the user in the URL and the secret that `password` names"
 _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     "08": (Retryable, "unreachable", ""),
     "22": (Permanent, "value", ""),
@@ -94,7 +98,7 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
     **dict.fromkeys(("21000", "23", "44", "P0001"), (Permanent, "refused", "")),  # P0001: raised by a trigger
     "25006": (Permanent, "query", "a source may only read"),
     "25P03": (Retryable, "unreachable", ""),
-    "28": (Permanent, "credentials", _CREDENTIALS_REMEDY),
+    "28": (Permanent, "credentials", CREDENTIALS_REMEDY),
     "3D000": (Permanent, "source-missing", "check the database in the URL"),
     "40": (Retryable, "conflict", "two transactions waited for each other"),
     "42501": (Permanent, "permission", "ask for the privilege, or use another user"),
@@ -130,48 +134,43 @@ class Postgresql(ServerDatabase):
         "json": "jsonb",
     }
 
-    def __init__(self, access: ConnectionSettings) -> None:
+    def __init__(self, settings: ConnectionSettings) -> None:
         import asyncpg
 
-        super().__init__(access, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
+        super().__init__(settings, (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError))
         self._connection: Any = None
         self._operators: dict[str, str] = {}
-        """Type -> the schema of its comparison operators, for the types of extensions that
-        `describe_columns` has met.
-        """
+        """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
         self._in_transaction = False
         self._blocked = False
         """A statement of this transaction has waited for a lock in vain."""
-        digest = hashlib.blake2b(access.target.encode(), digest_size=7).digest()
-        self._lock_key = int.from_bytes(digest) if access.target else 0
+        digest = hashlib.blake2b(settings.target.encode(), digest_size=7).digest()
+        self._lock_key = int.from_bytes(digest) if settings.target else 0
         """Each transaction of a sink shares this advisory lock. It excludes nobody, and only marks the session."""
 
     async def connect(self) -> Self:
         import asyncpg
 
-        access, url = self._access, self._access.url
+        settings, url = self._settings, self._settings.url
         connect = functools.partial(
             asyncpg.connect,
-            host=access.address or url.host,
+            host=settings.address or url.host,
             port=url.port,
             user=url.user,
-            password=access.password,
+            password=settings.password,
             database=url.database or None,
             statement_cache_size=0,
             timeout=None,
         )
         async with self.guard_call(self._connect_timeout):
             try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
-                self._connection = await connect(ssl=access.tls != "off" and tls_context(access))
+                self._connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
             except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
-                if access.tls != "auto" or "SSL" not in str(error):
+                if settings.tls != "auto" or "SSL" not in str(error):
                     raise
                 self._connection = await connect(ssl=False)
         detect_dead_peer(self._connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
         return self
-
-    def quote_name(self, *names: str) -> str:
-        return ".".join('"' + name.replace('"', '""') + '"' for name in names)
 
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         if column.kind == "binary":
@@ -210,9 +209,6 @@ class Postgresql(ServerDatabase):
         async with self._ensure_transaction():
             await self._connection.execute(_number_placeholders(statement), *values)
 
-    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
-        return (await self.fetch_page(statement, values)).rows
-
     async def fetch_page(
         self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
     ) -> RowPage:
@@ -232,17 +228,17 @@ class Postgresql(ServerDatabase):
 
     async def begin_transaction(self, *, read_only: bool) -> None:
         """All settings are local to the transaction, because a pooler may hand the connection to others afterwards."""
-        settings = {
+        variables = {
             "TimeZone": "UTC",
             "DateStyle": "ISO",
             "IntervalStyle": "iso_8601",
             "extra_float_digits": 3,
-            "statement_timeout": math.ceil(self._access.timeout * 1000),
+            "statement_timeout": math.ceil(self._settings.timeout * 1000),
             "lock_timeout": math.ceil(self._lock_wait * 1000),
             "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,
-            "application_name": f"{APPLICATION_NAME} {self._access.url.application_name}".strip(),
+            "application_name": f"{APPLICATION_NAME} {self._settings.url.application_name}".strip(),
         }
-        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in settings.items())
+        local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in variables.items())
         if self._lock_key:
             local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
         async with self.guard_call():
@@ -262,7 +258,7 @@ class Postgresql(ServerDatabase):
         if self._connection is not None:
             try:
                 with contextlib.suppress(OSError, *self._driver_errors):
-                    await asyncio.wait_for(self._connection.close(), min(CLEANUP_TIMEOUT, self._access.timeout))
+                    await asyncio.wait_for(self._connection.close(), min(CLEANUP_TIMEOUT, self._settings.timeout))
             finally:
                 self._abort_connection()
 
@@ -278,13 +274,12 @@ class Postgresql(ServerDatabase):
         return {name: count for name, count in rows}  # noqa: C416 -- mypy sees no pair in a row
 
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
-        source = self.quote_name(*filter(None, [schema, name]))
+        source = self.quote_table(schema, name)
         [[oid]] = await self.fetch_rows(f"SELECT to_regclass({PLACEHOLDER}::text)::oid::int8", source)
         if oid is None:
             return None
         modifiers = await self.fetch_rows(
-            f"SELECT attname, atttypmod, attnotnull FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::int8::oid",
-            oid,
+            f"SELECT attname, atttypmod, attnotnull FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::int8::oid", oid
         )
         known = {column: (modifier, not_null) for column, modifier, not_null in modifiers}
         columns = [_add_catalog_details(column, *known[column.name]) for column in await self.describe_columns(source)]
@@ -302,7 +297,7 @@ class Postgresql(ServerDatabase):
         )
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
-        """The server refuses to prepare more than one statement, so `source` cannot hold a second one."""
+        """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
         async with self._ensure_transaction():
             prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
         attributes = prepared.get_attributes()
@@ -310,9 +305,6 @@ class Postgresql(ServerDatabase):
             for schema, name, operators in await self.fetch_rows(_OPERATORS, types):
                 self._operators[self.quote_name(schema, name)] = self.quote_name(operators)
         return [self._describe_column(attribute.name, attribute.type) for attribute in attributes]
-
-    async def execute_ddl(self, statement: str) -> None:
-        await self.execute(statement)
 
     def build_alter_type(self, table: str, column: Column, kind: str) -> str:
         new = self.get_native_type(kind)
@@ -322,36 +314,31 @@ class Postgresql(ServerDatabase):
     def fold_case(self, name: str) -> str:
         return name
 
-    def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
-        return build_on_conflict(self, columns, key)
-
     async def read_rules(self, schema: str | None, name: str) -> WriteRules:
-        source = self.quote_name(*filter(None, [schema, name]))
+        source = self.quote_table(schema, name)
         [[unique]], triggers = await self.fetch_rows(_UNIQUE_COUNT, source), await self.fetch_rows(_TRIGGERS, source)
         return WriteRules.from_rows(await self.fetch_rows(_COLUMN_RULES, source), unique, triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
-        return await self.fetch_rows(
-            _FOREIGN_KEYS.format(own=own, other=other), self.quote_name(*filter(None, [schema, name]))
-        )
+        return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), self.quote_table(schema, name))
 
     async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """A serial column gets a sequence of its own, so that staged rows use up no numbers of the table.
 
         The copy is not partitioned, so a check refuses the rows for which the table has no partition.
         """
-        source, target = (self.quote_name(*filter(None, [schema, table])) for table in (name, copy))
+        source, target = self.quote_table(schema, name), self.quote_table(schema, copy)
         statements = [f"CREATE TABLE {target} (LIKE {source} INCLUDING ALL EXCLUDING STATISTICS)"]
         for (column,) in await self.fetch_rows(_SERIALS, source):
             alter = f"ALTER TABLE {target} ALTER {self.quote_name(column)}"
             statements += [f"{alter} DROP DEFAULT", f"{alter} ADD GENERATED BY DEFAULT AS IDENTITY"]
-        for (change,) in await self.fetch_rows(_RELAXATIONS, source, unchecked):
-            statements.append(f"ALTER TABLE {target} {change}")
+        relaxations = await self.fetch_rows(_RELAXATIONS, source, unchecked)
+        statements += [f"ALTER TABLE {target} {change}" for (change,) in relaxations]
         [[bounds]] = await self.fetch_rows(_PARTITION_BOUNDS, source)
         if bounds:
             statements.append(f'ALTER TABLE {target} ADD CONSTRAINT "a partition must exist" CHECK ({bounds})')
-        await self.execute_ddl("; ".join(statements))
+        await self.execute("; ".join(statements))
 
     async def check_immediately(self) -> None:
         await self.execute("SET CONSTRAINTS ALL IMMEDIATE")
@@ -375,7 +362,7 @@ class Postgresql(ServerDatabase):
         if not on_conflict:
             await self._copy_rows(schema, table, columns)
             return
-        target, listed = self.quote_name(*filter(None, [schema, table])), ", ".join(map(self.quote_name, columns))
+        target, listed = self.quote_table(schema, table), self.quote_columns(columns)
         buffer = f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}"
         await self.execute(
             f"CREATE TEMP TABLE IF NOT EXISTS {buffer} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
@@ -396,7 +383,7 @@ class Postgresql(ServerDatabase):
         if column.is_array:
             return [_format_array(value) if isinstance(value, list) else value for value in values]
         if column.kind == "binary":
-            values = [None if value is None else "\\x" + from_base64(value).hex() for value in values]
+            values = [None if value is None else "\\x" + base64.b64decode(value).hex() for value in values]
         elif column.kind == "integer" and bool in types:
             values = [value and int(value) for value in values]
         else:
@@ -421,13 +408,13 @@ class Postgresql(ServerDatabase):
     def _describe_column(self, name: str, pg_type: Any) -> Column:
         quoted = select = self.quote_name(name)
         if pg_type.name in _NATIVE:
-            kind, json = _NATIVE[pg_type.name]
+            kind, convert = _NATIVE[pg_type.name]
         elif pg_type.name in _NATIVE_ARRAYS:
-            kind, json = "json", None
+            kind, convert = "json", None
         elif pg_type.kind == "array":
-            kind, json, select = "json", None, f"{select}::text[]"
+            kind, convert, select = "json", None, f"{select}::text[]"
         else:
-            kind, json = _AS_TEXT.get(pg_type.name, ("text", None))
+            kind, convert = _AS_TEXT.get(pg_type.name, ("text", None))
             select += "::text"
         is_large = pg_type.name in ("text", "bytea", "json", "jsonb", "xml") or pg_type.kind == "array"
         compared = {"date": "timestamp", "integer": "bigint"}.get(kind)  # the ends of a range may lie between two dates
@@ -442,7 +429,7 @@ class Postgresql(ServerDatabase):
             max_length=_MAX_INTEGERS.get(pg_type.name),
             key_type=self.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
             + "[]" * pg_type.name.endswith("[]"),
-            to_json=json,
+            to_json=convert,
         )
 
     @contextlib.asynccontextmanager
@@ -461,14 +448,14 @@ class Postgresql(ServerDatabase):
     def _translate_error(self, error: BaseException) -> CollectError:
         state = getattr(error, "sqlstate", None)
         if state is None and (isinstance(error, OSError | TimeoutError) or "SSL" in str(error)):
-            return build_unreachable_error(self._access, error)
+            return build_unreachable_error(self._settings, error)
         if state == LOCK_TIMEOUT:
             self._blocked = True
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")
         state = state or "08"
         kind, code, remedy = _ERRORS.get(state) or _ERRORS.get(state[:2]) or (Permanent, "query", "")
         text = strip_query_wrapper(str(error)).partition("\nHINT:" if remedy else "\0")[0].replace("\n", " ")
-        return kind(f"{self.label}: {text}" + (f"; {remedy}" if remedy else ""), code=code)
+        return self._build_error(text, kind, code, remedy)
 
 
 _INDEXES = f"""
@@ -586,17 +573,17 @@ def _unescape_control(escape: bytes) -> bytes:
 def _number_placeholders(statement: str) -> str:
     """Replace the placeholders of a statement by `$1`, `$2`…"""
     first, *rest = statement.split(PLACEHOLDER)
-    return first + "".join(f"${number}{part}" for number, part in zip(itertools.count(1), rest, strict=False))
+    return first + "".join(f"${number}{part}" for number, part in enumerate(rest, 1))
 
 
 def _add_catalog_details(column: Column, modifier: int, not_null: bool) -> Column:  # noqa: FBT001 -- a row of the catalogue
     """Add the details that are known for a table's column but not for a query's."""
-    changes: dict[str, Any] = {"nullable": not not_null}
     if column.kind == "decimal" and modifier >= 0:
-        changes["kind"], changes["to_json"] = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
+        kind, convert = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
+        column = msgspec.structs.replace(column, kind=kind, to_json=convert)
     elif column.kind == "text" and modifier >= 0:
-        changes["max_length"] = modifier - 4
-    return msgspec.structs.replace(column, **changes)
+        column = msgspec.structs.replace(column, max_length=modifier - 4)
+    return msgspec.structs.replace(column, nullable=not not_null)
 
 
 DIALECT = Dialect(schemes=("postgresql", "postgres"), port=5432, driver="asyncpg", create_database=Postgresql)

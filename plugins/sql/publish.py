@@ -5,6 +5,7 @@ table. If that step is missed, the next publish drops them.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import dataclasses
 from collections.abc import Sequence
 
 from collect_node.plugin import Permanent, Retryable, RunSummary
@@ -18,33 +19,24 @@ from plugins.sql.verify import SqlVerifier
 from plugins.sql.writer import OnDelete
 
 
+@dataclasses.dataclass(eq=False)
 class SqlPublisher:
     """Publishes one run, once."""
 
-    def __init__(
-        self,
-        db: Database,
-        state: StateTables,
-        schemas: SchemaManager,
-        ownership: TableOwnership,
-        *,
-        run: RunSummary,
-        on_delete: OnDelete,
-    ) -> None:
-        self._db = db
-        self._state = state
-        self._schemas = schemas
-        self._ownership = ownership
-        self._transfer = RowTransfer(db, schemas, ownership)
-        self._verifier = SqlVerifier(db, state, schemas)
-        self._run = run
-        self._on_delete = on_delete
+    db: Database
+    state: StateTables
+    schemas: SchemaManager
+    ownership: TableOwnership
+    verifier: SqlVerifier
+    transfer: RowTransfer
+    run: RunSummary
+    on_delete: OnDelete
 
     async def publish(self) -> None:
-        run, state = self._run, self._state
+        run, state = self.run, self.state
         tables = await state.select_rows(TABLES, "name, staging", run=run.run)
-        await self._transfer.prepare_tables(tables)
-        async with self._db.transaction():
+        await self.transfer.prepare_tables(tables)
+        async with self.db.transaction():
             last_published = await state.read_last_published()
             publication = decide_publication(run, last_published)
             if last_published is not None and publication is Publication.LATE:
@@ -55,13 +47,11 @@ class SqlPublisher:
                 return
             await state.update_status(run.run, run.shards, STAGED, MOVING)
             await self._transfer_rows(tables, replaces=publication is Publication.REPLACE, first=last_published is None)
-            if run.replaces and run.complete and self._on_delete != "keep":
+            if run.replaces and run.complete and self.on_delete != "keep":
                 await self._sweep_missing_rows()
             await state.update_status(run.run, run.shards, MOVING, PUBLISHED)
-            await self._verifier.record_counts()
-            await state.upsert_row(
-                TARGETS, {"published_generation": run.generation, "published": run.run}, "task", "target"
-            )
+            await self.verifier.record_counts()
+            await state.upsert_row(TARGETS, {"published_generation": run.generation, "published": run.run})
         await self._clean_up()
 
     async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
@@ -69,52 +59,47 @@ class SqlPublisher:
 
         A complete run that replaces also empties the tables that earlier runs have filled and that got no record now.
         """
-        run, names = self._run, {name for name, staging in tables if staging}
-        where, values = self._state.build_where(run=run.run, published=MOVING)
-        shards = SqlCondition(f"SELECT shard FROM {self._state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
+        run, names = self.run, {name for name, staging in tables if staging}
+        where, values = self.state.build_where(run=run.run, published=MOVING)
+        shards = SqlCondition(f"SELECT shard FROM {self.state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
         if replaces:
-            staged = names or await self._db.fetch_rows(shards.text, *shards.values)  # a direct upsert replaces nothing
+            staged = names or await self.db.fetch_rows(shards.text, *shards.values)  # a direct upsert replaces nothing
             if staged and run.complete and not first:
-                names |= {
-                    name for name in await self._list_tables() if self._ownership.has_claim(name, TableClaim.PUBLISHED)
-                }
-            await self._transfer.replace_rows(sorted(names), shards, first=first, key=run.key)
+                earlier = await self.state.list_tables()
+                names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
+            await self.transfer.replace_rows(sorted(names), shards, first=first, key=run.key)
         else:
-            await self._transfer.append_rows(shards)
+            await self.transfer.append_rows(shards)
         for name, _ in tables:
-            await self._ownership.add_claim(name, TableClaim.PUBLISHED)
-
-    async def _list_tables(self) -> list[str]:
-        return sorted({name for (name,) in await self._state.select_rows(TABLES, "name")})
+            await self.ownership.add_claim(name, TableClaim.PUBLISHED)
 
     async def _sweep_missing_rows(self) -> None:
         """Delete or mark the rows that earlier runs wrote and this full run has not seen.
 
         If a newer run has begun, it has written some of these rows, so the sweep is left to that run.
         """
-        run = self._run
-        if [*map(tuple, await self._state.select_rows(TARGETS, "run"))] == [(run.run,)]:
-            names = await self._list_tables()
-            async with self._verifier.track_deletions(names):
-                await self._transfer.sweep_missing_rows(names, task=run.task, run=run.run, on_delete=self._on_delete)
+        run = self.run
+        if [*map(tuple, await self.state.select_rows(TARGETS, "run"))] == [(run.run,)]:
+            names = await self.state.list_tables()
+            async with self.verifier.track_deletions(names):
+                await self.transfer.sweep_missing_rows(names, task=run.task, run=run.run, on_delete=self.on_delete)
 
     async def _check_superseded(self, last_published: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.
 
         Raises Permanent if records of this run are thereby missing from the result.
         """
-        run = self._run
+        run = self.run
         if run.replaces or last_published[0] != run.generation:
             return
-        rows = await self._state.select_rows(POSITIONS, "shard, position, records, published", run=run.run)
+        rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=run.run)
         lost = {
             shard for shard, position, records, status in rows if position is None or (records and status == STAGED)
         }
         if not lost.isdisjoint(run.shards):
             raise Permanent(
-                f"{self._db.label}: run {run.run} was superseded by run {last_published[1]}, "
-                "which was published first; "
-                "its records were discarded: submit the task again",
+                f"{self.db.label}: run {run.run} was superseded by run {last_published[1]}, which was published "
+                "first; its records were discarded: submit the task again",
                 code="superseded",
             )
 
@@ -124,12 +109,11 @@ class SqlPublisher:
         Records count as missing only if a shard has no position and the tables lack records. Either alone is normal:
         some shards have no record, and with several sinks each may refuse other records.
         """
-        rows = await self._state.select_rows(POSITIONS, "shard, records", run=self._run.run)
-        counts = {shard: records for shard, records in rows}  # noqa: C416 -- mypy sees no pair in a row
-        lost = sorted({*self._run.shards} - {*counts})
-        if lost and sum(counts.values()) < self._run.records:
+        rows = await self.state.select_rows(POSITIONS, "shard, records", run=self.run.run)
+        lost = sorted({*self.run.shards} - {shard for shard, _ in rows})
+        if lost and sum(records for _, records in rows) < self.run.records:
             raise Retryable(
-                f"{self._db.label}: records that this run committed are missing (shard {lost[0]}); "
+                f"{self.db.label}: records that this run committed are missing (shard {lost[0]}); "
                 "restore the database and retry, or submit the task again",
                 code="sink-lost",
             )
@@ -140,19 +124,18 @@ class SqlPublisher:
         The positions of shards whose records were never published stay, as NULL. `_check_superseded` needs them. The
         last mention of each table stays too, for erasures.
         """
-        this_rank = rank_run(0, self._run.run)
+        this_rank = rank_run(0, self.run.run)
         older = set()
-        for run, staging in await self._state.select_rows(TABLES, "run, staging"):
+        for run, staging in await self.state.select_rows(TABLES, "run, staging"):
             if rank_run(0, run) < this_rank:
                 older.add(run)
-            if staging and (run in older or (run == self._run.run and self._run.complete)):
-                await self._db.execute_ddl(f"DROP TABLE IF EXISTS {self._schemas.quote_table(staging)}")
-                self._schemas.forget_table(staging)
-        async with self._db.transaction():
+            if staging and (run in older or (run == self.run.run and self.run.complete)):
+                await self.schemas.drop_table(staging)
+        async with self.db.transaction():
             for run in older:
-                if not self._run.replaces:
+                if not self.run.replaces:
                     where = f"UPDATE {{table}} SET position = NULL WHERE published = {STAGED} AND records > 0"
-                    await self._state.modify_rows(POSITIONS, where, run=run)
-                await self._state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE position IS NOT NULL", run=run)
-                for (name,) in await self._state.select_rows(TABLES, "name", run=self._run.run):
-                    await self._state.modify_rows(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)
+                    await self.state.modify_rows(POSITIONS, where, run=run)
+                await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE position IS NOT NULL", run=run)
+                for (name,) in await self.state.select_rows(TABLES, "name", run=self.run.run):
+                    await self.state.modify_rows(TABLES, "DELETE FROM {table} WHERE 1 = 1", run=run, name=name)

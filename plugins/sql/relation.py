@@ -1,6 +1,6 @@
 """What a source reads: a table, a view or a query, and the columns that order its rows."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -29,9 +29,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     def get_column(self, name: str) -> Column:
         """Raise Permanent if there is no such column."""
         if name not in self.columns:
-            near = find_nearest_name(name, self.columns)
-            hint = f"did you mean {near}?" if near else f"it has: {', '.join(self.columns)}"
-            raise Permanent(f"{self.name}: has no field {name!r}; {hint}", code="field")
+            raise Permanent(f"{self.name}: has no field {name!r}; {_suggest_name(name, self.columns)}", code="field")
         return self.columns[name]
 
     def has_index_on(self, column: Column) -> bool:
@@ -66,7 +64,9 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     def key_index(self) -> TableIndex | None:
         """The index of the key, if it has directions or collations of its own."""
         names = tuple(column.name for column in self.key)
-        index = max((index for index in self.indexes if index.columns == names), key=_is_unique, default=None)
+        index = max(
+            (index for index in self.indexes if index.columns == names), key=lambda index: index.unique, default=None
+        )
         return index if index is not None and (index.descending or index.collations) else None
 
 
@@ -86,9 +86,7 @@ async def describe_table(
     async with db.transaction(read_only=True):  # some servers run a view to describe it
         described = await db.describe_table(schema, name)
     if described is None:
-        known = list(await db.list_tables(schema))
-        near = find_nearest_name(name, known)
-        hint = f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'none'}"
+        hint = _suggest_name(name, await db.list_tables(schema))
         raise Permanent(f"{db.label}: has no table {name!r}; {hint}", code="source-missing")
     identifying = [
         index.columns for index in (*described.indexes, *described.prefix_indexes) if index.unique and index.not_null
@@ -103,7 +101,7 @@ async def describe_table(
     unique = bool(primary_key) and (not described.inherited or not children)
     relation = Relation(
         name=name,
-        source=f"{only}{db.quote_name(*filter(None, [schema, name]))} AS {ALIAS}",
+        source=f"{only}{db.quote_table(schema, name)} AS {ALIAS}",
         columns=described.columns,
         unique=unique,
         indexes=described.indexes,
@@ -123,20 +121,20 @@ async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relatio
     for column in described:
         if column.name in columns:
             raise Permanent(
-                f"the query returns two columns named {column.name!r}; give one another name with AS",
-                code="column",
+                f"the query returns two columns named {column.name!r}; give one another name with AS", code="column"
             )
         columns[column.name] = column
     relation = Relation(name="query", source=source, columns=columns)
     return _set_key(db, relation, [relation.get_column(name) for name in key])
 
 
+def _suggest_name(name: str, known: Collection[str]) -> str:
+    near = find_nearest_name(name, known)
+    return f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'none'}"
+
+
 def _set_key(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
     return replace(relation, key=key, order=[*map(db.build_sort_key, key)])
-
-
-def _is_unique(index: TableIndex) -> bool:
-    return index.unique
 
 
 def _get_key_column(db: Database, relation: Relation, name: str) -> Column:

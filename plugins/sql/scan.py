@@ -1,8 +1,8 @@
 """Reads the rows of a relation in the order of some columns, page by page.
 
-A position is the key of the last row that was read; see `keyset`. Each
-page is a short read-only transaction. So a slow sink keeps no transaction open, a pause costs the database nothing,
-and a read resumes after any row. The next page is fetched while the sinks store this one.
+A position is the key of the last row that was read; see `keyset`. Each page is a short read-only transaction. So a slow
+sink keeps no transaction open, a pause costs the database nothing, and a read resumes after any row. The next page is
+fetched while the sinks store this one.
 
 If rows may share a position, which happens in queries and views, a page ends where the position changes.
 """
@@ -118,9 +118,8 @@ class KeysetScan:
         """Read about `count` rows. Also return the position after which the next page begins, or None at the end."""
         order = self._keyset.build_order_by()
         if self._relation.unique:
-            page = await self._run_select(
-                self._select, self._where_between(low, end), f"ORDER BY {order} LIMIT {count}", MAX_PAGE_BYTES
-            )
+            where = self._where_between(low, end)
+            page = await self._run_select(self._select, where, f"ORDER BY {order} LIMIT {count}", MAX_PAGE_BYTES)
             return page, self._get_position(page.rows[-1]) if page.truncated or len(page.rows) == count else None
         while True:
             following = next(iter(await self._fetch_positions(low, end, f"{order} LIMIT 1 OFFSET {count - 1}")), None)

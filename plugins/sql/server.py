@@ -30,26 +30,25 @@ TIMEOUT_GRACE = 5.0
 """Seconds for the server's own timeout error to arrive. That error tells a slow statement from a silent connection."""
 MAX_UNACKNOWLEDGED_MS = 60_000
 """Keepalive probes are not sent while data waits for its acknowledgement, so this limit covers that case."""
+CREDENTIALS_REMEDY = "check the user in the URL and the secret that `password` names"
 
 
 class ServerDatabase(Database):
-    """A connection to a server. Call `connect` first. `driver_errors`: the exceptions that `_translate_error`
-    translates.
-    """
+    """A connection to a server. Call `connect` first. `driver_errors`: the exceptions for `_translate_error`."""
 
-    def __init__(self, access: ConnectionSettings, driver_errors: tuple[type[Exception], ...]) -> None:
+    def __init__(self, settings: ConnectionSettings, driver_errors: tuple[type[Exception], ...]) -> None:
         self._driver_errors = driver_errors
-        self.label = str(access.url)
-        self._access = access
-        self._connect_timeout = access.url.connect_timeout or min(CONNECT_TIMEOUT, access.timeout + TIMEOUT_GRACE)
-        self._lock_wait = min(MAX_LOCK_WAIT, access.timeout / 2)  # shorter than `timeout`, whose error is permanent
+        self.label = str(settings.url)
+        self._settings = settings
+        self._connect_timeout = settings.url.connect_timeout or min(CONNECT_TIMEOUT, settings.timeout + TIMEOUT_GRACE)
+        self._lock_wait = min(MAX_LOCK_WAIT, settings.timeout / 2)  # shorter than `timeout`, whose error is permanent
         self._interrupted = False
         """The last call was cancelled or has missed its deadline, so the server may still be working on it."""
 
     @contextlib.asynccontextmanager
     async def guard_call(self, seconds: float = 0) -> AsyncIterator[None]:
         """Give calls of the driver a deadline, by default `timeout`, and turn their errors into CollectErrors."""
-        seconds = seconds or self._access.timeout + min(TIMEOUT_GRACE, self._access.timeout)
+        seconds = seconds or self._settings.timeout + min(TIMEOUT_GRACE, self._settings.timeout)
         deadline = asyncio.timeout(seconds)
         errors: tuple[type[BaseException], ...] = (asyncio.CancelledError, OSError, *self._driver_errors)
         try:
@@ -74,6 +73,9 @@ class ServerDatabase(Database):
     @abc.abstractmethod
     def _translate_error(self, error: BaseException) -> CollectError:
         """Turn an error of the driver into one that names the remedy."""
+
+    def _build_error(self, text: str, kind: type[CollectError], code: str, remedy: str) -> CollectError:
+        return kind(f"{self.label}: {text}" + (f"; {remedy}" if remedy else ""), code=code)
 
 
 def detect_dead_peer(transport: asyncio.BaseTransport) -> None:

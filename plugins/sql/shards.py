@@ -18,21 +18,21 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, Record, ShardPlan
-from plugins.boundary import BoundaryPlan, BoundaryState, KeyGroup, plan_boundary
+from plugins.boundary import BoundaryPlan, BoundaryState, plan_boundary
 from plugins.files.reading.source import MAX_SHARDS
 from plugins.selection import slice_range
 from plugins.sql.choice import (
     MIN_CURSOR_TIME,
-    TIME_KINDS,
     FilterResult,
     RowFilter,
+    ShardSpan,
     build_comparison,
     is_natively_ordered,
     where_not_null,
     where_null_cursor,
 )
 from plugins.sql.cursor_boundary import find_boundary_rows, narrow_to_group
-from plugins.sql.database import Column, Database, SqlCondition, join_and, join_or
+from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
 from plugins.sql.keyset import Keyset
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan, has_row
@@ -45,31 +45,8 @@ MIN_INTEGER_KEY = -(2**63)
 """The lowest integer key."""
 
 
-class ShardSpan(msgspec.Struct, omit_defaults=True):
-    """The rows of a shard. `by`: the sort order. "odd" sorts by the key and takes only the rows without a usable cursor
-    value.
-
-    `to`: the last position. `until`: the highest value of the field when the run was planned. `below`: the rows with
-    this value are in another shard. `latest`: times at or after this are unusable; "": no limit. `apart`: the rows
-    without a usable value are in another shard. `group`: only these rows. `horizon`: see `UpperBound`.
-    """
-
-    by: Literal["key", "field", "odd"] = "key"
-    to: Position = None
-    until: Any = None
-    below: bool = False
-    latest: str = ""
-    apart: bool = False
-    group: KeyGroup | None = None
-    horizon: Any = None
-
-
 class UpperBound(NamedTuple):
-    """Where an incremental run ends.
-
-    `value`: the highest cursor value to collect; None if there is none. `max_time`: see `ShardSpan`. `horizon`: the
-    cursor must not rise above this value, although the run collects higher ones.
-    """
+    """Where an incremental run ends. `value`: the highest cursor value to collect, if any. Others: see `ShardSpan`."""
 
     value: Any
     max_time: str
@@ -77,13 +54,10 @@ class UpperBound(NamedTuple):
 
 
 async def has_irregular_key(db: Database, relation: Relation) -> bool:
-    """Return whether the key is irregular (see `Relation.adapt_order`). Raises Permanent if the database cannot sort
-    it.
-    """
+    """Check whether the key is irregular (see `Relation.adapt_order`). Raises Permanent if it cannot be sorted."""
     for column, key in zip(relation.key, relation.order, strict=True):
-        if key.max_length and await has_row(
-            db, relation, SqlCondition(f"char_length({key.expression}) > {key.max_length}")
-        ):
+        too_long = SqlCondition(f"char_length({key.expression}) > {key.max_length}")
+        if key.max_length and await has_row(db, relation, too_long):
             raise Permanent(
                 f"{relation.name}: the key {column.name} is longer than {key.max_length} characters in some rows, "
                 f"which {db.name} does not sort correctly; choose another key",
@@ -131,8 +105,8 @@ async def plan_incremental_shards(
         by="odd" if bound.value is None else "key",
         until=bound.value,
         below=boundary.covers_bound,
-        latest=bound.max_time,
-        apart=boundary.state.null_cursor is not None,
+        max_time=bound.max_time,
+        null_cursors_apart=boundary.state.null_cursor is not None,
         horizon=bound.horizon,
     )
     if since.value is None or bound.value is None or _choose_order(relation, column) == "key":
@@ -140,11 +114,11 @@ async def plan_incremental_shards(
         spans = [(start, replace(span, to=end)) for start, end in cuts]
     else:
         spans = [(None, replace(span, by="field"))]
-        if not span.apart and await has_row(db, relation, where_null_cursor(db, column, span.latest)):
+        if not span.null_cursors_apart and await has_row(db, relation, where_null_cursor(db, column, span.max_time)):
             spans.append((None, replace(span, by="odd")))
     plans = [ShardPlan(key="", start=start, end=msgspec.to_builtins(span)) for start, span in spans]
     for group in boundary.groups:  # a row with a NULL key may have joined the group after `has_irregular_key`
-        span = ShardSpan(until=bound.value, latest=bound.max_time, group=group)
+        span = ShardSpan(until=bound.value, max_time=bound.max_time, group=group)
         plans.append(ShardPlan(key=IRREGULAR, end=msgspec.to_builtins(span)))
     return plans, boundary
 
@@ -165,15 +139,8 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
     if type(low) is int and type(top) is int and relation.order[0].arithmetic:
         cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
         return [low - 1 if low > MIN_INTEGER_KEY else None, *(cut for cut in cuts if low <= cut < top), last_position]
-    return [
-        None,
-        *(
-            await _find_quantiles(db, relation, shard_count)
-            if (relation.unique or relation.indexes) and shard_count > 1
-            else ()
-        ),
-        last_position,
-    ]
+    can_split = shard_count > 1 and (relation.unique or relation.indexes)
+    return [None, *(await _find_quantiles(db, relation, shard_count) if can_split else ()), last_position]
 
 
 def _get_first_column(position: Position) -> Any:
@@ -207,34 +174,15 @@ def prepare_scan(
         return KeysetScan(db, relation, relation.order), shard.end, FilterResult
     span, column = msgspec.convert(shard.end, ShardSpan), relation.get_column(selector.field)
     native = is_natively_ordered(column)
-    row_filter = RowFilter(
-        context,
-        column if native else None,
-        until=span.until,
-        below=span.below,
-        max_time=span.latest,
-        skip_null_cursors=span.apart,
-        only_null_cursors=span.by == "odd",
-        horizon=span.horizon,
-    )
+    row_filter = RowFilter(context, column if native else None, span)
     if (group := span.group) is not None:
-        rows = KeysetScan(
-            db,
-            relation,
-            relation.order,
-            narrow_to_group(db, relation, column, group, span.latest),
-            group.build_key_filter(),
-        )
-        return rows, None, functools.partial(row_filter.filter_group, group.value)
-    order = (
-        [replace(db.build_sort_key(column), nullable=False), *relation.order] if span.by == "field" else relation.order
-    )
+        where = narrow_to_group(db, relation, column, group, span.max_time)
+        scan = KeysetScan(db, relation, relation.order, where, group.build_key_filter())
+        return scan, None, functools.partial(row_filter.filter_group, group.value)
+    field_order = [replace(db.build_sort_key(column), nullable=False)] if span.by == "field" else []
     where = _build_conditions(db, column, request, span, shard.covers) if native else []
-    return (
-        KeysetScan(db, relation, order, where),
-        span.to,
-        FilterResult if native and request.range else row_filter.filter_records,
-    )
+    scan = KeysetScan(db, relation, [*field_order, *relation.order], where)
+    return scan, span.to, FilterResult if native and request.range else row_filter.filter_records
 
 
 def _build_conditions(
@@ -243,14 +191,14 @@ def _build_conditions(
     if covers is not None:
         return [build_comparison(db, column, ">=", covers[0]), build_comparison(db, column, "<", covers[1])]
     if span.by == "odd":
-        return [where_null_cursor(db, column, span.latest)]
+        return [where_null_cursor(db, column, span.max_time)]
     parts = [where_not_null(column)]
     if span.until is not None:
         parts.append(build_comparison(db, column, "<" if span.below else "<=", span.until))
     if request.since is not None and request.since.value is not None:
         parts.append(build_comparison(db, column, ">=" if request.since.inclusive else ">", request.since.value))
-    elif span.latest and column.kind in TIME_KINDS:
+    elif span.max_time and column.kind in TIME_KINDS:
         parts.append(build_comparison(db, column, ">=", MIN_CURSOR_TIME))
-    if span.by == "field" or span.apart:
+    if span.by == "field" or span.null_cursors_apart:
         return parts
-    return [join_or([where_null_cursor(db, column, span.latest), join_and(parts)])]
+    return [join_or([where_null_cursor(db, column, span.max_time), join_and(parts)])]

@@ -35,12 +35,12 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import SchemaManager
-from plugins.sql.connection import SqlOptions, connect_database, paths
+from plugins.sql.connection import SqlOptions, connect_database, list_database_files
 from plugins.sql.database import KIND_PATTERN, KINDS, Database
 from plugins.sql.ownership import TableOwnership
 from plugins.sql.publish import SqlPublisher
-from plugins.sql.state import POSITIONS, PUBLISHED, STAGED, TARGETS, ShardCheckpoint, StateTables
-from plugins.sql.transfer import erase_rows
+from plugins.sql.state import NEW_CHECKPOINT, POSITIONS, PUBLISHED, STAGED, TARGETS, StateTables
+from plugins.sql.transfer import RowTransfer, erase_rows
 from plugins.sql.url import load_dialects
 from plugins.sql.verify import SqlVerifier
 from plugins.sql.writer import OnDelete, PendingRecords, RefusedWrite, ShardWriter
@@ -110,7 +110,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     """Tables of MySQL, MariaDB, PostgreSQL and SQLite."""
 
     modes = frozenset({"upsert", "append", "replace"})
-    list_paths = staticmethod(paths)
+    list_paths = staticmethod(list_database_files)
     refuses_at_commit = True
     _writer: ShardWriter
 
@@ -129,7 +129,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
         self._context = context
         db = await self._ensure_connected(context.task)
-        await self._restart_emptied_upsert(context)
+        await self._verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
         async with db.transaction():
             published = await self._state.claim_target(context)
             as_append = RunSummary(task=context.task, run=context.run, generation=context.generation)
@@ -138,7 +138,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             self._status = STAGED if staged else PUBLISHED
             stored = await self._state.read_checkpoint(context.run, context.shard)
             if stored is None:
-                stored = ShardCheckpoint()
+                stored = NEW_CHECKPOINT
                 await self._state.write_checkpoint(context.run, context.shard, stored, self._status)
         if not staged:
             await db.enforce_constraints()
@@ -155,7 +155,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         )
         if STREAM_PLACEHOLDER not in self.options.table:
             await self._writer.open_destination(self.options.table)
-        return Checkpoint(stored.position, stored.records, stored.max_cursor)
+        return stored
 
     async def write(self, batch: Batch) -> None:
         size = self._writer.validate_records(batch.records)
@@ -203,24 +203,26 @@ class SqlSink(Sink[SqlSinkOptions]):
 
     async def publish(self, run: RunSummary) -> None:
         db = await self._ensure_connected(run.task)
+        transfer = RowTransfer(db, self._schemas, self._ownership)
         await SqlPublisher(
-            db, self._state, self._schemas, self._ownership, run=run, on_delete=self.options.on_delete
+            db, self._state, self._schemas, self._ownership, self._verifier, transfer, run, self.options.on_delete
         ).publish()
 
     async def read_history(self, task: str) -> SinkHistory:
-        return await (await self._create_verifier(task)).read_history()
+        return await (await self._get_verifier(task)).read_history()
 
     async def write_identity(self, task: str, identity: str) -> None:
-        await (await self._create_verifier(task)).write_identity(identity)
+        await (await self._get_verifier(task)).write_identity(identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
-        return await (await self._create_verifier(task)).verify_published(accept=accept)
+        return await (await self._get_verifier(task)).verify_published(accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        await self._restart_emptied_upsert(context)
-        return await (await self._create_verifier(context.task)).verify_shards(context, shards, discard=discard)
+        verifier = await self._get_verifier(context.task)
+        await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
+        return await verifier.verify_shards(context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
         return await erase_rows(await self._ensure_connected(erasure.task), self._state, self._schemas, erasure)
@@ -237,12 +239,9 @@ class SqlSink(Sink[SqlSinkOptions]):
             await self._db.close()
             self._db = None
 
-    async def _restart_emptied_upsert(self, context: SinkContext) -> None:
-        verifier = await self._create_verifier(context.task)
-        await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
-
-    async def _create_verifier(self, task: str) -> SqlVerifier:
-        return SqlVerifier(await self._ensure_connected(task), self._state, self._schemas)
+    async def _get_verifier(self, task: str) -> SqlVerifier:
+        await self._ensure_connected(task)
+        return self._verifier
 
     async def _ensure_connected(self, task: str) -> Database:
         if self._db is None:
@@ -251,6 +250,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             self._state = StateTables(self._db, options.schema, task, options.table)
             self._schemas = SchemaManager(self._db, options.schema, options.types)
             self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
+            self._verifier = SqlVerifier(self._db, self._state, self._schemas)
             await self._state.ensure_tables()
             await self._ownership.load_claims()
         return self._db
@@ -271,13 +271,13 @@ class SqlSink(Sink[SqlSinkOptions]):
             if search:
                 await state.select_rows(TARGETS, "run", db.for_update)
             await state.check_fence(context)
-            found = await state.read_checkpoint(context.run, context.shard) or ShardCheckpoint()
-            if not is_same_position(found.position, expected):
-                raise PositionMoved(found.position)
+            stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
+            if not is_same_position(stored.position, expected):
+                raise PositionMoved(stored.position)
             await db.check_immediately()
             if refusals := await self._writer.write(writes, search=search):
                 raise _RolledBack(refusals)
-            stored = ShardCheckpoint(to.position, found.records + self._count, to.max_cursor)
+            stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
             await state.write_checkpoint(context.run, context.shard, stored, self._status)
 
     def _discard_refused(self, refusals: Sequence[RefusedWrite]) -> RecordsRefused:

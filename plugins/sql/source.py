@@ -37,10 +37,10 @@ from collect_node.plugin import (
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
 from plugins.sql import relation
-from plugins.sql.choice import TIME_KINDS, is_natively_ordered
-from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, paths
+from plugins.sql.choice import is_natively_ordered
+from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, list_database_files
 from plugins.sql.cursor_boundary import find_max_value
-from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Database
 from plugins.sql.horizon import PendingBound, find_horizon
 from plugins.sql.relation import Relation
 from plugins.sql.shards import (
@@ -55,7 +55,7 @@ from plugins.sql.shards import (
 
 PENDING_BOUND_KEY = ""
 """The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
-MIN_CURSORS = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
+MIN_CURSORS: dict[int | None, Any] = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
 """Cursors below any value that an open transaction may write."""
 SIZE_SAMPLE_RECORDS = 20
 """Records sampled to estimate the size of a batch."""
@@ -112,7 +112,7 @@ class SqlSource(Source[SqlSourceOptions]):
     modes = frozenset({"full", "incremental", "range"})
     operational_options = OPERATIONAL_OPTIONS
     default_batch_records = 500  # more do not fit into the cache of a core
-    list_paths = staticmethod(paths)
+    list_paths = staticmethod(list_database_files)
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -128,7 +128,7 @@ class SqlSource(Source[SqlSourceOptions]):
         await self._describe_relations()
 
     async def discover(self) -> list[Stream]:
-        """The tables of the schema."""
+        """List the tables of the schema."""
         db, schema = await self._ensure_connected(), self.options.schema
         streams = []
         for name, records in (await db.list_tables(schema)).items():
@@ -148,11 +148,9 @@ class SqlSource(Source[SqlSourceOptions]):
         for table in relations:
             irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
-            suffix = INDEX_ORDER * index_order + (
-                f"-{_make_table_label(table.name)}" if self.options.is_whole_schema else ""
-            )
+            label = f"-{_make_table_label(table.name)}" if self.options.is_whole_schema else ""
             for plan in await self._plan_relation(adapted, request, bound):
-                key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{suffix}"
+                key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{INDEX_ORDER * index_order}{label}"
                 plans.append(msgspec.structs.replace(plan, key=key))
         return plans
 
@@ -175,9 +173,7 @@ class SqlSource(Source[SqlSourceOptions]):
         db, max_time = await self._ensure_connected(), find_future_limit(self.context.clock())
         values = []
         for table in relations:
-            paged = not is_natively_ordered(
-                table.get_column(since.field)
-            )  # then the search pages through the rows by their key
+            paged = not is_natively_ordered(table.get_column(since.field))  # then the search pages by the key
             adapted = table.adapt_order(irregular=paged and await has_irregular_key(db, table), index_order=True)
             values.append(await find_max_value(db, adapted, request, since, max_time))
         top = functools.reduce(ordering.pick_higher, values)
@@ -191,7 +187,7 @@ class SqlSource(Source[SqlSourceOptions]):
             return UpperBound(top, max_time)
         safe = ordering.pick_higher(since.value, horizon.value)
         if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
-            safe = MIN_CURSORS.get((ordering.to_sort_key(top) or [0])[0]) if safe is None else safe
+            safe = MIN_CURSORS.get(ordering.get_domain(top)) if safe is None else safe
             if safe is not None:
                 return UpperBound(top, max_time, horizon=safe)
         if safe == since.value and ordering.build_cursor_filter(safe)(top):
@@ -204,9 +200,8 @@ class SqlSource(Source[SqlSourceOptions]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """If the shard selects rows, a batch may have no records and only move the position."""
         flags = context.shard.key.partition("-")[0]
-        table = (await self._describe_shard_relation(context.shard.key)).adapt_order(
-            irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags
-        )
+        table = await self._describe_shard_relation(context.shard.key)
+        table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
         rows, end, filter_rows = prepare_scan(await self._ensure_connected(), table, context)
         fields = {name: column.kind for name, column in table.columns.items() if column.kind}
         position = context.resume
@@ -249,14 +244,11 @@ class SqlSource(Source[SqlSourceOptions]):
         names = [name for name in await db.list_tables(options.schema) if not _is_excluded(name, options.exclude)]
         if not names:
             raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
-        return [await self._describe_schema_table(name) for name in names]
+        return [await self._describe_schema_table(db, name) for name in names]
 
-    async def _describe_schema_table(self, name: str) -> Relation:
+    async def _describe_schema_table(self, db: Database, name: str) -> Relation:
         """Describe a table without the rows of its child tables, which are collected on their own."""
-        options = self.options
-        return await relation.describe_table(
-            await self._ensure_connected(), options.schema, name, options.key_columns, children=False
-        )
+        return await relation.describe_table(db, self.options.schema, name, self.options.key_columns, children=False)
 
     async def _describe_shard_relation(self, shard: str) -> Relation:
         """Describe the table or query that the shard with this key reads."""
@@ -266,7 +258,7 @@ class SqlSource(Source[SqlSourceOptions]):
         label = shard.partition("-")[2]
         for name in await db.list_tables(options.schema):
             if _make_table_label(name) == label:
-                return await self._describe_schema_table(name)
+                return await self._describe_schema_table(db, name)
         raise Permanent(f"{db.label}: the table of shard {shard} is gone", code="source-changed")
 
 

@@ -1,5 +1,6 @@
 """SQLite, through the standard library. Each statement runs in a thread, so it does not block the event loop."""
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
+# ruff: noqa: ARG002 -- a file has one schema, columns have no types, and triggers set no columns
 
 import asyncio
 import contextlib
@@ -29,7 +30,6 @@ from plugins.sql.database import (
     TableSchema,
     WriteRules,
     build_lock_wait_error,
-    build_on_conflict,
 )
 from plugins.sql.url import ConnectionSettings, Dialect
 from plugins.sql.values import encode_float, serialize_values, to_base64
@@ -64,10 +64,7 @@ _FORBIDDEN_FUNCTIONS = {"fts3_tokenizer", "load_extension"}
 
 _HEAD = r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|--.*|/\*(?s:.*?)\*/|[^("'`\[])*+(?=\()"""
 """The names and comments before the first bracket of a CREATE statement."""
-_CREATE_TABLE, _CREATE_UNIQUE = (
-    re.compile(f"CREATE TABLE {_HEAD}"),
-    re.compile(f"CREATE UNIQUE INDEX {_HEAD}"),
-)
+_CREATE_TABLE, _CREATE_UNIQUE = re.compile(f"CREATE TABLE {_HEAD}"), re.compile(f"CREATE UNIQUE INDEX {_HEAD}")
 _FOREIGN_KEYS = f"""
 SELECT fk.id, NULL, {{other}}.name, fk."from",
        coalesce(fk."to", (SELECT name FROM pragma_table_info(parent.name) WHERE pk = fk.seq + 1))
@@ -96,9 +93,7 @@ class Sqlite(Database):
 
     def __init__(self, file: Path, label: str, timeout: float, *, writes: bool = False) -> None:
         self.label = label
-        self._file = file
-        self._timeout = timeout
-        self._writes = writes
+        self._file, self._timeout, self._writes = file, timeout, writes
         self._mutex = threading.Lock()  # a cancelled statement takes a moment to end in its thread
         self._deadline = math.inf
         self._db: sqlite3.Connection | None = None
@@ -111,10 +106,7 @@ class Sqlite(Database):
         await asyncio.to_thread(self._open_file)
         return self
 
-    def quote_name(self, *names: str) -> str:
-        return ".".join('"' + name.replace('"', '""') + '"' for name in names)
-
-    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:  # noqa: ARG002 -- columns have no types
+    def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         return PLACEHOLDER, value
 
     def build_sort_key(self, column: Column) -> SortKey:
@@ -135,11 +127,7 @@ class Sqlite(Database):
         return await self._run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values).fetchall())
 
     async def fetch_page(
-        self,
-        statement: str,
-        values: Sequence[Any],
-        large_columns: Sequence[int] = (),  # noqa: ARG002 -- any value may be large
-        max_bytes: int = 0,
+        self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
     ) -> RowPage:
         return await self._run_in_thread(
             lambda db: _fetch_page(db, statement.replace(PLACEHOLDER, "?"), values, max_bytes)
@@ -157,11 +145,11 @@ class Sqlite(Database):
         self._thread = None  # it ends after its last statement
         await asyncio.to_thread(self._close_file)
 
-    async def list_tables(self, schema: str | None) -> dict[str, int | None]:  # noqa: ARG002 -- a file has one schema
+    async def list_tables(self, schema: str | None) -> dict[str, int | None]:
         rows = await self.fetch_rows("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")
         return {name: None for (name,) in rows if not name.startswith(("sqlite_", "_collect_"))}
 
-    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:  # noqa: ARG002 -- a file has one schema
+    async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         kinds = f"SELECT type FROM sqlite_master WHERE name = {PLACEHOLDER} AND type IN ('table', 'view')"
         object_types = await self.fetch_rows(kinds, name)
         if not object_types:
@@ -192,22 +180,13 @@ class Sqlite(Database):
         return TableSchema(columns=columns, key=tuple(key), indexes=indexes)
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
-        def read_names(db: sqlite3.Connection) -> list[str]:
-            return [item[0] for item in db.execute(f"SELECT * FROM {source} LIMIT 0").description]
-
-        column_names = await self._run_in_thread(read_names)
-        return [Column(name=name, quoted=self.quote_name(name), select=self.quote_name(name)) for name in column_names]
-
-    async def execute_ddl(self, statement: str) -> None:
-        await self.execute(statement)
+        described = await self._run_in_thread(lambda db: db.execute(f"SELECT * FROM {source} LIMIT 0").description)
+        return [Column(name=name, quoted=self.quote_name(name), select=self.quote_name(name)) for name, *_ in described]
 
     def build_alter_type(self, table: str, column: Column, kind: str) -> str:
         raise NotImplementedError  # columns without types hold everything
 
-    def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
-        return build_on_conflict(self, columns, key)
-
-    async def read_rules(self, schema: str | None, name: str) -> WriteRules:  # noqa: ARG002 -- a file has one schema
+    async def read_rules(self, schema: str | None, name: str) -> WriteRules:
         columns = await self.fetch_rows(f"PRAGMA table_xinfo({self.quote_name(name)})")
         indexes = await self.fetch_rows(f"PRAGMA index_list({self.quote_name(name)})")
         has_alias = all(index[3] != "pk" for index in indexes)  # then the primary key is the rowid, and counts itself
@@ -220,23 +199,11 @@ class Sqlite(Database):
         )  # without their code, because they cannot change the new row
         return WriteRules.from_rows(rows, sum(index[2] for index in indexes), triggers)
 
-    async def read_foreign_keys(
-        self,
-        schema: str | None,  # noqa: ARG002 -- a file has one schema
-        name: str,
-        *,
-        incoming: bool,
-    ) -> Sequence[Row]:
+    async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("parent", "child") if incoming else ("child", "parent")
         return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), name)
 
-    async def copy_definition(
-        self,
-        schema: str | None,  # noqa: ARG002 -- a file has one schema
-        name: str,
-        copy: str,
-        unchecked: Sequence[str],  # noqa: ARG002 -- its triggers set no columns
-    ) -> None:
+    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """The copy has the foreign keys too, but the connections that write into it do not enforce them."""
         statement = f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql IS NOT NULL ORDER BY rowid"
         async with self.transaction():
@@ -260,20 +227,16 @@ class Sqlite(Database):
         return f"INSERT OR ABORT INTO {table} ({columns})"
 
     async def insert_rows(
-        self,
-        schema: str | None,  # noqa: ARG002 -- a file has one schema
-        table: str,
-        columns: Mapping[str, Sequence[Any]],
-        on_conflict: str = "",
+        self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        into = self.build_insert_prefix(self.quote_name(table), ", ".join(map(self.quote_name, columns)))
+        into = self.build_insert_prefix(self.quote_name(table), self.quote_columns(columns))
         statement = f"{into} VALUES ({', '.join('?' * len(columns))}) {on_conflict}"
         await self._run_in_thread(lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close())
 
     def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:
         return has_long_numbers(text) and any(_exceeds_int64(value) for record in records for value in record.values())
 
-    def explain_refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
+    def explain_refusal(self, value: Any, text: bytes) -> str:
         remedy = 'give the field the type "text" with the transform fields'
         return f"is an integer of more than 64 bits; {remedy}" if _exceeds_int64(value) else ""
 
@@ -319,19 +282,16 @@ class Sqlite(Database):
                 isolation_level=None,
                 check_same_thread=False,
             )
-            self._refuse_link(db)
+            # SQLite takes no descriptor, and follows links. So ask it which file it has opened.
+            if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self._file:
+                db.close()
+                raise Permanent(f"{self.label}: became a link while it was opened; use the file itself", code="path")
             db.set_progress_handler(lambda: time.monotonic() > self._deadline, PROGRESS_STEPS)
             if not self._writes:
                 db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
                 db.execute("PRAGMA trusted_schema = OFF")
             db.set_authorizer(_authorize_writer if self._writes else _authorize_reader)
             self._db = db
-
-    def _refuse_link(self, db: sqlite3.Connection) -> None:
-        """SQLite takes no descriptor, and follows links. So ask it which file it has opened."""
-        if Path(db.execute("PRAGMA database_list").fetchone()[2]) != self._file:
-            db.close()
-            raise Permanent(f"{self.label}: became a link while it was opened; use the file itself", code="path")
 
     def _close_file(self) -> None:
         with self._mutex:
@@ -420,7 +380,7 @@ def _fetch_page(db: sqlite3.Connection, statement: str, values: Sequence[Any], m
     except sqlite3.OperationalError as error:
         if not str(error).startswith("Could not decode"):
             raise
-    db.text_factory = _decode_leniently
+    db.text_factory = lambda raw: raw.decode("utf-8", "surrogateescape")  # see `RowPage.has_invalid_text`
     try:
         return _fetch_limited(db, statement, values, max_bytes)._replace(has_invalid_text=True)
     finally:
@@ -456,18 +416,10 @@ def _to_json_value(value: Any) -> Any:
     return encode_float(value) if isinstance(value, float) else value
 
 
-def _decode_leniently(raw: bytes) -> str:
-    """Decode UTF-8; invalid bytes become lone surrogates (PEP 383)."""
-    return raw.decode("utf-8", "surrogateescape")
-
-
-def _create_database(access: ConnectionSettings) -> Sqlite:
-    return Sqlite(access.file, access.url.path, access.timeout, writes=bool(access.target))
+def _create_database(settings: ConnectionSettings) -> Sqlite:
+    return Sqlite(settings.file, settings.url.path, settings.timeout, writes=bool(settings.target))
 
 
 DIALECT = Dialect(
-    schemes=("sqlite",),
-    create_database=_create_database,
-    is_default_for_path=True,
-    reserved_prefixes=("sqlite_",),
+    schemes=("sqlite",), create_database=_create_database, is_default_for_path=True, reserved_prefixes=("sqlite_",)
 )

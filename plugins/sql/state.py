@@ -5,8 +5,8 @@ So records and position are stored in one transaction, and each record exactly o
     _collect_targets     (task, target): the newest run that opened it, and the run published last
     _collect_positions   (task, target, run, shard): the position, how many records are stored, the highest value of
                          the field that becomes the task's cursor, and whether the records are in the user's tables
-                         (HELD, SHOWN). A position of NULL means that the records were discarded, because a newer run
-                         was published first
+                         (STAGED, PUBLISHED). A position of NULL means that the records were discarded, because a newer
+                         run was published first
     _collect_tables      (task, target, run, name): a table that the run fills, and the table that holds its records
                          until they are published; "": the run writes into the user's table itself
     _collect_counts      (task, target, name): how many rows a table must at least have; see `plugins.sql.verify`
@@ -18,11 +18,11 @@ Fencing. Once a newer run of a task has opened a target, older runs that still e
 
 import contextlib
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Position, SinkContext
+from collect_node.plugin import Checkpoint, CollectError, Permanent, SinkContext
 from plugins.positions import encode_position
 from plugins.runs import rank_run
 from plugins.sql.database import PLACEHOLDER, Database, Row
@@ -43,18 +43,11 @@ SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
 STAGED, MOVING, PUBLISHED = range(3)
 """Where the records of a shard are: in a staging table, on their way, or in the user's table."""
+NEW_CHECKPOINT = Checkpoint(committed_records=0)
 MAX_CREATE_ATTEMPTS = 5
 """Attempts to create the tables."""
 SHARDS_PER_STATEMENT = 500
 """Shards that one statement names."""
-
-
-class ShardCheckpoint(NamedTuple):
-    """The checkpoint of a shard. `position` is None before its first commit."""
-
-    position: Position = None
-    records: int = 0
-    max_cursor: Any = None
 
 
 class StateTables:
@@ -63,7 +56,7 @@ class StateTables:
     def __init__(self, db: Database, schema: str | None, task: str, target: str) -> None:
         self._db = db
         self._scope = {"task": task, "target": target}
-        self.quoted_names = {name: db.quote_name(*filter(None, [schema, name])) for name in _COLUMNS}
+        self.quoted_names = {name: db.quote_table(schema, name) for name in _COLUMNS}
 
     async def ensure_tables(self) -> None:
         """Create the tables if they are missing. Other shards may do so at the same moment."""
@@ -76,22 +69,17 @@ class StateTables:
             else:
                 return
             with contextlib.suppress(CollectError):
-                await self._create_tables()
-
-    async def _create_tables(self) -> None:
-        for name, columns in _COLUMNS.items():
-            kinds = {kind: self._db.types[kind] for kind in ("name", "text", "integer")}
-            await self._db.execute_ddl(
-                f"CREATE TABLE IF NOT EXISTS {self.quoted_names[name]} ({columns.format(**kinds)})"
-            )
+                for name, columns in _COLUMNS.items():
+                    definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
+                    await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}")
 
     async def claim_target(self, context: SinkContext) -> tuple[int, str] | None:
         """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
-        await self.upsert_row(TARGETS, {}, "task", "target")  # so that there is a row to lock
+        await self.upsert_row(TARGETS, {})  # so that there is a row to lock
         [row] = await self.select_rows(TARGETS, "generation, run, published_generation, published", self._db.for_update)
-        if row[1] is not None and rank_run(*row[:2]) > rank_run(context.generation, context.run):
-            raise _build_superseded_error(context.run, row[1])
-        await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run}, "task", "target")
+        if row[1] is not None:
+            _refuse_older_run(context, *row[:2])
+        await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run})
         return None if row[3] is None else (row[2], row[3])
 
     async def claim_table(self, name: str) -> None:
@@ -106,47 +94,41 @@ class StateTables:
 
     async def find_other_writer(self, name: str) -> str:
         """Return another task that fills the table, or "" if there is none."""
-        rows = await self._db.fetch_rows(
-            f"SELECT task FROM {self.quoted_names[TABLES]} WHERE name = {PLACEHOLDER} AND task <> "
-            f"{PLACEHOLDER} LIMIT 1",
-            name,
-            self._scope["task"],
-        )
+        where = f"name = {PLACEHOLDER} AND task <> {PLACEHOLDER}"
+        statement = f"SELECT task FROM {self.quoted_names[TABLES]} WHERE {where} LIMIT 1"
+        rows = await self._db.fetch_rows(statement, name, self._scope["task"])
         return rows[0][0] if rows else ""
 
     async def check_fence(self, context: SinkContext) -> None:
         """Raise Permanent if a newer run has opened the target. None can do so before this transaction ends."""
-        rows = await self.select_rows(TARGETS, "generation, run", self._db.for_share)
-        if rows and rank_run(*rows[0]) > rank_run(context.generation, context.run):
-            raise _build_superseded_error(context.run, rows[0][1])
+        for generation, run in await self.select_rows(TARGETS, "generation, run", self._db.for_share):
+            _refuse_older_run(context, generation, run)
 
     async def read_last_published(self) -> tuple[int, str] | None:
         """Return generation and name of the run that was published last."""
         rows = await self.select_rows(TARGETS, "published_generation, published", self._db.for_update)
         return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else None
 
-    async def read_checkpoint(self, run: str, shard: str) -> ShardCheckpoint | None:
+    async def read_checkpoint(self, run: str, shard: str) -> Checkpoint | None:
         """Read the checkpoint of a shard, or return None if the shard was never opened."""
         rows = await self.select_rows(POSITIONS, "position, records, high", self._db.for_update, run=run, shard=shard)
         if not rows:
             return None
         position, records, max_cursor = rows[0]
-        return (
-            ShardCheckpoint()
-            if position is None
-            else ShardCheckpoint(msgspec.json.decode(position), records, msgspec.json.decode(max_cursor))
-        )
+        if position is None:
+            return NEW_CHECKPOINT
+        return Checkpoint(msgspec.json.decode(position), records, msgspec.json.decode(max_cursor))
 
-    async def write_checkpoint(self, run: str, shard: str, checkpoint: ShardCheckpoint, status: int) -> None:
+    async def write_checkpoint(self, run: str, shard: str, checkpoint: Checkpoint, status: int) -> None:
         row = {
             "run": run,
             "shard": shard,
             "position": encode_position(checkpoint.position),
-            "records": checkpoint.records,
+            "records": checkpoint.committed_records,
             "high": encode_position(checkpoint.max_cursor),
             "published": status,
         }
-        await self.upsert_row(POSITIONS, row, "task", "target", "run", "shard")
+        await self.upsert_row(POSITIONS, row, "run", "shard")
 
     async def select_rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
         """Select the rows of a state table that belong to this task and target."""
@@ -156,13 +138,12 @@ class StateTables:
         )
 
     async def upsert_row(self, table: str, row: dict[str, Any], *key: str) -> None:
-        row = {**self._scope, **row}
-        placeholders = ", ".join([PLACEHOLDER] * len(row))
-        await self._db.execute(
-            f"INSERT INTO {self.quoted_names[table]} ({', '.join(row)}) VALUES ({placeholders}) "
-            f"{self._db.build_upsert_clause(list(row), key)}",
-            *row.values(),
-        )
+        """Insert or update a row. `key`: the columns of the primary key besides task and target."""
+        await self._db.upsert_row(self.quoted_names[table], {**self._scope, **row}, (*self._scope, *key))
+
+    async def list_tables(self) -> list[str]:
+        """List the user's tables that the task's runs have filled, sorted."""
+        return sorted({name for (name,) in await self.select_rows(TABLES, "name")})
 
     async def modify_rows(self, table: str, action: str, **where: Any) -> None:
         """Run an UPDATE or DELETE. `action` ends in a condition, and has {table} for the table."""
@@ -174,13 +155,8 @@ class StateTables:
         for start in range(0, len(shards), SHARDS_PER_STATEMENT):
             chunk = shards[start : start + SHARDS_PER_STATEMENT]
             text, values = self.build_where(run=run, published=before)
-            placeholders = ", ".join([PLACEHOLDER] * len(chunk))
-            await self._db.execute(
-                f"UPDATE {self.quoted_names[POSITIONS]} SET published = {after} WHERE {text} AND shard IN "
-                f"({placeholders})",
-                *values,
-                *chunk,
-            )
+            update = f"UPDATE {self.quoted_names[POSITIONS]} SET published = {after} WHERE {text}"
+            await self._db.execute(f"{update} AND shard IN ({', '.join(PLACEHOLDER * len(chunk))})", *values, *chunk)
 
     async def record_deletions(self, name: str, rows: int) -> None:
         """Record that the sink deleted up to this many rows of a table, so that no task takes them for lost."""
@@ -194,5 +170,6 @@ class StateTables:
         return " AND ".join(f"{name} = {PLACEHOLDER}" for name in fields), [*fields.values()]
 
 
-def _build_superseded_error(run: str, newer_run: str) -> Permanent:
-    return Permanent(f"run {run} was superseded by run {newer_run}", code="superseded")
+def _refuse_older_run(context: SinkContext, generation: int, run: str) -> None:
+    if rank_run(generation, run) > rank_run(context.generation, context.run):
+        raise Permanent(f"run {context.run} was superseded by run {run}", code="superseded")

@@ -5,18 +5,16 @@ import contextlib
 from collections.abc import Mapping, Sequence
 
 from collect_node.plugin import Erasure, Permanent
-from plugins.sql.columns import SchemaManager, index_columns
-from plugins.sql.constraints import EVERY_ROW, check_foreign_key, delete_rows, find_references, find_referring_table
-from plugins.sql.database import PLACEHOLDER, Column, Database, ForeignKey, SqlCondition
+from plugins.sql.columns import SchemaManager
+from plugins.sql.constraints import check_foreign_key, delete_rows, find_references, find_referring_table
+from plugins.sql.database import EVERY_ROW, PLACEHOLDER, TIME_KINDS, Column, Database, ForeignKey, SqlCondition
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
 from plugins.sql.writer import RUN_COLUMN, OnDelete, build_soft_delete, name_key_table
 
 
 class RowTransfer:
-    """The changes that one publish makes to the user's tables. All methods but `prepare_tables` need
-    its transaction.
-    """
+    """The changes that one publish makes to the user's tables. All but `prepare_tables` need its transaction."""
 
     def __init__(self, db: Database, schemas: SchemaManager, ownership: TableOwnership) -> None:
         self._db = db
@@ -29,11 +27,11 @@ class RowTransfer:
         """Create or change the user's tables to hold their staged rows. `tables`: pairs of table and staging table."""
         await self._ownership.refresh_claims()
         for name, staging in tables:
-            if staging and (table := await self._schemas.describe_table(staging)) is not None:
-                written = self._ownership.get_columns(name, TableClaim.WROTE)
-                if columns := [column for field, column in index_columns(self._db, table).items() if field in written]:
-                    await self._schemas.ensure_columns(name, columns, await self._ownership.find_fixed_columns(name))
-                    self._staged[name] = (staging, columns)
+            staged = await self._schemas.describe_columns(staging) if staging else {}
+            written = self._ownership.get_columns(name, TableClaim.WROTE)
+            if columns := [column for field, column in staged.items() if field in written]:
+                await self._schemas.ensure_columns(name, columns, await self._ownership.find_fixed_columns(name))
+                self._staged[name] = (staging, columns)
 
     async def append_rows(self, shards: SqlCondition) -> None:
         """Add the staged rows of some shards. `shards`: a query for their names."""
@@ -70,10 +68,7 @@ class RowTransfer:
         }
         existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]
         for name, references in reversed((await find_references(self._schemas, existing)).items()):
-            quoted_name, key_table = (
-                self._schemas.quote_table(name),
-                self._schemas.quote_table(name_key_table(task, name)),
-            )
+            quoted_name, key_table = map(self._schemas.quote_table, (name, name_key_table(task, name)))
             key = [column.quoted for column in key_tables[name].columns.values() if column.name != RUN_COLUMN]
             same = " AND ".join(f"{key_table}.{column} = {quoted_name}.{column}" for column in key)
             old = f"{self._db.quote_name(RUN_COLUMN)} <> {PLACEHOLDER}"
@@ -119,9 +114,8 @@ class RowTransfer:
         """
         table, rules = await self._schemas.describe_table(name), await self._schemas.read_rules(name)
         assert table is not None
-        own = self._ownership.get_columns(name, TableClaim.WROTE) | self._ownership.get_columns(
-            name, TableClaim.CREATED
-        )
+        own = self._ownership.get_columns(name, TableClaim.WROTE)
+        own = own | self._ownership.get_columns(name, TableClaim.CREATED)
         has_others = any(self._db.fold_case(field) not in own for field in {*table.columns} - rules.generated)
         if (has_others and rules.unique_indexes <= 1) or await find_referring_table(self._db, keys, EVERY_ROW):
             columns = await self._match_columns(name)
@@ -136,7 +130,7 @@ class RowTransfer:
         rows = f"SELECT * FROM (SELECT {aliased} {self._select_staged(name, shards)}) AS moved WHERE 1 = 1"
         frozen = (await self._schemas.read_rules(name)).frozen
         end = db.build_upsert_clause([column for column in columns if column not in frozen], key) if key else ""
-        into = db.build_insert_prefix(self._schemas.quote_table(name), ", ".join(map(db.quote_name, columns)))
+        into = db.build_insert_prefix(self._schemas.quote_table(name), db.quote_columns(columns))
         keys = await self._schemas.find_foreign_keys(name, incoming=False)
         staged = SqlCondition(self._select_staged(name, shards), shards.values)
         recursive = any(foreign_key.parent == foreign_key.child for foreign_key in keys)
@@ -148,9 +142,7 @@ class RowTransfer:
 
     async def _match_columns(self, name: str) -> Mapping[str, Column]:
         """Map the names of the table's columns to the staged columns that fill them."""
-        table = await self._schemas.describe_table(name)
-        assert table is not None
-        known = index_columns(self._db, table)
+        known = await self._schemas.describe_columns(name)
         return {known[self._db.fold_case(column.name)].name: column for column in self._staged[name][1]}
 
     def _select_staged(self, name: str, shards: SqlCondition) -> str:
@@ -163,8 +155,7 @@ async def erase_rows(db: Database, state: StateTables, schemas: SchemaManager, e
     tables = await state.select_rows(TABLES, "name, staging")
     key_tables, total = {name_key_table(erasure.task, name) for name, _ in tables}, 0
     for name in sorted(key_tables | {name for row in tables for name in row if name}):
-        table = await schemas.describe_table(name)
-        if table is None or (column := index_columns(db, table).get(db.fold_case(erasure.field))) is None:
+        if (column := (await schemas.describe_columns(name)).get(db.fold_case(erasure.field))) is None:
             continue
         where = _where_older(db, column, erasure) if erasure.before else _where_equal(db, column, erasure)
         rows = f"FROM {schemas.quote_table(name)} WHERE {where.text}"
@@ -172,11 +163,11 @@ async def erase_rows(db: Database, state: StateTables, schemas: SchemaManager, e
             [[count]] = await db.fetch_rows(f"SELECT COUNT(*) {rows}", *where.values)
             if count and not erasure.plan:
                 await _subtract_erased(db, state, name, SqlCondition(rows, where.values), int(count))
-            if count and not erasure.plan and erasure.before:  # retention must not cascade into other tables
-                references = await schemas.find_foreign_keys(name, incoming=True)
-                await delete_rows(db, schemas.quote_table(name), references, where)
-            elif count and not erasure.plan:
-                await db.execute(f"DELETE {rows}", *where.values)
+                if erasure.before:  # retention must not cascade into other tables
+                    references = await schemas.find_foreign_keys(name, incoming=True)
+                    await delete_rows(db, schemas.quote_table(name), references, where)
+                else:
+                    await db.execute(f"DELETE {rows}", *where.values)
         total += 0 if name in key_tables else int(count)
     return total
 
@@ -186,20 +177,19 @@ async def _subtract_erased(db: Database, state: StateTables, name: str, rows: Sq
     await state.record_deletions(name, count)
     for (run,) in await state.select_rows(TABLES, "run", staging=name):
         column = db.quote_name(SHARD_COLUMN)
-        for shard, erased in await db.fetch_rows(
-            f"SELECT {column}, COUNT(*) {rows.text} GROUP BY {column}", *rows.values
-        ):
+        statement = f"SELECT {column}, COUNT(*) {rows.text} GROUP BY {column}"
+        for shard, erased in await db.fetch_rows(statement, *rows.values):
             lower = f"UPDATE {{table}} SET records = records - {erased:d} WHERE published = {STAGED}"
             await state.modify_rows(POSITIONS, lower, run=run, shard=shard)
 
 
 def _where_equal(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
-    placeholders = ", ".join([PLACEHOLDER] * len(erasure.values))
+    placeholders = ", ".join(PLACEHOLDER * len(erasure.values))
     return SqlCondition(f"{db.exact_text.format(column.quoted)} IN ({placeholders})", erasure.values)
 
 
 def _where_older(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
-    if db.typed and column.kind in ("date", "datetime", "timestamp"):
+    if db.typed and column.kind in TIME_KINDS:
         placeholder, value = db.bind_value(column, erasure.before)
         return SqlCondition(f"{column.quoted} < {placeholder}", (value,))
     if db.typed and column.kind != "text":

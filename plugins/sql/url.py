@@ -117,7 +117,7 @@ class DatabaseUrl(msgspec.Struct, frozen=True, kw_only=True):
     application_name: str = ""
 
     def __str__(self) -> str:
-        """For error messages."""
+        """Name the database for error messages."""
         return self.path or f"{self.host}:{self.port}" + (f"/{self.database}" if self.database else "")
 
 
@@ -126,7 +126,7 @@ class PasswordInUrl(ValueError):
 
 
 def parse_database_url(url: str) -> DatabaseUrl:
-    """Raise ValueError with a message for the user."""
+    """Parse a URL. Raises ValueError with a message for the user."""
     scheme, colon, rest = url.partition(":")
     dialect = next((dialect for dialect in load_dialects() if scheme.lower() in dialect.schemes), None)
     if not colon or dialect is None:
@@ -188,7 +188,7 @@ def choose_tls(first: Tls, second: Tls) -> Tls:
 class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     """How to connect to a database. `timeout`: seconds that one statement may take.
 
-    `address`: the host's address, if `[network]` has checked it. `file`: where `place.path` is on this machine.
+    `address`: the host's address, if `[network]` has checked it. `file`: where `url.path` is on this machine.
     `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
     """
 
@@ -217,31 +217,27 @@ class _NamedContext(ssl.SSLContext):
         return super().wrap_bio(*given, **{**named, "server_hostname": self.name})
 
 
-def tls_context(access: ConnectionSettings) -> ssl.SSLContext:
-    """Only "verify" checks the certificate and the name of the server."""
+def create_tls_context(settings: ConnectionSettings) -> ssl.SSLContext:
+    """Create the TLS context. Only "verify" checks the certificate and the name of the server."""
     context = _NamedContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.name = access.url.host
-    if access.tls == "verify":
+    context.name = settings.url.host
+    if settings.tls == "verify":
         context.load_default_certs()
     else:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
 
 
-def build_unreachable_error(access: ConnectionSettings, error: BaseException) -> CollectError:
+def build_unreachable_error(settings: ConnectionSettings, error: BaseException) -> CollectError:
     """Build the error for a server that does not answer, or does not meet the `tls` setting."""
-    url, tls = access.url, access.tls
+    url, tls = settings.url, settings.tls
     where = f"{url.host}:{url.port}"
     if (untrusted := explain_certificate_error(where, error, _UNTRUSTED_REMEDY)) is not None:
         return untrusted
     if "SSL" in str(error) and tls in ("on", "verify"):
-        reason, remedy = (
-            "it does not encrypt connections",
-            f'the task asks for it with tls = "{tls}", or in its URL',
-        )
+        reason, remedy = "it does not encrypt connections", f'the task asks for it with tls = "{tls}", or in its URL'
     else:
-        system = _describe_os_error(error) if isinstance(error, OSError) else None
-        reason = system or str(error) or "no answer"
+        reason = (isinstance(error, OSError) and _describe_os_error(error)) or str(error) or "no answer"
         remedy = "check the host and the port in the URL, and that the server runs"
     return Retryable(f"cannot connect to the server {where}: {reason}; {remedy}", code="unreachable")
 

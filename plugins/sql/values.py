@@ -34,10 +34,6 @@ def format_datetime(text: str) -> str:
     return trim_fraction(text).replace(" ", "T", 1)
 
 
-def format_utc_datetime(text: str) -> str:
-    return f"{format_datetime(text)}Z"
-
-
 def trim_fraction(text: str) -> str:
     """Remove the trailing zeros from the fractional seconds of a time."""
     return text.rstrip("0").rstrip(".") if "." in text else text
@@ -45,10 +41,6 @@ def trim_fraction(text: str) -> str:
 
 def to_base64(value: bytes) -> str:
     return base64.b64encode(value).decode("ascii")
-
-
-def from_base64(value: str) -> bytes:
-    return base64.b64decode(value)
 
 
 def encode_float(value: float) -> float | str:
@@ -63,10 +55,6 @@ def shorten_float32(value: float) -> float | str:
     exact = struct.pack("f", value)
     shorter = (float(f"{value:.{digits}g}") for digits in range(6, 9))
     return next((short for short in shorter if struct.pack("f", short) == exact), float(f"{value:.9g}"))
-
-
-def from_bits(value: bytes) -> int:
-    return int.from_bytes(value, "big")
 
 
 def serialize_values(column: Column, values: Sequence[Any], types: set[type]) -> Sequence[Any]:

@@ -46,14 +46,14 @@ class SqlVerifier:
 
     async def write_identity(self, identity: str) -> None:
         async with self._db.transaction():
-            await self._state.upsert_row(IDENTITIES, {"identity": identity}, "task", "target")
+            await self._state.upsert_row(IDENTITIES, {"identity": identity})
 
     async def record_counts(self) -> None:
         """Record the present size of the task's tables. Needs a transaction."""
         await self._state.select_rows(COUNTS, "name", self._db.for_update)  # wait for an erasure that is deleting rows
-        for name in sorted({name for (name,) in await self._state.select_rows(TABLES, "name")}):
+        for name in await self._state.list_tables():
             row = {"name": name, "min_rows": await self._count_rows(name)}
-            await self._state.upsert_row(COUNTS, row, "task", "target", "name")
+            await self._state.upsert_row(COUNTS, row, "name")
 
     @contextlib.asynccontextmanager
     async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
@@ -77,10 +77,10 @@ class SqlVerifier:
 
     async def _verify_uncounted(self) -> str:
         """Version 1.0.0 recorded no counts. A table that it has filled must at least exist."""
-        names = {name for (name,) in await self._state.select_rows(TABLES, "name")}
+        names = await self._state.list_tables()
         shards = await self._state.select_rows(POSITIONS, "records", published=PUBLISHED)
         if len(names) == 1 and any(records for (records,) in shards):
-            return await self._describe_problem(names.pop(), "")
+            return await self._describe_problem(names[0], "")
         return ""
 
     async def _describe_problem(self, name: str, problem: str) -> str:
@@ -99,15 +99,11 @@ class SqlVerifier:
     ) -> Mapping[str, Position]:
         wanted = set(shards)
         async with self._db.transaction():
-            await (
-                self._state.read_last_published()
-            )  # locks out commits, and a publish that would drop the staging tables
+            await self._state.read_last_published()  # locks out commits, and a publish that drops the staging tables
             rows = await self._state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
             staged_counts = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == STAGED}
             positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
-            if (
-                context.mode == "upsert" or not staged_counts
-            ):  # records with the same key share a row, so counts prove nothing
+            if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
                 return positions
             staging = await self._list_written_tables(context.run)
             staged = await self._count_staged(staging)

@@ -6,6 +6,7 @@ own. So the publish of a full run finds the rows that the run did not see, and l
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import contextlib
+import dataclasses
 import hashlib
 import operator
 import random
@@ -80,6 +81,7 @@ class Destination(msgspec.Struct):
     references: Sequence[ForeignKey] = ()
 
 
+@dataclasses.dataclass(eq=False)
 class ShardWriter:
     """Writes the records of one shard.
 
@@ -87,29 +89,18 @@ class ShardWriter:
     stream has its own table.
     """
 
-    def __init__(
-        self,
-        db: Database,
-        state: StateTables,
-        schemas: SchemaManager,
-        ownership: TableOwnership,
-        context: SinkContext,
-        *,
-        staged: bool,
-        replaces: bool,
-        table_per_stream: bool,
-        on_delete: OnDelete,
-    ) -> None:
-        self._db = db
-        self._state = state
-        self._schemas = schemas
-        self._ownership = ownership
-        self._context = context
-        self._staged = staged
-        self._replaces = replaces
-        self._table_per_stream = table_per_stream
-        self._on_delete = on_delete
-        self._key = context.key if context.mode == "upsert" else ()
+    db: Database
+    state: StateTables
+    schemas: SchemaManager
+    ownership: TableOwnership
+    context: SinkContext
+    staged: bool
+    replaces: bool
+    table_per_stream: bool
+    on_delete: OnDelete
+
+    def __post_init__(self) -> None:
+        self._key = self.context.key if self.context.mode == "upsert" else ()
         self._destinations: dict[str, Destination] = {}
 
     def validate_records(self, records: Sequence[Record]) -> int:
@@ -119,15 +110,15 @@ class ShardWriter:
         except (TypeError, ValueError, OverflowError):
             text = b""
         names = set[str]().union(*records)
-        keys = {type(record.get(field)) for field in self._context.key for record in records}
+        keys = {type(record.get(field)) for field in self.context.key for record in records}
         suspect = keys & {list, dict, type(None)} or not all(map(_is_column_name, names))
-        if not text or suspect or self._db.may_refuse(records, text):
+        if not text or suspect or self.db.may_refuse(records, text):
             for record in records:
                 self._validate_record(record)
         return len(text)
 
     def _validate_record(self, record: Record) -> None:
-        for field in self._context.key:
+        for field in self.context.key:
             if isinstance(record.get(field), list | dict | None):
                 reason = f"the key field {field!r} is missing, null, a list or an object"
                 raise RecordError(record, reason, code="key")
@@ -135,54 +126,51 @@ class ShardWriter:
             if not _is_column_name(name):
                 raise RecordError(record, f"{name!r} is not a valid column name", code="column")
             try:
-                reason = self._db.explain_refusal(value, msgspec.json.encode(value))
+                reason = self.db.explain_refusal(value, msgspec.json.encode(value))
             except (TypeError, ValueError, OverflowError) as error:
                 reason = f"cannot be stored: {error}"
             if reason:
                 raise RecordError(record, f"the value in {name!r} {reason}", code="value")
 
     async def open_destination(self, name: str) -> Destination:
-        """Return the table that this run fills for a table of the user. Raises Permanent if it belongs
-        to another task.
-        """
+        """Return the table that this run fills for a table of the user. Raises Permanent if another task owns it."""
         if name not in self._destinations:
-            task, run = self._context.task, self._context.run
-            digest = hashlib.blake2b(f"{task}\0{run}\0{name}".encode(), digest_size=8).hexdigest()
-            staging = f"_collect_{digest}" if self._staged else ""
-            self._schemas.check_names(name, ())
+            task, run = self.context.task, self.context.run
+            staging = _name_internal_table(task, run, name) if self.staged else ""
+            self.schemas.check_names(name, ())
             if self._key:
-                await self._ownership.record_existing_rows(name)
-            async with self._db.transaction():
+                await self.ownership.record_existing_rows(name)
+            async with self.db.transaction():
                 if not self._key:
-                    await self._state.claim_table(name)
-                await self._ownership.add_claim(name, TableClaim.OPENED)
+                    await self.state.claim_table(name)
+                await self.ownership.add_claim(name, TableClaim.OPENED)
                 row = {"run": run, "name": name, "staging": staging}
-                await self._state.upsert_row(TABLES, row, "task", "target", "run", "name")
+                await self.state.upsert_row(TABLES, row, "run", "name")
             self._destinations[name] = Destination(staging or name)
         return self._destinations[name]
 
     async def create_empty(self, name: str, fields: Mapping[str, str]) -> None:
         """Give an empty stream its table. Without the types of the fields, the first record must choose them."""
         await self.open_destination(name)
-        known = {*self._key} <= {*fields} and (all(fields.values()) or not self._db.typed)
-        if known and all(map(_is_column_name, fields)) and await self._schemas.describe_table(name) is None:
+        known = {*self._key} <= {*fields} and (all(fields.values()) or not self.db.typed)
+        if known and all(map(_is_column_name, fields)) and await self.schemas.describe_table(name) is None:
             await self._evolve_schema(name, {field: [] for field in fields}, fields)
 
     async def prepare_writes(self, name: str, pending: PendingRecords) -> list[TableWrite]:
         """Make the tables fit the records, and return the writes in their order. Call it outside of transactions."""
         destination = await self.open_destination(name)
         earlier, deleted, current = _sort_changes(pending.records, self._key)
-        if self._on_delete == "delete":
+        if self.on_delete == "delete":
             earlier = []
         writes = await self._prepare_rows(name, earlier, pending.fields)
         if deleted:
             values = to_columns(deleted)
-            if self._on_delete == "keep":  # the row shows that it was deleted
+            if self.on_delete == "keep":  # the row shows that it was deleted
                 await self._evolve_schema(name, values, pending.fields)
-            elif self._on_delete == "soft_delete":
+            elif self.on_delete == "soft_delete":
                 await self._evolve_schema(name, {field: values[field] for field in self._key}, pending.fields)
-            elif not self._staged:
-                destination.references = await self._schemas.find_foreign_keys(name, incoming=True)
+            elif not self.staged:
+                destination.references = await self.schemas.find_foreign_keys(name, incoming=True)
             writes.append(TableWrite(name, deleted, values, deleted=True))
         return writes + await self._prepare_rows(name, current, pending.fields)
 
@@ -216,8 +204,8 @@ class ShardWriter:
             writes = [write for write, error in refusals if write.name == name and error.code == "value"]
             if writes:
                 values = to_columns([write.records[0] for write in writes])
-                fixed = await self._ownership.find_fixed_columns(name)
-                changed |= await self._schemas.widen_columns(destination.table, values, fixed)
+                fixed = await self.ownership.find_fixed_columns(name)
+                changed |= await self.schemas.widen_columns(destination.table, values, fixed)
         return changed
 
     async def _prepare_rows(self, name: str, records: Sequence[Record], hints: Mapping[str, str]) -> list[TableWrite]:
@@ -232,13 +220,13 @@ class ShardWriter:
         if self._key:
             write = _keep_last_of_each(write, self._key)
         table = await self._evolve_schema(name, write.values, hints)
-        if tracks_keys := bool(self._key) and self._on_delete != "keep" and CHANGE not in write.values:
-            await self._schemas.ensure_key_table(
-                name_key_table(self._context.task, name), self._destinations[name].table, self._key, RUN_COLUMN
+        if tracks_keys := bool(self._key) and self.on_delete != "keep" and CHANGE not in write.values:
+            await self.schemas.ensure_key_table(
+                name_key_table(self.context.task, name), self._destinations[name].table, self._key, RUN_COLUMN
             )
-        rules, columns = await self._schemas.read_rules(name), index_columns(self._db, table)
-        given = {self._db.fold_case(field): field for field in write.values}
-        written = self._ownership.get_columns(name, TableClaim.WROTE)
+        rules, columns = await self.schemas.read_rules(name), index_columns(self.db, table)
+        given = {self.db.fold_case(field): field for field in write.values}
+        written = self.ownership.get_columns(name, TableClaim.WROTE)
         fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
         values = {field: write.values.get(field, [None] * len(write.records)) for field in fields}
         write = TableWrite(name, write.records, values, tracks_keys=tracks_keys)
@@ -247,70 +235,68 @@ class ShardWriter:
 
     async def _evolve_schema(self, name: str, values: ColumnValues, hints: Mapping[str, str]) -> TableSchema:
         """Change the destination to hold the values, and return it."""
-        destination, known = await self.open_destination(name), await self._schemas.describe_table(name)
-        computed = {*map(self._db.fold_case, (await self._schemas.read_rules(name)).generated)}
-        values = {field: column for field, column in values.items() if self._db.fold_case(field) not in computed}
+        destination, known = await self.open_destination(name), await self.schemas.describe_table(name)
+        computed = {*map(self.db.fold_case, (await self.schemas.read_rules(name)).generated)}
+        values = {field: column for field, column in values.items() if self.db.fold_case(field) not in computed}
         hints = {**hints, DELETED_AT: "timestamp", SHARD_COLUMN: "text"}
-        if self._on_delete == "soft_delete":
+        if self.on_delete == "soft_delete":
             values = {**values, DELETED_AT: []}
-        await self._ownership.claim_fields(name, values)
-        if self._staged:
+        await self.ownership.claim_fields(name, values)
+        if self.staged:
             values = {**values, SHARD_COLUMN: []}
-        copied = known if self._staged and not destination.prepared else None
-        if self._staged and known is not None:
+        copied = known if self.staged and not destination.prepared else None
+        if self.staged and known is not None:
             hints |= {field: column.kind for field, column in known.columns.items()}
         if copied is not None:
             await self._copy_table(name, copied)
-        fixed = await self._ownership.find_fixed_columns(name)
-        table = await self._schemas.ensure_table(destination.table, values, hints, self._key, fixed=fixed)
+        fixed = await self.ownership.find_fixed_columns(name)
+        table = await self.schemas.ensure_table(destination.table, values, hints, self._key, fixed=fixed)
         if copied is not None:
             await self._choose_check(name, table)
         return table
 
     def _find_unwritten(self, name: str, table: TableSchema) -> set[str]:
-        written = self._ownership.get_columns(name, TableClaim.WROTE)
-        return {column for column in table.columns if self._db.fold_case(column) not in written}
+        written = self.ownership.get_columns(name, TableClaim.WROTE)
+        return {column for column in table.columns if self.db.fold_case(column) not in written}
 
     async def _copy_table(self, name: str, table: TableSchema) -> None:
         """Create the staging table as a copy of the user's table.
 
         The copy has no triggers. It must not refuse the rows that a trigger would complete or correct.
         """
-        rules, unwritten = await self._schemas.read_rules(name), self._find_unwritten(name, table)
+        rules, unwritten = await self.schemas.read_rules(name), self._find_unwritten(name, table)
         if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
             corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
-            await self._schemas.copy_definition(name, self._destinations[name].table, corrected)
+            await self.schemas.copy_definition(name, self._destinations[name].table, corrected)
 
     async def _choose_check(self, name: str, staging: TableSchema) -> None:
         """Choose the checks that the staging table cannot make itself."""
-        destination, rules = self._destinations[name], await self._schemas.read_rules(name)
+        destination, rules = self._destinations[name], await self.schemas.read_rules(name)
         final = {column for column in staging.columns if column.lower() not in rules.assigned}
         destination.check = await plan_check(
-            self._schemas,
+            self.schemas,
             name,
             destination.table,
             columns=final - (self._find_unwritten(name, staging) & rules.defaulted - rules.generated),
-            appends=not self._replaces,
+            appends=not self.replaces,
             is_filled=self._may_receive_rows,
         )
         if destination.check is not None:
-            await self._schemas.add_batch_column(destination.table)
+            await self.schemas.add_batch_column(destination.table)
         destination.prepared = True
 
     async def _may_receive_rows(self, quoted_name: str) -> bool:
         """Tell whether the run may bring rows for this table too. They are not there before it is published."""
-        if not self._table_per_stream:
+        if not self.table_per_stream:
             return False
-        if any(
-            self._schemas.quote_table(name) == quoted_name for (name,) in await self._state.select_rows(TABLES, "name")
-        ):
+        if quoted_name in map(self.schemas.quote_table, await self.state.list_tables()):
             return True
-        return not await self._db.fetch_rows(f"SELECT 1 FROM {quoted_name} LIMIT 1")
+        return not await self.db.fetch_rows(f"SELECT 1 FROM {quoted_name} LIMIT 1")
 
     async def _try_write(self, write: TableWrite) -> Permanent | None:
         """Apply a write completely, or return the database's reason to refuse it."""
         try:
-            async with self._db.savepoint():
+            async with self.db.savepoint():
                 await (self._apply_delete(write) if write.deleted else self._apply_insert(write))
         except Permanent as error:
             if error.code not in ("value", "refused"):
@@ -330,32 +316,28 @@ class ShardWriter:
     async def _apply_insert(self, write: TableWrite) -> None:
         destination, count = self._destinations[write.name], len(write.records)
         values, batch = dict(write.values), random.getrandbits(63)
-        if self._staged:
-            values[SHARD_COLUMN] = [self._context.shard] * count
+        if self.staged:
+            values[SHARD_COLUMN] = [self.context.shard] * count
         if destination.check is not None:
             values[BATCH_COLUMN] = [batch] * count
-        rules, written = (
-            await self._schemas.read_rules(write.name),
-            self._ownership.get_columns(write.name, TableClaim.WROTE),
-        )
-        reset = [column for column in rules.not_null & rules.defaulted if self._db.fold_case(column) in written]
+        rules = await self.schemas.read_rules(write.name)
+        written = self.ownership.get_columns(write.name, TableClaim.WROTE)
+        reset = [column for column in rules.not_null & rules.defaulted if self.db.fold_case(column) in written]
         names = await self._insert_values(destination.table, values, reset=reset, frozen=rules.frozen)
         if destination.check is not None:
-            await destination.check.verify_batch(self._db, batch, await self._find_publishable(write.name, names))
+            await destination.check.verify_batch(self.db, batch, await self._find_publishable(write.name, names))
         if write.tracks_keys:
-            keys = {field: values[field] for field in self._key}
-            await self._insert_values(
-                name_key_table(self._context.task, write.name), {**keys, RUN_COLUMN: [self._context.run] * count}
-            )
+            keys = {field: values[field] for field in self._key} | {RUN_COLUMN: [self.context.run] * count}
+            await self._insert_values(name_key_table(self.context.task, write.name), keys)
 
     async def _find_publishable(self, name: str, fields: Sequence[str]) -> list[str]:
         """Choose the staged columns that the user's table can take now. Only the publish adds and widens columns."""
         staged = await self._find_columns(self._destinations[name].table, fields)
-        fixed = await self._ownership.find_fixed_columns(name)
+        fixed = await self.ownership.find_fixed_columns(name)
         return [
             field
             for field, column in (await self._find_columns(name, fields)).items()
-            if self._db.fold_case(field) in fixed or column.kind == staged[field].kind
+            if self.db.fold_case(field) in fixed or column.kind == staged[field].kind
         ]
 
     async def _insert_values(
@@ -369,33 +351,30 @@ class ShardWriter:
         encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
         defaults = await self._find_columns(table, reset)
         updated = [name for name in dict.fromkeys([*encoded, *defaults]) if name not in frozen]
-        on_conflict = self._db.build_upsert_clause(updated, self._key) if self._key else ""
-        await self._db.insert_rows(self._schemas.schema, table, encoded, on_conflict)
+        on_conflict = self.db.build_upsert_clause(updated, self._key) if self._key else ""
+        await self.db.insert_rows(self.schemas.schema, table, encoded, on_conflict)
         return [*encoded]
 
     async def _apply_delete(self, write: TableWrite) -> None:
         """Delete or mark rows. With `on_delete = "keep"`, set only the fields that the report of the deletion has."""
-        db, destination = self._db, self._destinations[write.name]
-        quoted_name, columns = (
-            self._schemas.quote_table(destination.table),
-            await self._find_columns(destination.table, write.values),
-        )
+        db, destination = self.db, self._destinations[write.name]
+        quoted_name = self.schemas.quote_table(destination.table)
+        columns = await self._find_columns(destination.table, write.values)
         if not {*self._key} <= {*columns}:
             return  # the table does not exist yet
         groups: dict[tuple[Any, ...], list[list[Any]]] = {}
         for record in write.records:
-            change_fields = [field for field in (CHANGE, CHANGED_AT) if field in columns and self._on_delete == "keep"]
+            change_fields = [field for field in (CHANGE, CHANGED_AT) if field in columns and self.on_delete == "keep"]
             changes = tuple((field, record[field]) for field in change_fields if record.get(field) is not None)
             groups.setdefault(changes, []).append([record[field] for field in self._key])
         for changes, keys in groups.items():
             for start in range(0, len(keys), ROWS_PER_STATEMENT):
-                where = match_keys(
-                    db, [columns[field] for field in self._key], keys[start : start + ROWS_PER_STATEMENT]
-                )
-                if self._on_delete == "delete":
+                chunk = keys[start : start + ROWS_PER_STATEMENT]
+                where = match_keys(db, [columns[field] for field in self._key], chunk)
+                if self.on_delete == "delete":
                     await delete_rows(db, quoted_name, destination.references, where)
-                    await self._state.record_deletions(destination.table, len(keys[start : start + ROWS_PER_STATEMENT]))
-                elif self._on_delete == "soft_delete":
+                    await self.state.record_deletions(destination.table, len(chunk))
+                elif self.on_delete == "soft_delete":
                     await db.execute(*build_soft_delete(db, quoted_name, where.text), *where.values)
                 else:
                     bound = {columns[field].quoted: db.bind_value(columns[field], value) for field, value in changes}
@@ -404,29 +383,31 @@ class ShardWriter:
                     await db.execute(f"UPDATE {quoted_name} SET {listed} WHERE {where.text}", *values, *where.values)
 
     async def _find_columns(self, table: str, fields: Iterable[str]) -> dict[str, Column]:
-        described = await self._schemas.describe_table(table)
-        columns = {} if described is None else index_columns(self._db, described)
-        return {field: column for field in fields if (column := columns.get(self._db.fold_case(field)))}
+        columns = await self.schemas.describe_columns(table)
+        return {field: column for field in fields if (column := columns.get(self.db.fold_case(field)))}
 
     def _encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         """Raise Permanent (code "value") for values that the driver would fail on, or the database would round."""
         try:
             if column.kind == "integer" and not {float, Decimal}.isdisjoint(map(type, values)):
                 values = [*map(_to_integer, values)]
-            return self._db.encode_column(column, values)
+            return self.db.encode_column(column, values)
         except (TypeError, ValueError, OverflowError) as error:
             raise Permanent(f"the column {column.name!r} holds {column.kind} values: {error}", code="value") from None
 
 
 def name_key_table(task: str, table: str) -> str:
     """Return the name of the table that records which run wrote each key last."""
-    digest = hashlib.blake2b(f"{task}\0{table}".encode(), digest_size=8).hexdigest()
-    return f"_collect_{digest}"
+    return _name_internal_table(task, table)
+
+
+def _name_internal_table(*parts: str) -> str:
+    return "_collect_" + hashlib.blake2b("\0".join(parts).encode(), digest_size=8).hexdigest()
 
 
 def build_soft_delete(db: Database, quoted_name: str, where: str) -> tuple[str, Any]:
     """Build the UPDATE that marks rows as deleted, and its first parameter."""
-    column = Column(name=DELETED_AT, quoted=db.quote_name(DELETED_AT), select="", kind="timestamp", type="timestamptz")
+    column = Column(name=DELETED_AT, quoted=db.quote_name(DELETED_AT), kind="timestamp", type="timestamptz")
     placeholder, now = db.bind_value(column, datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"))
     return f"UPDATE {quoted_name} SET {column.quoted} = {placeholder} WHERE {column.quoted} IS NULL AND ({where})", now
 

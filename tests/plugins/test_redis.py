@@ -42,7 +42,7 @@ def client(redis: str) -> Iterator[Any]:
 
 
 async def collect_batches(
-    kind: type[RedisBaseSource], url: str, since: Since | None = None, **options: Any
+    kind: type[RedisBaseSource[Any]], url: str, since: Since | None = None, **options: Any
 ) -> list[Batch]:
     source: Any = kind()
     idle = {} if kind is RedisSource else {"idle_timeout": 0.1}
@@ -187,7 +187,7 @@ async def test_a_commit_is_due_before_the_memory_is_full() -> None:
 
 @pytest.mark.parametrize(("kind", "command"), [(RedisStream, b"XREAD"), (RedisList, b"BLMOVE")])
 async def test_an_idle_source_ends_if_it_is_cancelled_while_it_sends(
-    redis: str, client: Any, monkeypatch: pytest.MonkeyPatch, kind: type[RedisBaseSource], command: bytes
+    redis: str, client: Any, monkeypatch: pytest.MonkeyPatch, kind: type[RedisBaseSource[Any]], command: bytes
 ) -> None:
     send = Connection._send_packed_command
 

@@ -62,7 +62,7 @@ def test_a_broken_plugin_is_reported_and_the_others_go_on(tmp_path: Path, monkey
         )
     )
     assert registry.get_source("bench") is BenchSource
-    reasons = {info.name: info.error for info in registry.list_broken()}
+    reasons = {info.name: info.error for info in registry.describe_all() if info.error}
     assert set(reasons) == {"gone", "exits", "shapeless"}
     assert "no_such_module" in str(reasons["gone"])
     assert "no licence" in str(reasons["exits"])
@@ -75,7 +75,7 @@ def test_a_name_is_taken_once(tmp_path: Path) -> None:
     twice = make_entry_points(tmp_path, bench="plugins.bench:BenchSource") * 2
     registry = Registry.from_entry_points(twice)
     assert registry.get_source("bench") is BenchSource
-    assert ["taken" in str(info.error) for info in registry.list_broken()] == [True]
+    assert ["taken" in str(info.error) for info in registry.describe_all() if info.error] == [True]
 
 
 def test_options_must_forbid_unknown_fields() -> None:

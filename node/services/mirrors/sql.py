@@ -29,7 +29,7 @@ class SqlStore:
                     f"{db.quote_name(name)} {db.get_native_type(kind)}" for name, kind in COLUMNS[table].items()
                 )
                 keys = "PRIMARY KEY (id), UNIQUE (task, id)"
-                await db.execute_ddl(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
+                await db.execute(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
             self._schemas[table] = schema
 
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:

@@ -89,13 +89,13 @@ async def test_requests_go_through_the_proxy_but_not_those_to_excepted_domains(a
 )
 def test_no_proxy_domains_are_reached_directly(host: str, direct: bool) -> None:
     rules = NetworkRules(proxy="http://p:1", no_proxy=[".corp.example"])
-    assert (rules.proxy_for(host) is None) is direct
-    assert NetworkRules(**rules.arguments).proxy_for(host) == rules.proxy_for(host)
+    assert (rules.find_proxy(host) is None) is direct
+    assert NetworkRules(**rules.arguments).find_proxy(host) == rules.find_proxy(host)
 
 
 def test_a_refused_address_is_not_reached_through_the_proxy_either() -> None:
     with pytest.raises(Permanent, match="a cloud metadata address"):
-        NetworkRules(proxy="http://p:1").proxy_for("169.254.169.254")
+        NetworkRules(proxy="http://p:1").find_proxy("169.254.169.254")
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="makes its certificate with openssl")

@@ -80,7 +80,7 @@ PUBLIC = ["1.1.1.1", "8.8.8.8", "100.128.0.1", "172.32.0.1", "192.0.1.1", "2606:
 @pytest.mark.parametrize("address", REFUSED)
 def test_what_is_not_public_is_refused(address: str) -> None:
     with pytest.raises(Permanent) as caught:
-        NetworkRules().check("host.example", address)
+        NetworkRules().check_address("host.example", address)
     assert caught.value.code == "network"
     assert "host.example" in str(caught.value)
     assert address in str(caught.value)
@@ -102,7 +102,7 @@ def test_the_order_is_deny_allow_default() -> None:
     assert rules.find_block_reason("8.8.8.8") == "denied"
     assert rules.find_block_reason("192.168.0.1") == "private"
     with pytest.raises(Permanent, match=r"\[network\] deny"):
-        rules.check("x", "8.8.8.8")
+        rules.check_address("x", "8.8.8.8")
 
 
 def test_an_invalid_network_is_an_error() -> None:

@@ -55,7 +55,7 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
         "plugins.sql.server.TIMEOUT_GRACE", 3 * DEADLINE - FOR_EVER
     )  # shortens only the client's deadline
     for dialect in ("postgresql", "mysql"):
-        monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_CLEANUP", DEADLINE)
+        monkeypatch.setattr(f"plugins.sql.{dialect}.CLEANUP_TIMEOUT", DEADLINE)
     limits = range(0, working.messages, working.messages // MAX_CONNECTIONS + 1)
     async with contextlib.AsyncExitStack() as relays:
         hosts = [await relays.enter_async_context(Relay(parse_database_url(base.url).port, n).listen()) for n in limits]
@@ -88,7 +88,7 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
 ) -> None:
     """The host freezes at each step of a commit. The frozen attempt can then still be cancelled."""
     for dialect in ("postgresql", "mysql"):
-        monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_CLEANUP", DEADLINE)
+        monkeypatch.setattr(f"plugins.sql.{dialect}.CLEANUP_TIMEOUT", DEADLINE)
     base = ScratchDatabase(request.getfixturevalue("postgresql" if server == "pgbouncer" else server))
     port, waits = parse_database_url(request.getfixturevalue(server)).port, []
 
@@ -111,7 +111,7 @@ async def test_the_transaction_of_a_frozen_host_does_not_block_a_takeover(
             await prepared.wait()
             monkeypatch.setattr("plugins.sql.server.MAX_LOCK_WAIT", 1)
             for dialect in ("postgresql", "mysql"):
-                monkeypatch.setattr(f"plugins.sql.{dialect}.MAX_STALL", 2)
+                monkeypatch.setattr(f"plugins.sql.{dialect}.STALL_TIMEOUT", 2)
             relay.limit = 2 * relay.messages - before - step  # that many messages before the end of a commit
             frozen = asyncio.create_task(commit_record(sink, 3))
             while relay.messages <= relay.limit and not frozen.done():

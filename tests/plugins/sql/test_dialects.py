@@ -20,8 +20,8 @@ from plugins.sql.url import Dialect
 class Acme(Sqlite):
     name = "Acme"
 
-def create(access):
-    return Acme(access.file, access.place.path, access.timeout, writes=bool(access.target))
+def create(settings):
+    return Acme(settings.file, settings.url.path, settings.timeout, writes=bool(settings.target))
 
 FILE = Dialect(schemes=("acme",), create_database=create)
 SERVER = Dialect(schemes=("acmed", "postgres"), port=4711, create_database=create)
