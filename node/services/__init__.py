@@ -7,11 +7,11 @@ from node.services.audit.service import AuditService
 from node.services.backup.service import BackupService
 from node.services.cache.service import CacheService
 from node.services.cluster.service import ClusterService
-from node.services.doctor.service import DoctorService
+from node.services.doctor import DoctorService
 from node.services.enrollment import EnrollmentService
 from node.services.events import EventService
 from node.services.locks import LockService
-from node.services.metrics.service import MetricsService
+from node.services.metrics import MetricsService
 from node.services.mirrors.service import MirrorService
 from node.services.page.service import PageService
 from node.services.resources.service import ResourceService

@@ -17,7 +17,7 @@ import psutil
 from aiohttp import ClientSession
 
 from collect_node import Client
-from node.services.metrics.service import MAX_TASKS
+from node.services.metrics import MAX_TASKS
 from tests.bench.rates import run_nodes, run_tasks
 from tests.node.services.tenants.conftest import YEARLY_TASK
 

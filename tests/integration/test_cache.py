@@ -14,9 +14,9 @@ from collect_node import Client
 from node.app import NodeApp
 from node.config.stores import StoreConfig
 from node.execution.plugin_calls import MAX_CACHE_BYTES, TenantCache
-from node.services.cache.disk import DiskCache
 from node.services.cache.entry import CacheKey
 from node.services.cache.memory import OVERHEAD, MemoryLevel
+from node.services.cache.mesh import DiskCache
 from node.services.cache.redis import RedisLevel
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.ports import reserve_ports
@@ -28,7 +28,7 @@ ENTRIES = {f"key {number}": f"value {number}".encode() for number in range(40)}
 
 @pytest.fixture
 async def stack(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AsyncExitStack]:
-    monkeypatch.setattr("node.services.cache.disk.RESERVED_BYTES", 0)
+    monkeypatch.setattr("node.services.cache.mesh.RESERVED_BYTES", 0)
     monkeypatch.setattr("node.services.cache.mesh.CALL_TIMEOUT", 60)
     monkeypatch.setattr("node.services.cache.redis.COMMAND_TIMEOUT", 60)
     monkeypatch.setattr("node.services.cache.redis.CHECK_INTERVAL", 0.1)

@@ -100,7 +100,7 @@ class AlertMessage(NamedTuple):
 
     @property
     def _examples(self) -> str:
-        lines = [f"{each.name}: {each.text}" if each.name else each.text for each in self.alert.examples]
+        lines = [f"{item.name}: {item.text}" if item.name else item.text for item in self.alert.examples]
         more = self.alert.count - self.alert.muted - len(lines)
         return "\n".join([*lines, f"and {more:,} more"] if lines and more > 0 else lines)
 

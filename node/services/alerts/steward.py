@@ -126,7 +126,7 @@ class AlertSteward:
     # ---- messages
 
     async def _notify_receiver(self, name: str, receiver: Receiver) -> None:
-        for listed in [each for each in self._store.list_statuses() if self._is_due(name, receiver, each)]:
+        for listed in [alert for alert in self._store.list_statuses() if self._is_due(name, receiver, alert)]:
             alert = self._store.alerts.get(listed.id)  # it may have changed during the last message
             if alert and self._rounds and self._is_due(name, receiver, status := self._store.build_status(alert)):
                 await self._send_and_record(name, receiver, status)

@@ -108,15 +108,15 @@ def group_symptoms(symptoms: Iterable[Symptom], silences: Sequence[Silence]) -> 
 
 
 def _build_group(name: str, members: list[Symptom], silences: Sequence[Silence]) -> AlertGroup:
-    leading = min(members, key=lambda each: each.severity != "critical")
+    leading = min(members, key=lambda symptom: symptom.severity != "critical")
     group = AlertGroup(
         id=name, tenant=leading.tenant, rule=leading.rule, cause=leading.cause, severity=leading.severity
     )
-    patterns = [each.tasks for each in silences if each.tasks and leading.example.task and silence_matches(each, group)]
-    unmuted = [each for each in members if not any(fnmatchcase(each.example.name, p) for p in patterns)]
-    worst = sorted(unmuted or members, key=lambda each: (-each.weight, each.example.name))[:MAX_EXAMPLES]
-    examples, count = [each.example for each in worst], sum(each.tasks for each in members)
-    return replace(group, count=count, muted=count - sum(each.tasks for each in unmuted), examples=examples)
+    patterns = [s.tasks for s in silences if s.tasks and leading.example.task and silence_matches(s, group)]
+    unmuted = [symptom for symptom in members if not any(fnmatchcase(symptom.example.name, p) for p in patterns)]
+    worst = sorted(unmuted or members, key=lambda symptom: (-symptom.weight, symptom.example.name))[:MAX_EXAMPLES]
+    examples, count = [symptom.example for symptom in worst], sum(symptom.tasks for symptom in members)
+    return replace(group, count=count, muted=count - sum(symptom.tasks for symptom in unmuted), examples=examples)
 
 
 def merge_groups(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:

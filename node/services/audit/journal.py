@@ -6,9 +6,12 @@ the log, which then drops its oldest entries.
 """
 
 import asyncio
+import re
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import islice
+from typing import Any
 
 import msgspec
 from aiohttp import web
@@ -21,7 +24,8 @@ from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.services.audit.chain import AuditChain, LogTampered
-from node.services.audit.changes import diff_for_audit
+from node.spec.credentials import is_credential
+from node.spec.problems import MASK, escape_pointer
 
 REFUSED_STATUSES = (401, 403)
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -35,6 +39,12 @@ MAX_PATH_LENGTH = 500
 """Maximum characters in the `on` field of an entry."""
 
 log = get_logger(__name__)
+MAX_CHANGES = 20
+"""Maximum changed values in one entry. A page of 1000 entries must fit into one message between nodes."""
+MAX_VALUE_LENGTH = 120
+"""Maximum characters in a value or a pointer."""
+_IN_URL = re.compile(r"(?<=://)[^/]*(?=@)|(?<=\?).*", re.DOTALL)
+"""Matches the user, password and query of a URL."""
 
 
 class ReadAuditEntries(Call[list[AuditEntry]], name="audit-read", kw_only=True):
@@ -172,3 +182,31 @@ class AuditJournal:
                 return await asyncio.to_thread(self.chain.verify, heads), ""
             except LogTampered as error:
                 return self.chain.number, str(error)
+
+
+def diff_for_audit(before: Any, after: Any) -> dict[str, tuple[Any, Any]]:
+    """Map each JSON pointer that changed to (value before, value after), without credentials."""
+    old, new = (dict(_walk_leaves(msgspec.to_builtins(value), "")) for value in (before, after))
+    changed = (pointer for pointer in old | new if old.get(pointer) != new.get(pointer))
+    return {
+        pointer[:MAX_VALUE_LENGTH]: (_mask_value(pointer, old.get(pointer)), _mask_value(pointer, new.get(pointer)))
+        for pointer in islice(changed, MAX_CHANGES)
+    }
+
+
+def _walk_leaves(value: Any, pointer: str) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, dict | list | tuple):
+        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _walk_leaves(inner, f"{pointer}/{escape_pointer(str(key))}")
+    else:
+        yield pointer, value
+
+
+def _mask_value(pointer: str, value: Any) -> Any:
+    if isinstance(value, int) and value.bit_length() > 63:  # calls between nodes cannot carry it
+        value = str(value)
+    if not isinstance(value, str):
+        return value
+    if is_credential(pointer.rpartition("/")[2]):
+        return MASK
+    return (_IN_URL.sub(MASK, value) if "://" in value else value)[:MAX_VALUE_LENGTH]

@@ -7,7 +7,6 @@ miss. The levels see only hashed names and encrypted values, so neither a tenant
     entry    names and encrypts entries
     memory, redis, mesh
              the levels
-    disk     this node's part of the level "mesh"
 
 The design has the levels as plugins. They live here, because the last one needs the calls between nodes, and because
 all worker processes of a node share the first one.

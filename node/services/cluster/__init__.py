@@ -4,7 +4,6 @@ service.py       /v1/cluster, /v1/plugins and the probes
 overview.py      the status of this node and of all together
 tenant_view.py   the same as a tenant sees it
 health.py        one verdict on the mesh, with remedies
-warnings.py      warnings about members and copies
 metrics.py       the numbers for Prometheus
 nodes.py         /v1/nodes: pauses, resumes, drains and forgets a node
 """

@@ -21,9 +21,8 @@ from node.core.machine import Core
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.cluster.health import NodeStatus
+from node.services.cluster.health import CopyWatch, NodeStatus, list_absent_nodes
 from node.services.cluster.overview import ClusterOverview, ReadNodeStatus
-from node.services.cluster.warnings import CopyWatch, list_absent_nodes
 from node.spec.model import RequestBody
 from state.storage.durable import replace_file
 

@@ -87,14 +87,14 @@ class Allocations:
             raise shared.refusal or build_refusal(409, "busy", detail, retry_after=1.0) from None
         if not limited:
             return permit
-        await self._broadcast_expiry(key, holder, body.ttl)
+        await self._host.ask_live_nodes(RecordPermit(key, holder, body.ttl))
         return msgspec.structs.replace(permit, expires_in=body.ttl)
 
     @delete(_PATH, role="operator", scope="tenant", problems=(404,))
     async def release_permit(self, permit: NamedPermit) -> Allocation:
         """Give a permit back, or give up a place in the queue."""
         await self._require_limits(permit.key)
-        await self._broadcast_expiry(permit.key, permit.holder, 0)
+        await self._host.ask_live_nodes(RecordPermit(permit.key, permit.holder, 0))
         await self._notify_coordinator(permit.key, permit.holder, "release")
         return permit
 
@@ -110,9 +110,6 @@ class Allocations:
         if not any(limits := await self._permits.read_limits(ReadTargetLimits(key))):
             raise build_not_found(explain_missing_limit(key))
         return limits
-
-    async def _broadcast_expiry(self, key: str, holder: str, ttl: float) -> None:
-        await self._host.ask_live_nodes(RecordPermit(key, holder, ttl))
 
     async def _notify_coordinator(self, key: str, holder: str, action: str) -> None:
         with contextlib.suppress(Refused):  # renewals are repeated, and permits expire anyway

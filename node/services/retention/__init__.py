@@ -2,8 +2,8 @@
 
     rules    the settings that say how long things are kept
     sweep    goes through the tasks of some slots, and deletes
-    sinks    has the sinks of a task delete records, on a node that reaches them
-    remains  finds the positions and cursors in which an erased value stays
+    erasure  has the sinks of a task delete records, and finds the positions and cursors in which a value stays
+    service  /v1/retention and /v1/erasures; sweeps every hour
 
 Each steward sweeps its own slots. Every step may be repeated, so the next sweep finishes an interrupted one.
 """

@@ -25,9 +25,8 @@ from node.core.task_view import TaskReader, format_timestamp
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
-from node.services.retention.remains import describe_remains, find_remains
+from node.services.retention.erasure import SinkErasures, call_while_alive, describe_remains, find_remains
 from node.services.retention.rules import RULES, RetentionRule, find_rule
-from node.services.retention.sinks import SinkErasures, call_while_alive
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
 from state.commands import Delete

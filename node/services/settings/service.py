@@ -1,20 +1,38 @@
-"""Applies the changes that other nodes make to the settings, and publishes them as events."""
+"""/v1/config: shows and changes the settings. Applies the changes of other nodes, and publishes them as events."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
-from typing import Any
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
+from aiohttp import web
+from msgspec import Meta
 from structlog import get_logger
 
-from node.calls import handles
+from collect_node.schema.cluster import NodeRevision, SettingList, SettingRevision, SettingValue
+from gossip.member import MemberState
+from node.api.context import Caller, record_change
+from node.api.request import IfMatch
+from node.api.response import Reply
+from node.api.route import delete, get, patch, post, put
+from node.api.signature import From, Param
+from node.calls import Call, handles
 from node.config.setting import Setting
 from node.execution.plugin_calls import ReadPluginSetting
+from node.problems import build_validation_error
 from node.security.revisions import Revision, find_conflicts
 from node.service import Metric, Service, ServiceHost
-from node.services.settings.routes import SettingRoutes
 from node.services.settings.view import SettingsView
+from node.spec.model import RequestBody
+from node.spec.problems import SpecProblems
 
+T = TypeVar("T")
+
+Expiry = Annotated[
+    float,
+    Meta(ge=1, le=365 * 86_400, description='Undo the change after this time: seconds, or text such as "10m".'),
+]
 POLL_INTERVAL = 0.25
 """Seconds between two checks for revisions that have arrived or ended."""
 PLUGINS: Setting[Any] = Setting(
@@ -24,12 +42,57 @@ PLUGINS: Setting[Any] = Setting(
 log = get_logger(__name__)
 
 
+class SettingBody(RequestBody):
+    """The new value of one key."""
+
+    value: Any
+    expires: Expiry | None = None
+
+
+class SettingsBody(RequestBody):
+    """`changes`: key -> new value. Null unsets a key."""
+
+    changes: dict[str, Any]
+    expires: Expiry | None = None
+
+
+class RollbackBody(RequestBody):
+    """The revision whose values to restore. 0 means the defaults."""
+
+    revision: Annotated[int, Meta(ge=0)]
+
+
+class ReadAppliedRevision(Call[tuple[int, str]], name="settings-revision"):
+    """Any node -> all nodes: report the revision, and a digest of the values that the node applies."""
+
+
+class CheckSettings(Call[list[tuple[str, str]]], name="settings-check"):
+    """Any node -> the others: list pointer and message of each new value that the node cannot use."""
+
+    json: bytes
+
+
+class ChangeRequest(NamedTuple):
+    """What all requests that change settings have in common."""
+
+    request: web.Request
+    caller: Caller
+    if_revision: IfMatch
+    plan: Annotated[bool, Param("Show what would change, and change nothing.")] = False
+
+
+Change = Annotated[ChangeRequest, From(ChangeRequest)]
+
+
 class SettingService(Service):
+    """Every answer has the current revision as its ETag."""
+
+    tag = "settings"
     settings = (PLUGINS,)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
-        self.parts = (SettingRoutes(host),)
+        self._settings = host.settings
 
     @handles
     async def _read_plugin_setting(self, call: ReadPluginSetting) -> bytes:
@@ -65,3 +128,103 @@ class SettingService(Service):
                 details = SettingsView(self.host, admin=False).describe_conflict(conflict)
                 log.warning("two nodes changed a setting concurrently", **details)
                 events.publish("settings-conflict", details)
+
+    # ---- routes
+
+    @get("/v1/config", role="viewer")
+    async def list_settings(self, caller: Caller) -> Reply[SettingList]:
+        """List all settings, and the revision that each node applies."""
+        nodes, values = await self._list_node_revisions(), self._open_view(caller).list_values()
+        return self._add_etag(SettingList(revision=self._settings.revision, settings=values, nodes=nodes))
+
+    @get("/v1/config/history", role="viewer")
+    async def list_setting_revisions(self, caller: Caller, key: str | None = None) -> Reply[list[SettingRevision]]:
+        """List the last 100 revisions of the settings, the newest first.
+
+        Args:
+            key: List only the revisions that changed this key.
+
+        """
+        return self._add_etag(self._open_view(caller).list_history(key))
+
+    @get("/v1/config/{key}", role="viewer", problems=(404,))
+    async def read_setting(self, key: str, caller: Caller) -> Reply[SettingValue]:
+        """Get one setting."""
+        return self._add_etag(self._open_view(caller).get_value(key))
+
+    @put("/v1/config/{key}", role="admin", problems=(404, 412, 503))
+    async def set_setting(self, key: str, body: SettingBody, change: Change) -> Reply[SettingRevision]:
+        """Change a setting on all nodes."""
+        setting = self._open_view(change.caller).get_value(key)
+        return await self._apply_change(change, {setting.key: body.value}, body.expires)
+
+    @delete("/v1/config/{key}", role="admin", problems=(404, 412, 422, 503))
+    async def unset_setting(self, key: str, change: Change) -> Reply[SettingRevision]:
+        """Reset a setting to its default."""
+        return await self._apply_change(change, {self._open_view(change.caller).get_value(key).key: None})
+
+    @patch("/v1/config", role="admin", problems=(412, 503))
+    async def change_settings(self, body: SettingsBody, change: Change) -> Reply[SettingRevision]:
+        """Change several settings: all of them, or none."""
+        return await self._apply_change(change, body.changes, body.expires)
+
+    @post("/v1/config/rollback", role="admin", problems=(404, 412, 503))
+    async def roll_back_settings(self, body: RollbackBody, change: Change) -> Reply[SettingRevision]:
+        """Go back to the values of an earlier revision.
+
+        A rollback is a new revision. It does not restore temporary changes.
+        """
+        return await self._apply_change(change, self._settings.plan_rollback(body.revision))
+
+    def _open_view(self, caller: Caller) -> SettingsView:
+        return SettingsView(self.host, admin=caller.role == "admin")
+
+    def _add_etag(self, value: T) -> Reply[T]:
+        return Reply(value, {"ETag": f'"{self._settings.revision}"'})
+
+    async def _apply_change(
+        self, change: ChangeRequest, values: Mapping[str, Any], lasts: float | None = None
+    ) -> Reply[SettingRevision]:
+        who, expected = change.caller.name, change.if_revision
+        revision = self._settings.plan_update(values, who=who, lasts=lasts, if_revision=expected)
+        await self._check_on_other_nodes(values)
+        if not change.plan:
+            revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
+            edits = SettingsView(self.host, admin=False).describe_revision(revision).changes
+            before, after = {edit.key: edit.before for edit in edits}, {edit.key: edit.after for edit in edits}
+            record_change(change.request, before, after)
+        return self._add_etag(self._open_view(change.caller).describe_revision(revision))
+
+    async def _list_node_revisions(self) -> list[NodeRevision]:
+        answers = await self.host.ask_live_nodes(ReadAppliedRevision())
+        _, own_digest = await self._report_revision(ReadAppliedRevision())
+        nodes = []
+        for member in self.host.core.ownership.members.values():
+            if member.state is not MemberState.LEFT:
+                revision, digest = answers.get(member.id) or (None, None)
+                nodes.append(NodeRevision(name=member.meta.name, revision=revision, in_step=digest == own_digest))
+        return sorted(nodes, key=lambda node: node.name)
+
+    @handles
+    async def _report_revision(self, _: ReadAppliedRevision) -> tuple[int, str]:
+        settings = self._settings
+        settings.refresh()
+        stamps = sorted((key, last.stamp) for key, last in settings.current.items() if key not in settings.rejected)
+        return settings.revision, hashlib.blake2b(msgspec.msgpack.encode(stamps), digest_size=8).hexdigest()
+
+    async def _check_on_other_nodes(self, changes: Mapping[str, Any]) -> None:
+        """Raise Refused 422 if another live node cannot use a value. It may have another version, or other plugins."""
+        core, problems = self.host.core, SpecProblems()
+        names = {node: core.ownership.members[node].meta.name for node in core.ownership.get_live_nodes() - {core.me}}
+        answers = await self.host.rpc.call_all(names, CheckSettings(msgspec.json.encode(changes)))
+        for node, mistakes in answers.items():
+            for pointer, message in mistakes or ():
+                problems.add(pointer, f"node {names[node]} says: {message}")
+        if problems.items:
+            raise build_validation_error(problems.items, "the change")
+
+    @handles
+    async def _check_values(self, call: CheckSettings) -> list[tuple[str, str]]:
+        settings, changes = self._settings, msgspec.json.decode(call.json)
+        known = {key: value for key, value in changes.items() if settings.find_setting(key)}
+        return [(item.pointer, item.message) for item in settings.validate_changes(known).items]

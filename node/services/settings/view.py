@@ -21,7 +21,8 @@ class SettingsView:
     def __init__(self, host: ServiceHost, *, admin: bool) -> None:
         self._settings, self._roster, self._admin = host.settings, host.roster, admin
         host.settings.refresh()
-        self._winners = {(each.key, each.lost.stamp): each.won for each in find_conflicts(host.settings.applied)}
+        conflicts = find_conflicts(host.settings.applied)
+        self._winners = {(conflict.key, conflict.lost.stamp): conflict.won for conflict in conflicts}
 
     def list_values(self) -> list[SettingValue]:
         keys = {*self._settings.declared, *filter(self._find_revision, self._settings.current)}
@@ -46,8 +47,8 @@ class SettingsView:
 
     def list_history(self, key: str | None) -> list[SettingRevision]:
         """List the revisions, newest first."""
-        revisions = [each for each in self._settings.applied if key is None or key in each.edits]
-        return [self.describe_revision(each) for each in reversed(revisions[-MAX_HISTORY:])]
+        revisions = [revision for revision in self._settings.applied if key is None or key in revision.edits]
+        return list(map(self.describe_revision, reversed(revisions[-MAX_HISTORY:])))
 
     def describe_revision(self, revision: Revision) -> SettingRevision:
         return SettingRevision(

@@ -39,7 +39,7 @@ from node.core import user_facts
 from node.core.scheduling.run_start import find_cursor
 from node.core.task_view import TaskReader
 from node.problems import Refused, build_parameter_error, build_refusal
-from node.services.tasks.listing import QueryFilter, TaskFilter, TaskLists
+from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, name_run
 from node.services.tasks.submit import TaskSubmits, refuse_if_invalid
@@ -181,7 +181,7 @@ class TaskControls:
         """
         if not (select_all or any(selection._replace(tenant=request.query.get("tenant")))):
             raise build_parameter_error(
-                "all", "no filter is given; all=true means all tasks", allowed=list(TaskFilter._fields)
+                "all", "no filter is given; all=true means all tasks", allowed=list(TaskSelector._fields)
             )
         return await self._change_matching(request, action, selection, key)
 
@@ -194,7 +194,7 @@ class TaskControls:
         self, request: web.Request, tenant: str, action: str, key: IdempotencyKey
     ) -> Reply[MatchCount]:
         """Ask all tasks of a tenant to {action}."""
-        return await self._change_matching(request, action, TaskFilter(tenant=tenant), key)
+        return await self._change_matching(request, action, TaskSelector(tenant=tenant), key)
 
     @put("/v1/tasks/{id}", body=NewTask, media=(JSON, TOML), **_CHANGE_WITH_BODY)
     async def replace_task(self, change: Change, caller: Caller) -> Reply[Task]:
@@ -249,7 +249,7 @@ class TaskControls:
         return Reply(task, {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key})
 
     async def _change_matching(
-        self, request: web.Request, action: str, selection: TaskFilter, key: str
+        self, request: web.Request, action: str, selection: TaskSelector, key: str
     ) -> Reply[MatchCount]:
         """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
         options, changed, cursor = await _read_options(request, action), 0, None

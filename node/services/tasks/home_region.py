@@ -52,17 +52,14 @@ class LatencyProbe:
         self._rules = rules
 
     @handles
-    async def _measure_latency(self, call: MeasureLatency) -> float | None:
-        return await self.measure_connect(call.host, call.port)
-
-    async def measure_connect(self, host: str, port: int) -> float | None:
+    async def measure_latency(self, call: MeasureLatency) -> float | None:
         """Time one TCP connect, without the name look-up. Returns None if it fails, times out or is not allowed."""
         with contextlib.suppress(OSError, ValueError):
             async with asyncio.timeout(CONNECT_TIMEOUT):
-                for _, _, _, _, (address, *_) in await asyncio.get_running_loop().getaddrinfo(host, port):
+                for _, _, _, _, (address, *_) in await asyncio.get_running_loop().getaddrinfo(call.host, call.port):
                     if self._rules.find_block_reason(str(address)) is None:
                         began = time.monotonic()
-                        _, writer = await asyncio.open_connection(str(address), port)
+                        _, writer = await asyncio.open_connection(str(address), call.port)
                         elapsed = time.monotonic() - began
                         writer.close()
                         return elapsed

@@ -67,7 +67,7 @@ _SortOrder = Annotated[str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?
 PageCursor = Annotated[str | None, Param("`next` of the page before.")]
 
 
-class TaskFilter(NamedTuple):
+class TaskSelector(NamedTuple):
     """Selects tasks for a list, or for a change of many tasks."""
 
     state: tuple[str, ...] = ()
@@ -83,7 +83,7 @@ def _read_filter(
     state: _States = "",
     name: str | None = None,
     last_run: _RunEnd = None,
-) -> TaskFilter:
+) -> TaskSelector:
     """Read the filter from the query.
 
     Args:
@@ -99,10 +99,10 @@ def _read_filter(
     _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
     if name and len(name) > MAX_NAME_PATTERN:
         raise build_parameter_error("name", f"is longer than {MAX_NAME_PATTERN} characters")
-    return TaskFilter(states, tenant, name, last_run)
+    return TaskSelector(states, tenant, name, last_run)
 
 
-QueryFilter = Annotated[TaskFilter, From(_read_filter)]
+QueryFilter = Annotated[TaskSelector, From(_read_filter)]
 
 
 def _check_states(parameter: str, states: Iterable[str], known: Sequence[str]) -> None:
@@ -151,7 +151,7 @@ class TaskLists:
 
         Scheduled tasks whose last run failed count too. Retry all tasks of a group when its cause is removed.
         """
-        page = await self._fetch_sorted_page(TaskFilter(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
+        page = await self._fetch_sorted_page(TaskSelector(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
         by_cause: dict[str, list[Task]] = {}
         for task in page.items:
             by_cause.setdefault(normalize_error(_get_cause(task)), []).append(task)
@@ -159,7 +159,7 @@ class TaskLists:
         groups = [_group_failures(cause, tasks) for cause, tasks in ranked]
         return FailureSummary(groups=groups, more=bool(page.next or page.unsorted))
 
-    async def fetch_page(self, selection: TaskFilter, *, limit: int, cursor: str | None = None) -> TaskPage:
+    async def fetch_page(self, selection: TaskSelector, *, limit: int, cursor: str | None = None) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
         after = parse_task_id(cursor) if cursor else None
         if cursor and after is None:
@@ -170,7 +170,9 @@ class TaskLists:
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
         return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
 
-    async def _fetch_sorted_page(self, selection: TaskFilter, sort: str, *, limit: int, cursor: str = "0") -> TaskPage:
+    async def _fetch_sorted_page(
+        self, selection: TaskSelector, sort: str, *, limit: int, cursor: str = "0"
+    ) -> TaskPage:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
         if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
             raise _refuse_cursor()

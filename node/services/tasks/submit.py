@@ -283,7 +283,7 @@ class TaskCreator:
             ledger = self._core.replicator.ensure_ledger(slot)
             entry = ledger.batches.get(submission.batch)
             if entry is not None and entry.parts:
-                commands = self._resubmit(entry, submission, call)
+                commands = self._plan_resubmit(entry, submission, call)
                 revived = revived or Undelete() in commands
                 facts += self._store.build_facts(TaskId(slot, submission.batch, 0), commands, call.key)
             else:
@@ -349,7 +349,7 @@ class TaskCreator:
     def _open_first_task(self, slot: int, batch: str) -> TaskReader:
         return TaskReader(self._core, TaskId(slot, batch, 0), read_wall_ms())
 
-    def _resubmit(self, entry: TaskGroup, submission: Submission, call: CreateTasks) -> list[Command]:
+    def _plan_resubmit(self, entry: TaskGroup, submission: Submission, call: CreateTasks) -> list[Command]:
         """List the commands for a batch that exists: the request is a repeat, or a named task is submitted again."""
         key, force = call.key, call.force
         if submission.name is None:

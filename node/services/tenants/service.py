@@ -1,23 +1,30 @@
-"""Applies the tenants of the settings to this node, and keeps their use up to date."""
+"""/v1/tenants: creates, changes and deletes tenants. Applies them to this node, and keeps their use up to date."""
 
 import asyncio
 import contextlib
 import re
+import time
 from collections.abc import Iterable, Iterator
+from typing import Any
 
+import msgspec
 from aiohttp import web
 
-from collect_node.schema.access import QUOTAS
+from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from collect_node.schema.spec import NAME
-from node.api.context import get_caller
+from collect_node.schema.tasks import ProblemItem
+from node.api.context import Caller, get_caller, record_change
+from node.api.request import NameParam, decode_json, read_body
+from node.api.route import delete, get, patch, post
 from node.clock import read_boottime
 from node.config.setting import TENANTS
-from node.problems import build_refusal
+from node.problems import build_not_found, build_refusal, build_validation_error
 from node.service import Metric, Service, ServiceHost
-from node.services.tenants.tenants import TenantManager
 from node.services.tenants.usage import UsageTracker
+from node.spec.problems import SpecProblems
 from node.spec.tenant_grants import DEFAULT, get_tenant_folder
 
+PATH = "/v1/tenants/{tenant}"
 COUNT_INTERVAL = 0.5
 """Seconds between counts in a small mesh. Nodes ask each other only while some tenant has a quota."""
 MAX_CALLS_PER_SECOND = 20
@@ -27,13 +34,37 @@ DISK_SHARE = 0.02
 """Measuring folders takes at most this share of the time."""
 
 
+async def _read_policy_table(request: web.Request) -> dict[str, Any]:
+    table = decode_json(await read_body(request) or b"{}")
+    if not isinstance(table, dict):
+        item = ProblemItem(pointer="", message='expected a table, such as {"weight": 3}')
+        raise build_validation_error([item], "the tenant")
+    return table
+
+
+def _parse_policy(name: str, given: dict[str, Any]) -> TenantPolicy:
+    problems, known = SpecProblems(), TenantPolicy.__struct_fields__
+    table = {key: value for key, value in given.items() if value is not None or key not in known}
+    policy = TENANTS.parse_value(name, table, problems)
+    for item in problems.items:
+        item.pointer = item.pointer.removeprefix(f"/{name}")
+    for key in ("storage", *GRANTS) if name == DEFAULT else ():
+        if table.get(key):
+            message = "has no meaning, because the tenant default is not isolated"
+            problems.add(f"/{key}", message, remedy="create another tenant")
+    if policy is None or problems.items:
+        raise build_validation_error(problems.items, "the tenant")
+    return policy
+
+
 class TenantService(Service):
+    tag = "tenants"
     settings = (TENANTS,)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._usage = UsageTracker(host)
-        self.parts = (TenantManager(host, self._usage), self._usage)
+        self.parts = (self._usage,)
         self.guards = (self._require_tenant,)
         host.settings.add_listener(TENANTS.prefix, self._apply_settings)
 
@@ -94,3 +125,78 @@ class TenantService(Service):
                 due = began + (read_boottime() - began) / DISK_SHARE
             await self._usage.daily.save()
             await asyncio.sleep(DISK_INTERVAL)
+
+    # ---- routes
+
+    def get_policy(self, name: str) -> TenantPolicy:
+        """Return the tenant's policy, or raise Refused 404. The tenant `default` always exists."""
+        policy = self.host.quotas.tenants.get(name, TenantPolicy() if name == DEFAULT else None)
+        if policy is None:
+            raise build_not_found(f"there is no tenant {name[:64]!r}; `collect tenant list` names them")
+        return policy
+
+    @get("/v1/tenants", role="viewer", scope="tenant")
+    async def list_tenants(self, caller: Caller) -> list[Tenant]:
+        """List the tenants, with their quotas and their use."""
+        await self._usage.refresh_usage()
+        tenants = sorted(self.host.quotas.tenants.items())
+        return [self._describe_tenant(name, policy) for name, policy in tenants if caller.tenant in (None, name)]
+
+    @get(PATH, role="viewer", scope="tenant", problems=(404,))
+    async def read_tenant(self, tenant: NameParam) -> Tenant:
+        """Get one tenant, with its quotas and its use."""
+        await self._usage.refresh_usage()
+        return self._describe_tenant(tenant, self.get_policy(tenant))
+
+    def _describe_tenant(self, name: str, policy: TenantPolicy) -> Tenant:
+        exhausted = self.host.quotas.find_exhausted(name)
+        used = dict(self._usage.sum_usage(name)) if name in self.host.quotas.tenants else {}
+        if policy.storage is None:
+            used.pop("storage", None)  # it is not measured then
+        return Tenant(name=name, policy=policy, used=used, held=None if exhausted is None else str(exhausted))
+
+    @post(PATH, role="admin", status=201, body=TenantPolicy, problems=(409, 412, 422, 503))
+    async def create_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
+        """Create a tenant.
+
+        From now on its new tasks use only its own folder, public addresses, its own secrets, and what you name here.
+        """
+        table = await _read_policy_table(request)
+        if tenant in self.host.quotas.tenants:
+            detail = f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
+            raise build_refusal(409, "name-taken", detail)
+        created = await self._store_policy(tenant, table, caller.name)
+        record_change(request, None, created.policy)
+        return created
+
+    @patch(PATH, role="admin", body=TenantPolicy, problems=(404, 412, 422, 503))
+    async def change_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
+        """Change what a tenant may use. Keys that the body omits keep their values, and null removes a quota."""
+        table, before = await _read_policy_table(request), self.get_policy(tenant)
+        changed = await self._store_policy(tenant, msgspec.to_builtins(before) | table, caller.name)
+        record_change(request, before, changed.policy)
+        return changed
+
+    async def _store_policy(self, name: str, given: dict[str, Any], who: str) -> Tenant:
+        policy = _parse_policy(name, given)
+        await self.host.settings.update({TENANTS.prefix + name: policy}, who=who)
+        await self._usage.refresh_usage()
+        return self._describe_tenant(name, policy)
+
+    @delete(PATH, role="admin", problems=(404, 409, 412, 422, 503))
+    async def delete_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
+        """Delete a tenant that has no tasks.
+
+        Its tokens are revoked, so that no later tenant of this name inherits them. Its folder and its secrets stay.
+        """
+        deleted = await self.read_tenant(tenant)
+        tasks = sum(answer.get_use(tenant).kept for answer in self._usage.answers.values())
+        if tasks and tenant != DEFAULT:
+            remedy = f"delete them first; `collect list --tenant {tenant}` names them"
+            raise build_refusal(409, "has-tasks", f"the tenant {tenant} still has tasks, {tasks:,} in all: {remedy}")
+        tokens = [record for record in self.host.access.list_records(time.time()) if record.tenant == tenant]
+        if revoked := [msgspec.structs.replace(record, withdrawn=True) for record in tokens]:
+            await self.host.share_records(self.host.access, *revoked)
+        await self.host.settings.update({TENANTS.prefix + tenant: None}, who=caller.name)
+        record_change(request, deleted.policy, None)
+        return deleted

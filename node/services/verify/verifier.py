@@ -234,7 +234,7 @@ class _Verification:
         unequal, slot_ranges = list[int](), self._split_slots()
         total = len(slot_ranges) * SLOTS_PER_REQUEST
         for done, slot_range in enumerate(slot_ranges):
-            views = await self._fetch_hashes(slot_range)
+            views = await self._call_all_nodes(slot_range, HashSlots(slot_range.start, slot_range.stop))
             self._summary.slots += len({slot for slot_views in views.values() for slot in slot_views})
             unequal += findings.find_unequal_slots(views, self._core.ownership.placement.get_replicas)
             yield VerifyLine(stage="replicas", done=done * SLOTS_PER_REQUEST, total=total)
@@ -267,9 +267,6 @@ class _Verification:
         batches = await self._call_all_nodes(slots, ListBatches(slots.start, slots.stop))
         return findings.find_lost_batches(batches, self._core.ownership.placement.get_replicas)
 
-    async def _fetch_hashes(self, slots: range) -> dict[str, dict[int, findings.SlotHashes]]:
-        return await self._call_all_nodes(slots, HashSlots(slots.start, slots.stop))
-
     async def _call_all_nodes(self, slots: range, call: Call[R]) -> dict[str, R]:
         """Return the responses about these slots from the nodes that answer."""
 
@@ -289,7 +286,7 @@ class _Verification:
         known = findings.merge_heads((await self._fetch_heads(slot)).values())
         views: dict[str, findings.SlotHashes] = {}
         for _ in range(RECHECK_ROUNDS):
-            slot_views = await self._fetch_hashes(range(slot, slot + 1))
+            slot_views = await self._call_all_nodes(range(slot, slot + 1), HashSlots(slot, slot + 1))
             owners = self._core.ownership.placement.get_replicas
             if not findings.find_unequal_slots(slot_views, owners):
                 return []

@@ -1,6 +1,6 @@
 """The audit log says what changed, and holds no credentials."""
 
-from node.services.audit.changes import diff_for_audit
+from node.services.audit.journal import diff_for_audit
 
 
 def test_changed_values_are_logged_without_credentials() -> None:

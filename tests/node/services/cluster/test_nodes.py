@@ -11,9 +11,9 @@ from gossip.member import Member, MemberState
 from node.calls import find_handlers
 from node.problems import Refused
 from node.services.cluster import nodes as nodes_module
+from node.services.cluster.health import list_absence_concerns
 from node.services.cluster.nodes import DrainBody, NodeControl
 from node.services.cluster.overview import ReadNodeStatus
-from node.services.cluster.warnings import list_absence_concerns
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member
 from tests.node.host import open_host
 

@@ -11,8 +11,7 @@ from collect_node import Client
 from collect_node.schema.cluster import Diagnosis
 from node.calls import handles
 from node.execution.roots import MARKER
-from node.services.doctor.diagnosis import Examination, diagnose_nodes
-from node.services.doctor.service import ReadClock, _count_days_left
+from node.services.doctor import Examination, ReadClock, _count_days_left, diagnose_nodes
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 
@@ -52,11 +51,11 @@ async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.Monke
     async def ahead(_doctor: object, _: ReadClock) -> float:
         return time.time() + 3600
 
-    monkeypatch.setattr("node.services.doctor.service.PROBE_TIMEOUT", 30)
+    monkeypatch.setattr("node.services.doctor.PROBE_TIMEOUT", 30)
     with closing(RunningNode(tmp_path)) as first_node:
         async with Client([first_node.url]) as client:
             await client.store_secret("EARLY", "its value")
-            monkeypatch.setattr("node.services.doctor.service.DoctorService._read_clock", ahead)
+            monkeypatch.setattr("node.services.doctor.DoctorService._read_clock", ahead)
             with closing(RunningNode(tmp_path, "second", join=first_node.token)) as other:
                 await wait_until_ready(first_node.app, other.app)
                 diagnoses = {each.check: each for each in await client.request("GET", "/v1/doctor", list[Diagnosis])}
@@ -68,7 +67,7 @@ async def test_real_nodes_are_compared(tmp_path: Path, monkeypatch: pytest.Monke
 async def test_a_lost_root_is_explained_and_comes_back_with_its_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.doctor.service.ROOT_RETRY_INTERVAL", 0.05)
+    monkeypatch.setattr("node.services.doctor.ROOT_RETRY_INTERVAL", 0.05)
     shared, marker = {"roots.default.path": str(tmp_path), "roots.default.shared": "true"}, tmp_path / MARKER
     (tmp_path / "in.csv").write_text("id\n1\n")
     source, sink = {"plugin": "csv", "path": "in.csv"}, {"plugin": "jsonl", "path": "out"}

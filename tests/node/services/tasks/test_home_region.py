@@ -260,7 +260,7 @@ async def test_the_latency_is_the_time_of_a_connect() -> None:
     server = await asyncio.start_server(lambda _reader, writer: writer.close(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server:
-        latency = await LatencyProbe(LOOPBACK).measure_connect("127.0.0.1", port)
+        latency = await LatencyProbe(LOOPBACK).measure_latency(MeasureLatency("127.0.0.1", port))
     assert latency is not None
     assert 0.0 < latency < 1.0
 
@@ -270,9 +270,9 @@ async def test_an_address_that_plugins_may_not_use_is_not_probed() -> None:
     server = await asyncio.start_server(lambda _reader, _writer: met.set(), "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server:
-        assert await LatencyProbe(NetworkRules()).measure_connect("127.0.0.1", port) is None
+        assert await LatencyProbe(NetworkRules()).measure_latency(MeasureLatency("127.0.0.1", port)) is None
     assert not met.is_set()
 
 
 async def test_a_closed_port_has_no_latency() -> None:
-    assert await LatencyProbe(LOOPBACK).measure_connect("127.0.0.1", 1) is None
+    assert await LatencyProbe(LOOPBACK).measure_latency(MeasureLatency("127.0.0.1", 1)) is None

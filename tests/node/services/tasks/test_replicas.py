@@ -15,7 +15,7 @@ from node.calls import CallHandler
 from node.problems import Refused, build_refusal
 from node.security.roster import RosterEntry
 from node.service import ServiceHost
-from node.services.tasks.listing import TaskFilter
+from node.services.tasks.listing import TaskSelector
 from node.services.tasks.read import ReadRuns
 from node.services.tasks.replicas import TaskRef
 from node.services.tasks.service import TaskService
@@ -82,7 +82,7 @@ async def test_a_node_that_has_just_started_does_not_say_that_a_task_is_absent(t
         assert await get_error_status(service, UNKNOWN_TASK) == 503
         assert await service.reads.read_runs(TaskRef(task)) == [], "it answers about the tasks that it knows"
         with pytest.raises(Refused, match="comparing its state with its peers"):
-            await service.lists.fetch_page(TaskFilter(), limit=100)
+            await service.lists.fetch_page(TaskSelector(), limit=100)
 
 
 async def test_all_other_replicas_are_asked_at_once(tmp_path: Path) -> None:

@@ -13,8 +13,7 @@ from collect_node import Client, ProblemError
 from collect_node.schema.access import TenantPolicy
 from node.problems import Refused
 from node.runtime.quotas import DAY, Quotas
-from node.services.tenants.daily import DailyCounts
-from node.services.tenants.usage import divide_quota
+from node.services.tenants.usage import DailyCounts, divide_quota
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, change_tenant, create_tenant
 from tests.node.transport.kit import wait_until
@@ -38,7 +37,7 @@ async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: Ru
 async def test_a_used_up_quota_holds_all_work(
     node: RunningNode, owner: Client, monkeypatch: pytest.MonkeyPatch, quota: str
 ) -> None:
-    monkeypatch.setattr("node.services.tenants.daily.DAY", 1 << 40)  # no midnight during the test
+    monkeypatch.setattr("node.services.tenants.usage.DAY", 1 << 40)  # no midnight during the test
     name = quota.replace("_", "-")
     async with Client([node.url], await create_tenant(owner, name, **{quota: 5})) as client:
         waiting = await client.submit_task(YEARLY_TASK)
@@ -123,13 +122,13 @@ def test_quota_shares_go_to_nodes_with_waiting_work_in_rotation() -> None:
 async def test_daily_counts_outlast_a_restart_and_end_at_midnight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.tenants.daily.DAY", 1 << 40)
+    monkeypatch.setattr("node.services.tenants.usage.DAY", 1 << 40)
     before = DailyCounts(tmp_path / "daily")
     before.raise_to("t", "records_per_day", "a", 7)
     await before.save()
     after = DailyCounts(tmp_path / "daily")
     after.roll_day()
     assert after.get_counts("t", "records_per_day") == {"a": 7}
-    monkeypatch.setattr("node.services.tenants.daily.DAY", DAY)
+    monkeypatch.setattr("node.services.tenants.usage.DAY", DAY)
     after.roll_day()
     assert after.get_counts("t", "records_per_day") == {}

@@ -1,7 +1,13 @@
-"""Has the sinks of a task delete records, in a worker of a node that could run the task."""
+"""Has the sinks of a task delete records, in a worker of a node that could run the task.
+
+A source resumes after the key of the last record that it has read, and a run is cut into shards at keys. These
+positions cannot be removed, because the task would then skip or repeat records. So an erasure reports where
+a value remains.
+"""
 
 import asyncio
 import uuid
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 
 import msgspec
@@ -15,13 +21,15 @@ from node.execution.plugin_context import TaskLocks
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.retention.remains import describe_remains
 from node.spec.effective import decode_spec
 from sharding.ownership import NO_TOKEN
+from state.entries import RunFacts, TaskFacts
+from state.facts import EndedShard, ShardProgress
 
 ERASURE_TIMEOUT = 6 * 3600.0
 """Seconds for one call. An erasure reads every file of a sink."""
 LOCK_WAIT = 60.0
+_SHARDS, _CURSOR, _ERRORS = "the shard bounds and positions", "the cursor", "the error messages and examples"
 
 
 class EraseRecords(Call[tuple[int, str | None]], name="erase"):
@@ -95,3 +103,36 @@ async def call_while_alive(host: ServiceHost, node: NodeId, call: Call[R]) -> R:
         return answer.result()
     finally:
         answer.cancel()
+
+
+def describe_remains(places: Sequence[str]) -> str:
+    """Name the places but not the value, because the text may be logged."""
+    return f"a value stays in {', '.join(places)}"
+
+
+def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:
+    """Name the parts of a task's history that contain one of the values."""
+    places = {place for run in facts.runs.values() for place in _search_run(run, erasure)}
+    for summary in facts.summaries:
+        if erasure.occurs_in([text for _, text, _ in summary.totals.drops.values()]):
+            places.add(_ERRORS)
+        if any(erasure.occurs_in_checkpoint(past.notes, [past.cursor, past.covered]) for past in summary.collected):
+            places.add(_CURSOR)
+    return [f"{place} of the task's runs" for place in sorted(places)]
+
+
+def _search_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
+    live = [shard for progress in run.live.values() for shard in progress.shards.values()]
+    shards: list[ShardProgress | EndedShard] = [*live, *run.ended.values()]
+    positions = [shard.position for shard in shards] + [letter.position for letter in run.letters.values()]
+    positions += [[shard.start, shard.end] for plan in run.plans.values() for shard in plan.shards]
+    ranges = [shard.covers for plan in run.plans.values() for shard in plan.shards]
+    if erasure.occurs_in_checkpoint(positions, ranges):
+        yield _SHARDS
+    cursors = [shard.high for shard in shards] + [fact.cursor for fact in run.facts.values()]
+    if erasure.occurs_in_checkpoint([plan.notes for plan in run.plans.values()], cursors):
+        yield _CURSOR
+    outcomes = [*shards, *run.facts.values()]
+    examples = [text for outcome in outcomes for _, text, _ in outcome.totals.drops.values()]
+    if erasure.occurs_in([examples, [outcome.error for outcome in outcomes]]):
+        yield _ERRORS

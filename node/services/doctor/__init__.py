@@ -1,1 +1,0 @@
-"""`collect doctor`: each node examines itself (`service`), and the node that was asked compares them (`diagnosis`)."""
