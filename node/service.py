@@ -159,7 +159,7 @@ class Service:
     Its methods with `@get`, `@post` and so on are HTTP operations; `tag` is their group in /openapi.json. Its methods
     with `@handles` answer calls. `parts`: further objects with methods of either kind.
     `settings`: its keys in the settings of the mesh. It reads their values from `host.settings`.
-    `shared_records`: its kinds of records that all members hold. It gets them from `host.shared`.
+    `shared_records`: its kinds of records that all members hold. It gets them from `host.get_shared_records`.
     `guards`: may refuse any HTTP request. `response_hooks`: see each answer. `checks`: may refuse a submit.
     """
 

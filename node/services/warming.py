@@ -35,10 +35,11 @@ class WarmUp(Call[None], name="warm"):
 class WarmingService(Service):
     async def run(self) -> None:
         while True:
-            await asyncio.gather(
-                asyncio.sleep(SEARCH_INTERVAL),
-                *map(self._request_warmup, itertools.islice(self._find_upcoming(), MAX_TASKS_PER_SEARCH)),
+            requests = (
+                self.host.rpc.call_all(self._predict_nodes(task), WarmUp(str(task.id), task.tenant, task.effective.raw))
+                for task in itertools.islice(self._find_upcoming(), MAX_TASKS_PER_SEARCH)
             )
+            await asyncio.gather(asyncio.sleep(SEARCH_INTERVAL), *requests)
 
     def _find_upcoming(self) -> Iterator[LiveTask]:
         scheduler, latest, now_ms = self.host.core.scheduler, read_boottime() + LEAD_SECONDS, read_wall_ms()
@@ -47,9 +48,6 @@ class WarmingService(Service):
             allowed = waits and scheduler.can_run_here(task) and not self.host.quotas.find_exhausted(task.tenant)
             if allowed and LEAD_SECONDS - SEARCH_INTERVAL < task.seconds_until_check(now_ms) <= LEAD_SECONDS:
                 yield task
-
-    async def _request_warmup(self, task: LiveTask) -> None:
-        await self.host.rpc.call_all(self._predict_nodes(task), WarmUp(str(task.id), task.tenant, task.effective.raw))
 
     def _predict_nodes(self, task: LiveTask) -> list[NodeId]:
         """Guess where the run begins. A steward prefers its own node, and a hash puts shards where they ran last."""

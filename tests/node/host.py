@@ -82,7 +82,7 @@ class FakeMembership:
     alive = True
 
     def __init__(self, retire: Callable[[NodeId], None] | None = None) -> None:
-        self.retire = retire
+        self.retire_member = retire
 
     async def keep(self, act: Callable[["FakeMembership"], Any]) -> Any:
         return await act(self)

@@ -9,8 +9,9 @@ from itertools import pairwise
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview, Node
+from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview
 from node.calls import Call, handles
 from node.clock import read_boottime
 from node.service import ServiceHost
@@ -76,11 +77,12 @@ class TenantView:
         )
         parts = {str(node): answer for node, answer in answers.items() if answer}
         tasks = sum((Counter(part.tasks) for part in parts.values()), Counter[str]())
+        loads = {node: part.load for node, part in parts.items()}
         health = self._assess_health(tenant, mesh.health)
         return MeshOverview(
             id=mesh.id,
             node=mesh.node,
-            nodes=[_redact_node(node, parts.get(node.id)) for node in mesh.nodes],
+            nodes=[replace(node, load=loads.get(node.id, {}), reason=None, drain=None) for node in mesh.nodes],
             slots=mesh.slots,
             tasks=dict(tasks),
             tasks_per_s=sum(part.load["tasks_per_s"] for part in parts.values()),
@@ -113,7 +115,3 @@ def _compute_rates(tenant: str, before: CounterSample, after: CounterSample) -> 
         "tasks_per_s": round((after.runs[tenant] - before.runs[tenant]) / seconds, 1),
         "records_per_s": round((after.records[tenant] - before.records[tenant]) / seconds, 1),
     }
-
-
-def _redact_node(node: Node, part: TenantStatus | None) -> Node:
-    return msgspec.structs.replace(node, load=part.load if part else {}, reason=None, drain=None)

@@ -26,8 +26,7 @@ class ResourceService(Service):
         self._rates = SharedRates(host)
         self._permits = SharedPermits(host, self._rates)
         self._allocations = Allocations(host, self._permits)
-        status = ResourceStatus(host, self._rates, self._permits)
-        self.parts = (self._rates, self._permits, self._allocations, status)
+        self.parts = (self._rates, self._permits, self._allocations, ResourceStatus(host, self._rates, self._permits))
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:

@@ -222,8 +222,7 @@ class TaskReads:
     async def _answer_shards(self, call: ReadShards) -> ShardPage:
         reader = self._store.open_task(call.id)
         if call.run and not reader.has_run(call.run):
-            detail = f"task {call.id} has no run {call.run!r}; `collect show {call.id} --runs` lists them"
-            raise build_not_found(detail)
+            raise build_not_found(f"task {call.id} has no run {call.run!r}; `collect show {call.id} --runs` lists them")
         return ShardPage(reader.list_shards(call.run, slice(*call.page), by_state=call.by_state))
 
     @handles

@@ -418,8 +418,7 @@ def _build_other_spec_error(submission: Submission, spec: TaskSpec, submitted: T
         ProblemItem(pointer=pointer, message=f"the task has {_format_value(now)}", value=redact_value(wanted))
         for pointer, (now, wanted) in changes.items()
     ]
-    remedy = "`collect apply FILE` changes the task, as does PUT"
-    detail = f"task {submission.name} exists with another spec; {remedy}"
+    detail = f"task {submission.name} exists with another spec; `collect apply FILE` changes the task, as does PUT"
     return build_refusal(409, "other-spec", detail, errors=errors)
 
 

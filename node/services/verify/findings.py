@@ -75,8 +75,7 @@ class SkippedSinks:
     def list_findings(self) -> Iterator[Finding]:
         for kind, count in sorted(self._counts.items()):
             more = f" and {count - MAX_NAMED_TASKS:,} more" if count > MAX_NAMED_TASKS else ""
-            what = f"{kind} were not checked: {', '.join(self._examples[kind])}{more}"
-            yield Finding(kind="unchecked", what=what)
+            yield Finding(kind="unchecked", what=f"{kind} were not checked: {', '.join(self._examples[kind])}{more}")
 
 
 def report_log_damage(
@@ -248,12 +247,11 @@ def report_lagging_replicas(slot: int, known: Heads, now: Mapping[str, Heads]) -
 
 def report_diverged_replicas(slot: int, views: Mapping[str, SlotHashes]) -> list[Finding]:
     """Report nodes with the same heads and different content."""
-    findings = []
-    for heads in sorted({view[0] for view in views.values()}):
-        contents = {node: view[1] for node, view in views.items() if view[0] == heads}
-        if len(set(contents.values())) > 1:
-            findings.append(_report_content_mismatch(slot, contents))
-    return findings
+    groups = [
+        {node: content for node, (own_heads, content) in views.items() if own_heads == heads}
+        for heads in sorted({heads for heads, _ in views.values()})
+    ]
+    return [_report_content_mismatch(slot, contents) for contents in groups if len(set(contents.values())) > 1]
 
 
 def _report_content_mismatch(slot: int, contents: Mapping[str, bytes]) -> Finding:

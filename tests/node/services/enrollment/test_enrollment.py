@@ -18,7 +18,7 @@ async def test_clients_do_not_repeat_a_rotation_that_the_disk_refuses() -> None:
     async def keep(_: Any) -> None:
         raise OSError(28, "No space left on device")
 
-    membership = cast(Membership, SimpleNamespace(alive=True, keep=keep))
+    membership = cast(Membership, SimpleNamespace(alive=True, run_enrollment=keep))
     service = EnrollmentService(cast(ServiceHost, SimpleNamespace(membership=membership)))
     with pytest.raises(Refused, match=r"is in effect, but .*: No space left") as caught:
         await service.rotate_join_key()

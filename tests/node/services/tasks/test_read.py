@@ -134,7 +134,7 @@ def test_a_scheduled_task_without_a_steward_says_so_first(desk: CoreHarness, ste
     assert reasons[-1] == f"it runs next at {task.next_run_at}"
 
 
-@pytest.mark.parametrize("limit", ["LARGE_ROW", "LARGEST_ROW"])
+@pytest.mark.parametrize("limit", ["MIN_CACHED_ROW_BYTES", "MAX_ROW_BYTES"])
 async def test_a_large_batch_is_read_after_a_compaction(
     desk: CoreHarness, compactor: Compactor, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +145,6 @@ async def test_a_large_batch_is_read_after_a_compaction(
     desk.advance(20, pace=20)
     slot, batch, _ = desk.get_reader(task).id
     compactor.compact_slot(slot)
-    assert (compactor.find_archived_row(slot, batch) is None) == (limit == "LARGEST_ROW")
+    assert (compactor.find_archived_row(slot, batch) is None) == (limit == "MAX_ROW_BYTES")
     assert compactor.read_archived(slot, batch) is compactor.read_archived(slot, batch)
     assert task in await list_task_ids(desk, compactor, state=["cancelled"])
