@@ -23,8 +23,8 @@ from plugins.registry import Registry
 from collect_node.plugin.testing import check_source, make_context
 
 registry = Registry.from_entry_points()
-info = {f"{one.kind}:{one.name}": one for one in registry.describe()}
-dates, pick = registry.collector("dates"), registry.transform("pick")
+info = {f"{one.kind}:{one.name}": one for one in registry.describe_all()}
+dates, pick = registry.get_source("dates"), registry.get_transform("pick")
 options = decode_options(dates.Options, {"first": "2024-02-27", "last": "2024-03-02"})
 records = asyncio.run(check_source(dates, options))
 transform = pick()
