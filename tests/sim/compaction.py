@@ -34,20 +34,20 @@ class SimArchive:
         """Lists look here for the slots that have rows."""
 
     @property
-    def staged(self) -> bool:
+    def has_staged_writes(self) -> bool:
         return bool(self._bases or self._staged)
 
-    def stage(self, slot: int, row: ArchiveRow) -> None:
+    def stage_row(self, slot: int, row: ArchiveRow) -> None:
         self._rows[slot, row.batch] = row
         self.counts.setdefault(slot, Counter())
         self._staged.add((slot, row.batch))
 
-    def stage_base(self, slot: int, data: bytes) -> None:
+    def stage_snapshot(self, slot: int, data: bytes) -> None:
         self._bases[slot] = data
 
     def commit(self) -> None:
         """Given to `SimStorage.run_on_log_thread`, which commits what was staged when it got this."""
-        raise AssertionError("the log's thread calls what `take` returned")
+        raise AssertionError("the log's thread calls what `prepare_commit` returned")
 
     def prepare_commit(self) -> Callable[[], None]:
         """Return a function that commits everything that is staged now."""
@@ -60,22 +60,22 @@ class SimArchive:
 
         return commit
 
-    def expired(self, before_ms: int) -> list[tuple[int, ArchiveRow]]:
+    def list_expired(self, before_ms: int) -> list[tuple[int, ArchiveRow]]:
         return [(slot, row) for (slot, _), row in self._rows.items() if not row.lasting and row.ended_ms < before_ms]
 
-    def discount(self, slot: int, row: ArchiveRow, sign: int) -> None:
+    def adjust_counts(self, slot: int, row: ArchiveRow, sign: int) -> None:
         """Nobody counts here."""
 
-    def bases(self) -> Iterator[bytes]:
+    def iter_snapshots(self) -> Iterator[bytes]:
         yield from (data for _, data in sorted(self._content.bases.items()))
 
     def get(self, slot: int, batch: str) -> ArchiveRow | None:
         return self._rows.get((slot, batch))
 
-    def outlines(self, slot: int, _rotten: object = None) -> list[ArchiveRow]:
+    def list_row_headers(self, slot: int, _rotten: object = None) -> list[ArchiveRow]:
         return [row for (at, _), row in sorted(self._rows.items()) if at == slot]
 
-    def names(self, slot: int) -> list[str]:
+    def list_batch_names(self, slot: int) -> list[str]:
         return sorted(batch for at, batch in self._rows if at == slot)
 
 
@@ -86,21 +86,22 @@ class SimStorage:
         self._node = node
         self.archive = SimArchive(node)
         self.batches = ArchivedBatches(cast("Archive", self.archive))
-        self.places = self.log = self
+        self.log_index = self.log = self
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         self._node.run_on_log_thread(self.archive.prepare_commit() if work == self.archive.commit else work, done)
 
-    def trim(self, slot: int | None = None, floors: Mapping[Writer, int] | None = None) -> None:
-        if slot is not None and floors is not None:
-            self._node.disk.drop_folded(slot, floors)
-        else:  # removing log files takes a turn of the log's thread
-            self._node.run_on_log_thread(lambda: None, lambda: None)
+    def drop_compacted(self, slot: int, floors: Mapping[Writer, int]) -> None:
+        self._node.disk.drop_folded(slot, floors)
 
-    def files(self) -> dict[int, int]:
+    def trim_log(self) -> None:
+        """Removing log files takes a turn of the log's thread."""
+        self._node.run_on_log_thread(lambda: None, lambda: None)
+
+    def get_file_sizes(self) -> dict[int, int]:
         return {}
 
-    def oldest(self) -> dict[int, list[int]]:
+    def group_by_oldest_file(self) -> dict[int, list[int]]:
         return {}
 
 

@@ -23,3 +23,8 @@ def apply_patches(*changes: Patch) -> Iterator[None]:
 def wrap_attribute(owner: Any, name: str, wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> Patch:
     """Return a patch that replaces the attribute with `wrap(its current value)`."""
     return owner, name, wrap(owner.__dict__[name])
+
+
+def replace_method(bound_method: Any, replacement: Callable[..., Any]) -> None:
+    """Replace a method of one object. It takes the method, not its name, so that a rename cannot disable the hook."""
+    setattr(bound_method.__self__, bound_method.__name__, replacement)

@@ -16,6 +16,7 @@ from state.facts import FIRST_RUN, RunFact, RunProgress, StewardClaim
 from state.ledger import FactChange
 from tests.sim.model import ShardKey
 from tests.sim.node import SimNode
+from tests.sim.patching import replace_method
 
 if TYPE_CHECKING:
     from tests.sim.world import World
@@ -64,9 +65,9 @@ class Watch:
             for job in jobs:
                 self._check_lease_token(node, job.key)
 
-        vars(node.core.executor)["lease"] = executed
-        vars(node.core.steward)["handover"] = handover
-        vars(node.core.steward.leasing)["_lease"] = leased
+        replace_method(execute, executed)
+        replace_method(taken, handover)
+        replace_method(lease, leased)
 
     def on_write_settled(self, node: SimNode, write_id: int, level: int) -> None:
         self.world.workload.on_write_settled(node, write_id, level)
