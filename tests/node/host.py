@@ -84,10 +84,10 @@ class FakeMembership:
     def __init__(self, retire: Callable[[NodeId], None] | None = None) -> None:
         self.retire_member = retire
 
-    async def keep(self, act: Callable[["FakeMembership"], Any]) -> Any:
+    async def run_enrollment(self, act: Callable[["FakeMembership"], Any]) -> Any:
         return await act(self)
 
-    async def share(self, commons: SharedRecords[R], *records: R) -> None:
+    async def share_records(self, commons: SharedRecords[R], *records: R) -> None:
         commons.merge_records(records, time.time())
 
 

@@ -61,10 +61,13 @@ class LetterWrites:
             raise build_refusal(409, "ended", f"the run {run} has ended")
         if is_lease_lost(reader, job, node=call.node, token=call.token):
             raise build_refusal(409, "ended", f"the lease of shard {job.shard} has ended")
+        await self._write_fact(reader, run, call.letters)
+
+    async def _write_fact(self, reader: TaskReader, run: str, letters: list[LetterFact]) -> None:
         (slot, batch, index), driver = reader.id, self._host.driver
         key = make_key("l", batch, index, run, driver.core.writer, uuid.uuid4().hex)
         driver.compactor.restore_batch(slot, batch)
-        require_disks(await driver.write_facts(slot, [(batch, key, LetterList(call.letters))]), None)
+        require_disks(await driver.write_facts(slot, [(batch, key, LetterList(letters))]), None)
 
 
 def is_lease_lost(reader: TaskReader, job: JobKey, *, node: str, token: Token) -> bool:
