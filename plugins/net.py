@@ -136,8 +136,7 @@ class NetworkRules:
 
     def check_address(self, host: str, address: str) -> None:
         """Raise Permanent (code "network") if the address is refused. The message names the remedy."""
-        reason = self.find_block_reason(address)
-        if reason is None:
+        if (reason := self.find_block_reason(address)) is None:
             return
         remedy = (
             "to allow it, remove its network from [network] deny in node.toml"
@@ -203,8 +202,7 @@ def explain_certificate_error(server: str, error: object, remedy: str = _SYSTEM_
 
     `error`: an error from any driver. `remedy`: shown unless the certificate has expired.
     """
-    match = _CERTIFICATE.search(str(error))
-    if match is None:
+    if (match := _CERTIFICATE.search(str(error))) is None:
         return None
     reason = (match[1] or match[2]).strip(" .")
     if "expired" in reason.lower():

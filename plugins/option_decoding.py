@@ -94,8 +94,7 @@ def resolve_options(kind: type[OptionsT], data: Mapping[str, Any], lookup: Calla
     """
 
     def look_up_secret(name: str) -> str:
-        secret = lookup(name)
-        if secret is None:
+        if (secret := lookup(name)) is None:
             raise Retryable(f"this node has no value for the secret {name!r}; store it there", code="secret")
         return secret
 

@@ -53,8 +53,7 @@ def has_renames(kind: type[msgspec.Struct]) -> bool:
 def _inspect_renames(kind: type[msgspec.Struct]) -> inspect.Type | None:
     """Describe the type of the options. Returns None if nothing in it was renamed, which saves walking each table."""
     description = inspect.type_info(kind)
-    is_renamed = any(_NAME in _get_extra(part) for part in _walk_type(description))
-    return description if is_renamed else None
+    return description if any(_NAME in _get_extra(part) for part in _walk_type(description)) else None
 
 
 def _walk_type(kind: inspect.Type) -> Iterator[inspect.Type]:

@@ -120,7 +120,7 @@ def _build_range_filter(
     *,
     reports: bool,
 ) -> RecordFilter:
-    """Without `covers`, selects the records that arrived late in the part of the range that is already covered."""
+    """Build the filter. Without `covers`, it selects records that arrived late in the covered part of the range."""
     assert request.range is not None
     field, bounds, incomparable = request.range.field, (request.range.from_, request.range.to), set[Any]()
     layout = choose_layout(field, ordering.get_domain(bounds[0]), sample, layouts)

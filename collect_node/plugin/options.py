@@ -175,7 +175,7 @@ def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> Spl
 def check_driver_url(
     url: str, schemes: Iterable[str], example: str, allowed: Collection[str], *, several_hosts: bool = False
 ) -> SplitResult:
-    """Like `check_url`, for a URL that is passed to a driver unchanged.
+    """Check a URL that is passed to a driver unchanged, as `check_url` does.
 
     Drivers have options that read a file, choose another host, or sign in as the machine, and new versions add more.
     So the query may have only the options in `allowed`. An entry is a name, or `name=value` to allow only that value.

@@ -270,8 +270,7 @@ class _SourceSuite:
 
     async def check_queue(self, plan: ShardPlan, size: int, expected: Sequence[Record] | None) -> list[Record]:
         """Return the records of a queue. Check that only unacknowledged records are delivered again."""
-        first = await self.collect_batches(plan, None, size)
-        records = _list_records(first)
+        records = _list_records(await self.collect_batches(plan, None, size))
         assert expected is None or count_records(records) == count_records(expected), (
             "the records differ from `expected`"
         )

@@ -65,7 +65,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         return self._build_command("read", files | ({"state": list(state.values())} if state else {}))
 
     def _build_command(self, command: str, inputs: Record) -> Invocation:
-        """`inputs`: flag -> the content of its file."""
+        """Build a call of the connector. `inputs`: flag -> the content of its file."""
         files = {f"{flag}.json": value for flag, value in {"config": self.options.config, **inputs}.items()}
         if self.options.manifest:
             files["manifest-path.yaml"] = self._read_manifest()

@@ -105,7 +105,7 @@ class MongoConnection:
         return self._checks[address]
 
     def _select_allowed_servers(self, servers: "list[ServerDescription]") -> "list[ServerDescription]":
-        """A server can name any host as a member of its replica set. The driver asks again while this list is empty."""
+        """Keep the checked servers, since a replica set can name any host. The driver asks again if there are none."""
         checked = [server for server in servers if self._start_host_check(server.address).done()]
         for server in checked:
             self._start_host_check(server.address).result()

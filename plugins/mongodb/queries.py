@@ -18,8 +18,7 @@ MongoFilter = dict[str, Any]
 
 def match_id_range(low: Any, end: Any) -> MongoFilter:
     """Match the documents with `low < _id <= end`. None: no such limit."""
-    limits = {"$gt": low, "$lte": end}
-    used = {operator: value for operator, value in limits.items() if value is not None}
+    used = {operator: value for operator, value in (("$gt", low), ("$lte", end)) if value is not None}
     if len(used) == 2 and _get_comparison_type(low) == _get_comparison_type(end):  # then so are all between them
         return {"_id": used}
     tests = [{operator: ["$_id", {"$literal": value}]} for operator, value in used.items()]

@@ -36,9 +36,9 @@ from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_bound, find_boundary_documents
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_superset
 from plugins.mongodb.values import (
+    TYPE_NAMES,
     decode_documents,
     decode_native,
-    describe_bson_type,
     find_non_json_kinds,
     from_position,
     read_document_size,
@@ -138,7 +138,7 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """If the shard selects documents, a batch may have no records and only move the position."""
+        """Yield the batches. If the shard selects documents, a batch may have no records and only move the position."""
         window, since = _parse_window(context.shard), context.request.since
         within = None if window is None or since is None else WindowFilter(window, since)
         grouped = window is not None and window.group is not None
@@ -274,7 +274,7 @@ async def _describe_collection(collection: Collection) -> Stream:
     async for document in collection.find(limit=DISCOVER_SAMPLE_SIZE):
         for name, value in document.items():
             if value is not None:
-                fields.setdefault(name, describe_bson_type(value))
+                fields.setdefault(name, TYPE_NAMES.get(type(value), "other"))
     return Stream(
         name=collection.name, fields=fields, key=("_id",), records=await collection.estimated_document_count()
     )

@@ -73,7 +73,7 @@ _OPTIONS: CodecOptions[dict[str, Any]] = CodecOptions(
 """The driver converts while it decodes. A pass over each document in Python takes three times as long."""
 _TYPED: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_AUTO)
 _PRECISE = json_util.JSONOptions(tz_aware=False, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
-_TYPE_NAMES = {
+TYPE_NAMES = {
     str: "text",
     int: "number",
     Int64: "number",
@@ -141,10 +141,6 @@ def to_position(value: Any) -> str:
 
 def from_position(position: str) -> Any:
     return json_util.loads(position, json_options=_PRECISE)
-
-
-def describe_bson_type(value: Any) -> str:
-    return _TYPE_NAMES.get(type(value), "other")
 
 
 BsonKind = Annotated[Literal["binary", "date", "decimal", "objectid", "uuid"], formerly(objectid="id")]

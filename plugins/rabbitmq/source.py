@@ -127,7 +127,7 @@ class RabbitSource(Source[RabbitSourceOptions]):
             self._unacked = 0
 
     async def shutdown(self) -> None:
-        """The server redelivers unacknowledged messages to other consumers."""
+        """Close the connection. The server redelivers unacknowledged messages to other consumers."""
         await self._rabbit.close()
 
     async def _set_prefetch(self, prefetch: int) -> None:

@@ -42,7 +42,7 @@ class RedisSource(RedisBaseSource[RedisKeysOptions]):
             return [Stream(name=self.options.keys, key=("_key",), records=await redis.dbsize())]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """A batch may have no records: Redis applies the pattern after it fetches a page."""
+        """Yield a batch for each page. It may have no records: Redis applies the pattern after it fetches a page."""
         position, count = context.resume, min(FIRST_PAGE_KEYS, context.batch_records)
         async with self._connection as redis:
             while position != END_POSITION:

@@ -82,8 +82,7 @@ class RedisSink(Sink[RedisSinkOptions]):
         return self._buffer.full
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        options = self.options
-        if context.mode == "upsert" and options.hash is None:
+        if context.mode == "upsert" and self.options.hash is None:
             raise Permanent("a list and a stream cannot upsert: remove mode and key, or use hash", code="options")
         self._checkpoint_key = self._build_state_key(context.task, context.run, context.shard)
         async with self._connection as redis:
@@ -110,7 +109,7 @@ class RedisSink(Sink[RedisSinkOptions]):
                 expected = step.end
 
     async def publish(self, run: RunSummary) -> None:
-        """Only note the run: records are visible once they are committed."""
+        """Record the run, and nothing more: records are visible once they are committed."""
         key = self._build_state_key(run.task, "published")
         async with self._connection as redis, redis.pipeline() as pipeline:
             # A sorted set that keeps its greatest member, so that a late publish cannot replace a newer one.

@@ -23,12 +23,11 @@ from plugins.sql.database import match_keys
 from plugins.sql.mysql import DIALECT, Mysql
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
+from plugins.sql.values import CHANGE, CHANGED_AT
 
 if TYPE_CHECKING:
     from plugins.sql.binlog import BinlogPosition, RowChange
 
-CHANGE, CHANGED_AT = "_change", "_changed_at"
-"""The fields that a record has besides the columns."""
 SUPPORTED_KEY_KINDS = ("integer", "text", "binary", "date", "datetime")
 """The kinds of key columns that the binary log gives without loss."""
 

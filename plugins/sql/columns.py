@@ -3,6 +3,7 @@
 # ruff: noqa: S608 -- identifiers are quoted
 
 import contextlib
+import dataclasses
 import hashlib
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from itertools import chain
@@ -11,7 +12,7 @@ from typing import Any
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.sql import kinds
 from plugins.sql.database import KIND_PATTERN, Column, Database, ForeignKey, TableSchema, WriteRules
-from plugins.sql.state import SHARD_COLUMN
+from plugins.sql.state import SHARD_COLUMN, StateTables
 
 ColumnValues = Mapping[str, Sequence[Any]]
 """Field -> its values, one per record."""
@@ -50,8 +51,7 @@ class SchemaManager:
 
     async def describe_table(self, name: str) -> TableSchema | None:
         """Return the cached description of a table, or None if it does not exist."""
-        table = self._tables.get(name) or await self._db.describe_table(self.schema, name)
-        if table is not None:
+        if table := self._tables.get(name) or await self._db.describe_table(self.schema, name):
             self._tables[name] = table
         return table
 
@@ -260,6 +260,15 @@ class SchemaManager:
                     "allow; rename the field",
                     code="column",
                 )
+
+
+@dataclasses.dataclass(eq=False)
+class SinkPart:
+    """The base class of the parts of the sink that work on both its state tables and the user's tables."""
+
+    db: Database
+    state: StateTables
+    schemas: SchemaManager
 
 
 def _list_kinds(table: TableSchema | None) -> list[str]:

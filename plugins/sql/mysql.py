@@ -381,9 +381,9 @@ class Mysql(ServerDatabase):
         return f"ALTER TABLE {table} MODIFY {column.quoted} {new_type}"
 
     def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
-        """MySQL updates the row that has the same value in any unique index, and compares text by its collation.
+        """Make the first assignment fail, with an overflow, unless the row has exactly the same key.
 
-        So the first assignment fails, with an overflow, unless the row has exactly the same key.
+        MySQL updates the row that has the same value in any unique index, and compares text by its collation.
         """
         keys = [*map(self.quote_name, key)]
         same = " AND ".join(f"CAST({name} AS BINARY) <=> CAST(VALUES({name}) AS BINARY)" for name in keys)

@@ -5,13 +5,14 @@ change that it describes. So shards that work on the same table at the same time
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import dataclasses
 import enum
 from collections.abc import Collection, Iterable
 
-from plugins.sql.columns import SchemaManager, index_columns
-from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.columns import SinkPart, index_columns
+from plugins.sql.database import PLACEHOLDER
 from plugins.sql.kinds import has_limit
-from plugins.sql.state import SHARD_COLUMN, TABLES, TARGETS, StateTables
+from plugins.sql.state import SHARD_COLUMN, TABLES, TARGETS
 
 CLAIMS_TABLE = "_collect_owned"
 _FIELDS = ("task", "name", "claim", "field")
@@ -32,34 +33,31 @@ class TableClaim(enum.StrEnum):
     """It has created a column, so the sink may widen the column's type."""
 
 
-class TableOwnership:
+@dataclasses.dataclass(eq=False)
+class TableOwnership(SinkPart):
     """The claims of one task. Call `load_claims` first."""
 
-    def __init__(self, db: Database, state: StateTables, schemas: SchemaManager, task: str) -> None:
-        self._db = db
-        self._state = state
-        self._schemas = schemas
-        self._task = task
-        self._claims: dict[tuple[str, str], set[str]] = {}
+    task: str
+    _claims: dict[tuple[str, str], set[str]] = dataclasses.field(default_factory=dict)
 
     async def load_claims(self) -> None:
         """Read the claims, and adopt the tables that version 1.0.0 has written. Call it outside of transactions."""
-        await self._schemas.ensure_table(
+        await self.schemas.ensure_table(
             CLAIMS_TABLE, {field: [] for field in _FIELDS}, dict.fromkeys(_FIELDS, "text"), _FIELDS
         )
-        tables = await self._state.select_rows(TABLES, "name, staging")  # first, as `OPENED` is stored before these
+        tables = await self.state.select_rows(TABLES, "name, staging")  # first, as `OPENED` is stored before these
         await self.refresh_claims()
         if unclaimed := [row for row in tables if not self.has_claim(row[0], TableClaim.OPENED)]:
-            async with self._db.transaction():
+            async with self.db.transaction():
                 for name, staging in unclaimed:
                     await self._adopt_legacy_table(name, staging)
             await self.refresh_claims()
 
     async def refresh_claims(self) -> None:
         """Read the claims that were stored since the last call."""
-        table = self._schemas.quote_table(CLAIMS_TABLE)
+        table = self.schemas.quote_table(CLAIMS_TABLE)
         statement = f"SELECT name, claim, field FROM {table} WHERE task = {PLACEHOLDER}"
-        for name, claim, field in await self._db.fetch_rows(statement, self._task):
+        for name, claim, field in await self.db.fetch_rows(statement, self.task):
             self._claims.setdefault((name, claim), set()).add(field)
 
     def has_claim(self, name: str, claim: TableClaim) -> bool:
@@ -71,48 +69,48 @@ class TableOwnership:
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
         """Store a claim on a table, or on some of its columns. Needs a transaction."""
-        for column in sorted({*map(self._db.fold_case, columns)} - self.get_columns(name, claim)):
-            row = {"task": self._task, "name": name, "claim": claim.value, "field": column}
-            await self._db.upsert_row(self._schemas.quote_table(CLAIMS_TABLE), row, _FIELDS)
+        for column in sorted({*map(self.db.fold_case, columns)} - self.get_columns(name, claim)):
+            row = {"task": self.task, "name": name, "claim": claim.value, "field": column}
+            await self.db.upsert_row(self.schemas.quote_table(CLAIMS_TABLE), row, _FIELDS)
 
     async def record_existing_rows(self, name: str) -> None:
         """Store whether the table has rows before the task's first upsert. Call it outside of transactions."""
-        if self.has_claim(name, TableClaim.OPENED) or await self._schemas.describe_table(name) is None:
+        if self.has_claim(name, TableClaim.OPENED) or await self.schemas.describe_table(name) is None:
             return
-        if await self._db.fetch_rows(f"SELECT 1 FROM {self._schemas.quote_table(name)} LIMIT 1"):
+        if await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} LIMIT 1"):
             await self.refresh_claims()  # another shard may have written them, but only after it stored `OPENED`
             if not self.has_claim(name, TableClaim.OPENED):
-                async with self._db.transaction():
+                async with self.db.transaction():
                     await self.add_claim(name, TableClaim.JOINED)
 
     async def is_shared(self, name: str) -> bool:
         """Tell whether the table may have rows from before this task, or from another task."""
-        return self.has_claim(name, TableClaim.JOINED) or bool(await self._state.find_other_writer(name))
+        return self.has_claim(name, TableClaim.JOINED) or bool(await self.state.find_other_writer(name))
 
     async def claim_fields(self, name: str, fields: Collection[str]) -> None:
         """Store that the task writes these fields, and that it creates those that have no column yet."""
         written = self.get_columns(name, TableClaim.WROTE)
-        table = await self._schemas.describe_table(name)
-        if table is not None and written.issuperset(map(self._db.fold_case, fields)):
+        table = await self.schemas.describe_table(name)
+        if table is not None and written.issuperset(map(self.db.fold_case, fields)):
             return
-        self._schemas.check_names(name, fields)
-        missing = {*map(self._db.fold_case, fields)} - {*index_columns(self._db, table)}
-        async with self._db.transaction():
+        self.schemas.check_names(name, fields)
+        missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
+        async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
         await self.refresh_claims()
 
     async def find_fixed_columns(self, name: str) -> set[str]:
         """Find the columns whose type the user has chosen. The sink never changes these."""
-        columns, created = await self._schemas.describe_columns(name), self.get_columns(name, TableClaim.CREATED)
+        columns, created = await self.schemas.describe_columns(name), self.get_columns(name, TableClaim.CREATED)
         return {field for field, column in columns.items() if field not in created or has_limit(column)}
 
     async def _adopt_legacy_table(self, name: str, staging: str) -> None:
         """Add the claims for a table of version 1.0.0, which widened any column."""
-        if (table := await self._schemas.describe_table(name)) is not None:
+        if (table := await self.schemas.describe_table(name)) is not None:
             await self.add_claim(name, TableClaim.CREATED, table.columns)
-        if staging and (staged := await self._schemas.describe_table(staging)) is not None:
+        if staging and (staged := await self.schemas.describe_table(staging)) is not None:
             await self.add_claim(name, TableClaim.WROTE, {*staged.columns} - {SHARD_COLUMN})
-        if any(published for (published,) in await self._state.select_rows(TARGETS, "published")):
+        if any(published for (published,) in await self.state.select_rows(TARGETS, "published")):
             await self.add_claim(name, TableClaim.PUBLISHED)
         await self.add_claim(name, TableClaim.OPENED)

@@ -178,7 +178,7 @@ class Postgresql(ServerDatabase):
         return f"{PLACEHOLDER}::text::{column.type}", str(value)
 
     def build_sort_key(self, column: Column) -> SortKey:
-        """A position holds the text of the value, unless its JSON form is exact. The server casts it back."""
+        """Use the text of the value as its position, unless its JSON form is exact. The server casts it back."""
         key = super().build_sort_key(column)
         if column.kind == "json":
             key = msgspec.structs.replace(key, select=f"{column.quoted}::text", decode=None)
@@ -194,7 +194,7 @@ class Postgresql(ServerDatabase):
         )
 
     async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:
-        """Every user can see locks. The start of another user's transaction needs the role pg_read_all_stats."""
+        """Read the locks, which all users see. The start of another user's transaction needs pg_read_all_stats."""
         try:
             async with self.transaction(read_only=True):
                 for source in sources:  # locks the tables behind views, queries and partitioned tables
@@ -227,7 +227,7 @@ class Postgresql(ServerDatabase):
             return RowPage(rows)
 
     async def begin_transaction(self, *, read_only: bool) -> None:
-        """All settings are local to the transaction, because a pooler may hand the connection to others afterwards."""
+        """Keep all settings local to the transaction, because a pooler may hand the connection to others afterwards."""
         variables = {
             "TimeZone": "UTC",
             "DateStyle": "ISO",
@@ -254,7 +254,7 @@ class Postgresql(ServerDatabase):
                 await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
 
     async def close(self) -> None:
-        """The driver has already asked the server to cancel what a cancelled job left running."""
+        """Close it. The driver has already asked the server to cancel what a cancelled job left running."""
         if self._connection is not None:
             try:
                 with contextlib.suppress(OSError, *self._driver_errors):
@@ -324,7 +324,7 @@ class Postgresql(ServerDatabase):
         return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), self.quote_table(schema, name))
 
     async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
-        """A serial column gets a sequence of its own, so that staged rows use up no numbers of the table.
+        """Give a serial column a sequence of its own, so that staged rows use up no numbers of the table.
 
         The copy is not partitioned, so a check refuses the rows for which the table has no partition.
         """
@@ -347,7 +347,7 @@ class Postgresql(ServerDatabase):
         return f"INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE"
 
     async def delete_where(self, table: str, where: SqlCondition) -> None:
-        """Without ONLY, the tables that inherit from this one would lose their rows too."""
+        """Delete with ONLY, or the tables that inherit from this one would lose their rows too."""
         [[ordinary]] = await self.fetch_rows(
             f"SELECT relkind = 'r' FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass", table
         )
@@ -356,9 +356,7 @@ class Postgresql(ServerDatabase):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        """COPY is the fastest way in. It cannot upsert, so an upsert copies into a temporary table that lasts until the
-        transaction ends.
-        """
+        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
         if not on_conflict:
             await self._copy_rows(schema, table, columns)
             return

@@ -10,22 +10,19 @@ from collections.abc import Sequence
 
 from collect_node.plugin import Permanent, Retryable, RunSummary
 from plugins.runs import Publication, decide_publication, rank_run
-from plugins.sql.columns import SchemaManager
-from plugins.sql.database import Database, Row, SqlCondition
+from plugins.sql.columns import SinkPart
+from plugins.sql.database import Row, SqlCondition
 from plugins.sql.ownership import TableClaim, TableOwnership
-from plugins.sql.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS, StateTables
+from plugins.sql.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS
 from plugins.sql.transfer import RowTransfer
 from plugins.sql.verify import SqlVerifier
 from plugins.sql.writer import OnDelete
 
 
 @dataclasses.dataclass(eq=False)
-class SqlPublisher:
+class SqlPublisher(SinkPart):
     """Publishes one run, once."""
 
-    db: Database
-    state: StateTables
-    schemas: SchemaManager
     ownership: TableOwnership
     verifier: SqlVerifier
     transfer: RowTransfer

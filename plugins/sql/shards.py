@@ -169,8 +169,7 @@ def prepare_scan(
 ) -> tuple[KeysetScan, Position, Callable[[list[Record]], FilterResult]]:
     """Return the scan of a shard, its last position, and the filter for its rows."""
     request, shard = context.request, context.shard
-    selector = request.range or request.since
-    if selector is None:
+    if (selector := request.range or request.since) is None:
         return KeysetScan(db, relation, relation.order), shard.end, FilterResult
     span, column = msgspec.convert(shard.end, ShardSpan), relation.get_column(selector.field)
     native = is_natively_ordered(column)

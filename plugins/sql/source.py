@@ -97,6 +97,9 @@ class SqlSourceOptions(SqlOptions):
         if self.exclude and (self.table is not None or self.query is not None):
             yield report_ignored("exclude", "with table or query", "collect a whole schema")
 
+    def excludes_table(self, name: str) -> bool:
+        return any(fnmatch.fnmatchcase(name, pattern) for pattern in self.exclude)
+
     @property
     def key_columns(self) -> list[str]:
         return [self.key] if isinstance(self.key, str) and self.key else [*self.key]
@@ -132,8 +135,7 @@ class SqlSource(Source[SqlSourceOptions]):
         db, schema = await self._ensure_connected(), self.options.schema
         streams = []
         for name, records in (await db.list_tables(schema)).items():
-            table = await db.describe_table(schema, name)
-            if table is not None:
+            if table := await db.describe_table(schema, name):
                 fields = {column.name: column.kind or "any" for column in table.columns.values()}
                 streams.append(Stream(name=name, fields=fields, key=table.key, records=records))
         return streams
@@ -198,7 +200,7 @@ class SqlSource(Source[SqlSourceOptions]):
         return UpperBound(safe, max_time)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """If the shard selects rows, a batch may have no records and only move the position."""
+        """Yield the batches. If the shard selects rows, a batch may have no records and only move the position."""
         flags = context.shard.key.partition("-")[0]
         table = await self._describe_shard_relation(context.shard.key)
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
@@ -241,7 +243,7 @@ class SqlSource(Source[SqlSourceOptions]):
             return [await relation.describe_query(db, options.query, options.key_columns)]
         if options.table is not None:
             return [await relation.describe_table(db, options.schema, options.table, options.key_columns)]
-        names = [name for name in await db.list_tables(options.schema) if not _is_excluded(name, options.exclude)]
+        names = [name for name in await db.list_tables(options.schema) if not options.excludes_table(name)]
         if not names:
             raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
         return [await self._describe_schema_table(db, name) for name in names]
@@ -276,10 +278,6 @@ def _check_multi_table(relations: list[Relation], request: CollectRequest) -> No
                 "exclude this table, or set table, in one task for each",
                 code="field",
             )
-
-
-def _is_excluded(name: str, patterns: Sequence[str]) -> bool:
-    return any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def _make_table_label(table: str) -> str:

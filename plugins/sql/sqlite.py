@@ -110,7 +110,7 @@ class Sqlite(Database):
         return PLACEHOLDER, value
 
     def build_sort_key(self, column: Column) -> SortKey:
-        """Each value has a type of its own, which its JSON form does not show. So it is read with a prefix."""
+        """Read each value with a prefix, because it has a type of its own that its JSON form does not show."""
         key, name = super().build_sort_key(column), column.quoted
         if column.key_type == ROWID:
             return msgspec.structs.replace(key, nullable=False)
@@ -204,7 +204,7 @@ class Sqlite(Database):
         return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), name)
 
     async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
-        """The copy has the foreign keys too, but the connections that write into it do not enforce them."""
+        """Copy the foreign keys too. The connections that write into the copy do not enforce them."""
         statement = f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql IS NOT NULL ORDER BY rowid"
         async with self.transaction():
             for number, (definition,) in enumerate(await self.fetch_rows(statement, name)):
@@ -219,11 +219,11 @@ class Sqlite(Database):
 
     @contextlib.asynccontextmanager
     async def suspend_foreign_keys(self) -> AsyncIterator[bool]:
-        """The connection that publishes does not enforce them."""
+        """Leave the check to the caller: the connection that publishes does not enforce them."""
         yield True
 
     def build_insert_prefix(self, table: str, columns: str) -> str:
-        """A table may declare ON CONFLICT REPLACE or IGNORE, which would drop a row without an error."""
+        """Override a table's ON CONFLICT REPLACE or IGNORE, which would drop a row without an error."""
         return f"INSERT OR ABORT INTO {table} ({columns})"
 
     async def insert_rows(

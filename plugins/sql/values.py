@@ -16,6 +16,8 @@ from typing import Any
 from collect_node.plugin.exact_json import FLOAT_DIGITS, to_json
 from plugins.sql.database import Column
 
+CHANGE, CHANGED_AT = "_change", "_changed_at"
+"""The fields in which a source of changes names the change, such as "delete", and its time."""
 MAX_INTEGER_DIGITS = 18
 """Digits of integers that fit into 64 bits."""
 

@@ -15,8 +15,8 @@ import msgspec
 
 from collect_node.plugin import Position, SinkContext, SinkHistory
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from plugins.sql.columns import SchemaManager
-from plugins.sql.database import PLACEHOLDER, Database
+from plugins.sql.columns import SinkPart
+from plugins.sql.database import PLACEHOLDER
 from plugins.sql.state import (
     COUNTS,
     IDENTITIES,
@@ -26,34 +26,28 @@ from plugins.sql.state import (
     STAGED,
     TABLES,
     TARGETS,
-    StateTables,
 )
 
 
-class SqlVerifier:
+class SqlVerifier(SinkPart):
     """Compares the state tables of one task with the tables that hold its records."""
 
-    def __init__(self, db: Database, state: StateTables, schemas: SchemaManager) -> None:
-        self._db = db
-        self._state = state
-        self._schemas = schemas
-
     async def read_history(self) -> SinkHistory:
-        identities = await self._state.select_rows(IDENTITIES, "identity")
-        targets = await self._state.select_rows(TARGETS, "published_generation, published")
+        identities = await self.state.select_rows(IDENTITIES, "identity")
+        targets = await self.state.select_rows(TARGETS, "published_generation, published")
         generation, run = targets[0] if targets else (None, None)
         return SinkHistory(identity=identities[0][0] if identities else "", generation=generation or 0, run=run or "")
 
     async def write_identity(self, identity: str) -> None:
-        async with self._db.transaction():
-            await self._state.upsert_row(IDENTITIES, {"identity": identity})
+        async with self.db.transaction():
+            await self.state.upsert_row(IDENTITIES, {"identity": identity})
 
     async def record_counts(self) -> None:
         """Record the present size of the task's tables. Needs a transaction."""
-        await self._state.select_rows(COUNTS, "name", self._db.for_update)  # wait for an erasure that is deleting rows
-        for name in await self._state.list_tables():
+        await self.state.select_rows(COUNTS, "name", self.db.for_update)  # wait for an erasure that is deleting rows
+        for name in await self.state.list_tables():
             row = {"name": name, "min_rows": await self._count_rows(name)}
-            await self._state.upsert_row(COUNTS, row, "name")
+            await self.state.upsert_row(COUNTS, row, "name")
 
     @contextlib.asynccontextmanager
     async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
@@ -61,15 +55,15 @@ class SqlVerifier:
         before = {name: await self._count_rows(name) for name in names}
         yield
         for name, rows in before.items():
-            await self._state.record_deletions(name, max(0, rows - await self._count_rows(name)))
+            await self.state.record_deletions(name, max(0, rows - await self._count_rows(name)))
 
     async def verify_published(self, *, accept: bool) -> str:
-        async with self._db.transaction():
+        async with self.db.transaction():
             if accept:
                 await self.record_counts()
                 return ""
             # The lock keeps the sink from deleting rows between the two reads.
-            counts = await self._state.select_rows(COUNTS, "name, min_rows", self._db.for_update)
+            counts = await self.state.select_rows(COUNTS, "name, min_rows", self.db.for_update)
             for name, expected in counts:
                 if (rows := await self._count_rows(name)) < expected:
                     return await self._describe_problem(name, f"has {rows:,} rows, but had at least {expected:,}")
@@ -77,30 +71,30 @@ class SqlVerifier:
 
     async def _verify_uncounted(self) -> str:
         """Version 1.0.0 recorded no counts. A table that it has filled must at least exist."""
-        names = await self._state.list_tables()
-        shards = await self._state.select_rows(POSITIONS, "records", published=PUBLISHED)
+        names = await self.state.list_tables()
+        shards = await self.state.select_rows(POSITIONS, "records", published=PUBLISHED)
         if len(names) == 1 and any(records for (records,) in shards):
             return await self._describe_problem(names[0], "")
         return ""
 
     async def _describe_problem(self, name: str, problem: str) -> str:
-        problem = problem if await self._schemas.describe_table(name) else "does not exist"
-        return problem and f"table {name!r} of {self._db.label} {problem}"
+        problem = problem if await self.schemas.describe_table(name) else "does not exist"
+        return problem and f"table {name!r} of {self.db.label} {problem}"
 
     async def _count_rows(self, name: str) -> int:
-        if await self._schemas.describe_table(name) is None:
+        if await self.schemas.describe_table(name) is None:
             return 0
-        first_rows = f"SELECT 1 AS one FROM {self._schemas.quote_table(name)} LIMIT {MAX_VERIFIED_ROWS}"
-        [[count]] = await self._db.fetch_rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows")
+        first_rows = f"SELECT 1 AS one FROM {self.schemas.quote_table(name)} LIMIT {MAX_VERIFIED_ROWS}"
+        [[count]] = await self.db.fetch_rows(f"SELECT COUNT(*) FROM ({first_rows}) AS first_rows")
         return int(count)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         wanted = set(shards)
-        async with self._db.transaction():
-            await self._state.read_last_published()  # locks out commits, and a publish that drops the staging tables
-            rows = await self._state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
+        async with self.db.transaction():
+            await self.state.read_last_published()  # locks out commits, and a publish that drops the staging tables
+            rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
             staged_counts = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == STAGED}
             positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
             if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
@@ -120,32 +114,32 @@ class SqlVerifier:
         """
         if context.mode != "upsert" or context.consumed:
             return
-        run, values = self._state.build_where(run=context.run)
-        committed = f"FROM {self._state.quoted_names[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
-        if not await self._db.fetch_rows(f"SELECT 1 {committed} LIMIT 1", *values):
+        run, values = self.state.build_where(run=context.run)
+        committed = f"FROM {self.state.quoted_names[POSITIONS]} WHERE {run} AND records > 0 AND position IS NOT NULL"
+        if not await self.db.fetch_rows(f"SELECT 1 {committed} LIMIT 1", *values):
             return
         for table in await self._list_written_tables(context.run):
-            if deletes or await self._db.fetch_rows(f"SELECT 1 FROM {table} LIMIT 1"):
+            if deletes or await self.db.fetch_rows(f"SELECT 1 FROM {table} LIMIT 1"):
                 return
-        async with self._db.transaction():
-            if await self._state.read_last_published() != (context.generation, context.run):
-                await self._db.execute(f"DELETE {committed}", *values)
+        async with self.db.transaction():
+            if await self.state.read_last_published() != (context.generation, context.run):
+                await self.db.execute(f"DELETE {committed}", *values)
 
     async def _list_written_tables(self, run: str) -> list[str]:
         """Return the quoted names of the existing tables into which the run writes."""
-        names = [staging or name for name, staging in await self._state.select_rows(TABLES, "name, staging", run=run)]
-        return [self._schemas.quote_table(name) for name in names if await self._schemas.describe_table(name)]
+        names = [staging or name for name, staging in await self.state.select_rows(TABLES, "name, staging", run=run)]
+        return [self.schemas.quote_table(name) for name in names if await self.schemas.describe_table(name)]
 
     async def _count_staged(self, staging: Sequence[str]) -> Counter[str]:
-        column, counts = self._db.quote_name(SHARD_COLUMN), Counter[str]()
+        column, counts = self.db.quote_name(SHARD_COLUMN), Counter[str]()
         for table in staging:
-            for shard, count in await self._db.fetch_rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
+            for shard, count in await self.db.fetch_rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
                 counts[shard] += count
         return counts
 
     async def _discard_shard(self, run: str, shard: str, staging: Sequence[str]) -> None:
         for table in staging:
-            await self._db.execute(
-                f"DELETE FROM {table} WHERE {self._db.quote_name(SHARD_COLUMN)} = {PLACEHOLDER}", shard
+            await self.db.execute(
+                f"DELETE FROM {table} WHERE {self.db.quote_name(SHARD_COLUMN)} = {PLACEHOLDER}", shard
             )
-        await self._state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE 1 = 1", run=run, shard=shard)
+        await self.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE 1 = 1", run=run, shard=shard)

@@ -19,18 +19,16 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Record, RecordError, SinkContext
-from plugins.sql.columns import BATCH_COLUMN, ColumnValues, SchemaManager, index_columns, to_columns
+from plugins.sql.columns import BATCH_COLUMN, ColumnValues, SinkPart, index_columns, to_columns
 from plugins.sql.constraints import StagingCheck, delete_rows, plan_check
 from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
 from plugins.sql.ownership import TableClaim, TableOwnership
-from plugins.sql.state import SHARD_COLUMN, TABLES, StateTables
+from plugins.sql.state import SHARD_COLUMN, TABLES
+from plugins.sql.values import CHANGE, CHANGED_AT
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
 RUN_COLUMN, DELETED_AT = "_collect_run", "_deleted_at"
 """Column names: the run, in the table of keys; the time of deletion, in the user's table."""
-CHANGE, DELETE = "_change", "delete"
-"""The field in which sources of changes name the change, and its value for a deleted record."""
-CHANGED_AT = "_changed_at"
 MAX_REFUSALS = 1000
 """Refused rows that one transaction searches for. It bounds how long the transaction holds its locks."""
 ROWS_PER_STATEMENT = 500
@@ -82,16 +80,13 @@ class Destination(msgspec.Struct):
 
 
 @dataclasses.dataclass(eq=False)
-class ShardWriter:
+class ShardWriter(SinkPart):
     """Writes the records of one shard.
 
     `staged`: into staging tables. `replaces`: their rows will replace the existing ones. `table_per_stream`: each
     stream has its own table.
     """
 
-    db: Database
-    state: StateTables
-    schemas: SchemaManager
     ownership: TableOwnership
     context: SinkContext
     staged: bool
@@ -201,11 +196,10 @@ class ShardWriter:
         """Widen the sink's own columns for values that were refused. Returns whether another attempt may succeed."""
         changed = False
         for name, destination in self._destinations.items():
-            writes = [write for write, error in refusals if write.name == name and error.code == "value"]
-            if writes:
-                values = to_columns([write.records[0] for write in writes])
+            refused = [write.records[0] for write, error in refusals if write.name == name and error.code == "value"]
+            if refused:
                 fixed = await self.ownership.find_fixed_columns(name)
-                changed |= await self.schemas.widen_columns(destination.table, values, fixed)
+                changed |= await self.schemas.widen_columns(destination.table, to_columns(refused), fixed)
         return changed
 
     async def _prepare_rows(self, name: str, records: Sequence[Record], hints: Mapping[str, str]) -> list[TableWrite]:
@@ -429,14 +423,14 @@ def _sort_changes(records: list[Record], key: Sequence[str]) -> tuple[list[Recor
 
     The current rows are written last, because the database may take the key of one for the key of a deleted row.
     """
-    if not key or DELETE not in map(operator.methodcaller("get", CHANGE), records):
+    if not key or "delete" not in map(operator.methodcaller("get", CHANGE), records):
         return [], [], records
     rows: dict[Any, Record] = {}
     deleted: dict[Any, Record] = {}
     for record in records:
         identity = tuple(record[field] for field in key)
         deleted.pop(identity, None)
-        (deleted if record.get(CHANGE) == DELETE else rows)[identity] = record
+        (deleted if record.get(CHANGE) == "delete" else rows)[identity] = record
     earlier = [rows.pop(identity) for identity in deleted if identity in rows]
     return earlier, [*deleted.values()], [*rows.values()]
 

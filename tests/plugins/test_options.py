@@ -97,5 +97,5 @@ def test_schema_shows_secrets_as_a_task_gives_them() -> None:
     assert json_schema["additionalProperties"] is False
     assert json_schema["properties"]["token"]["anyOf"][0]["required"] == ["secret"]
     assert {"type": "string"} in json_schema["properties"]["headers"]["additionalProperties"]["anyOf"]
-    assert json_schema["properties"]["pages"]["items"] == {"$ref": "#/$defs/Page"}
+    assert json_schema["properties"]["pages"]["items"] == {"$ref": "#/$defs/PageOptions"}
     assert json_schema["required"] == ["path"]
