@@ -25,6 +25,7 @@ def wrap_attribute(owner: Any, name: str, wrap: Callable[[Callable[..., Any]], C
     return owner, name, wrap(owner.__dict__[name])
 
 
-def replace_method(bound_method: Any, replacement: Callable[..., Any]) -> None:
-    """Replace a method of one object. It takes the method, not its name, so that a rename cannot disable the hook."""
-    setattr(bound_method.__self__, bound_method.__name__, replacement)
+def replace_method(instance: object, name: str, replacement: Callable[..., Any]) -> None:
+    """Replace a method of one object. Fails if there is none, so that a rename cannot silently disable the hook."""
+    assert hasattr(instance, name), f"{type(instance).__name__} has no method {name}"
+    setattr(instance, name, replacement)

@@ -65,9 +65,9 @@ class Watch:
             for job in jobs:
                 self._check_lease_token(node, job.key)
 
-        replace_method(execute, executed)
-        replace_method(taken, handover)
-        replace_method(lease, leased)
+        replace_method(node.core.executor, "accept_jobs", executed)
+        replace_method(node.core.steward, "accept_handover", handover)
+        replace_method(node.core.steward.leasing, "_send_jobs", leased)
 
     def on_write_settled(self, node: SimNode, write_id: int, level: int) -> None:
         self.world.workload.on_write_settled(node, write_id, level)
