@@ -6,6 +6,7 @@ import graphlib
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import get_type_hints
@@ -273,3 +274,52 @@ def test_no_field_hides_the_type_of_another(package: str) -> None:
             names |= {each.name for each in class_def.body if isinstance(each, ast.FunctionDef)}
             used = {n.id for each in fields for n in ast.walk(each.annotation) if isinstance(n, ast.Name)}
             assert not names & used, f"{format_path(path)}: {class_def.name}"
+
+
+def walk_product() -> Iterator[tuple[Path, ast.AST]]:
+    for package in PACKAGES:
+        for path in list_sources(ROOT / package):
+            for node in ast.walk(ast.parse(path.read_bytes())):
+                yield path, node
+
+
+def test_functions_of_a_module_are_named_with_a_verb_and_an_object() -> None:
+    """A method may be one verb, because its class is the object. Decorators and annotations read better short."""
+    allowed = {"main", "about", "formerly", "handles"}
+    wrong = [
+        f"{format_path(path)}: {function.name}"
+        for path, module in walk_product()
+        if isinstance(module, ast.Module) and "starter" not in path.parts
+        for function in module.body
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) and function.name not in allowed
+        if "_" not in function.name.strip("_") or function.name.endswith("_of")
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+def test_a_public_class_name_occurs_once_in_a_package() -> None:
+    counts = Counter(
+        (path.relative_to(ROOT).parts[0], node.name)
+        for path, node in walk_product()
+        if isinstance(node, ast.ClassDef) and not node.name.startswith("_") and "starter" not in path.parts
+    )
+    assert [name for name, count in counts.items() if count > 1] == []
+
+
+def test_variables_and_constants_say_what_they_hold() -> None:
+    vague = re.compile(r"_?(found|one|some|told|said|MOST(_\w+)?)")
+    wrong = [
+        f"{format_path(path)}:{node.lineno}"
+        for path, node in walk_product()
+        if isinstance(node, ast.arg | ast.Name) and vague.fullmatch(node.arg if isinstance(node, ast.arg) else node.id)
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
+def test_conditional_expressions_are_not_nested() -> None:
+    wrong = [
+        f"{format_path(path)}:{node.lineno}"
+        for path, node in walk_product()
+        if isinstance(node, ast.IfExp) and sum(isinstance(inner, ast.IfExp) for inner in ast.walk(node)) > 1
+    ]
+    assert not wrong, "\n".join(wrong)

@@ -10,10 +10,13 @@ from typing import Any
 from urllib.request import Request, urlopen
 
 import pytest
+from msgspec import Struct
 from msgspec.json import encode
 
 from collect_node import Client, ProblemError
 from node import service
+from node.api.request import PageSize
+from node.api.route import get
 from node.execution.shared_rate import TenantResources
 from node.problems import build_refusal
 from node.services import SERVICES
@@ -22,16 +25,26 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.reference import ROOT
 
 
-async def test_the_metric_check_and_permit_examples_work_in_a_node(tmp_path: Path) -> None:
-    metric, check = read_blocks(ROOT / "docs" / "developing.md", "python")
-    names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "refuse": build_refusal, "count": 7}
+class Note(Struct):
+    topic: str
+    expired: bool
+
+
+async def test_the_route_metric_check_and_permit_examples_work_in_a_node(tmp_path: Path) -> None:
+    route, metric, check = read_blocks(ROOT / "docs" / "developing.md", "python")
+    names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "build_refusal": build_refusal, "count": 7}
+    names |= {"get": get, "PageSize": PageSize, "Note": Note}
     exec(f"def found():\n    {metric}\n{check}\n    async def metrics(self):\n        return found()", names)
+    exec(route, names)
+    notes = [Note("a", expired=False), Note("a", expired=True), Note("b", expired=False)]
+    names["SmallTasks"] = type("Notes", (names["SmallTasks"],), {"list_notes": names["list_notes"], "notes": notes})
     with closing(RunningNode(tmp_path, services=(*SERVICES, names["SmallTasks"]))) as node:
         node.run(wait_until_ready(node.app))
         async with Client([node.url]) as client:
             source = {"plugin": "http", "url": "https://example.org/" + "long" * 250}
             with pytest.raises(ProblemError, match="may have 1000 bytes"):
                 await client.submit_task({"source": source, "sink": {"plugin": "discard"}})
+            assert await client.request("GET", "/v1/notes/a", list[Note]) == notes[:1]
             await client.request("PUT", "/v1/config/concurrency.geocoder", dict, body=encode({"value": {"max": 1}}))
         assert "collect_open_files 7" in _fetch_metrics(node)
         assert node.run(_count_used_permits(node)) == [1]

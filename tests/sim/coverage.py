@@ -305,9 +305,9 @@ def _patch_others(hits: Hits) -> list[Patch]:
             run = batch.ensure_task(int(parts[2])).ensure_run(parts[3])
             hits["two plans of one run"] += bool(run.plans) and parts[4] not in run.plans
 
-    def compact(self: Ledger, over: Any = (), gone: Any = ()) -> None:
+    def compact(self: Ledger, finished: Any = (), expired: Any = ()) -> None:
         hits["ledger folded"] += 1
-        hits["batch archived"] += len(over)
+        hits["batch archived"] += len(finished)
 
     def adopt(self: Ledger, base: Snapshot, rows: Any = None) -> None:
         ahead = any(head > base.heads.get(str(a), 0) for a, head in self.heads.items())
