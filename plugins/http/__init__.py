@@ -1,8 +1,8 @@
 """REST APIs as source, and webhooks as sink.
 
-    source      the collector: cuts the time to collect, adds fields, makes batches
+    source      the source: cuts the time to collect, adds fields, makes batches
     levels      walks through the pages, for each record of their parents
-    endpoint    one endpoint: builds requests, takes the records out of answers
+    endpoint    one endpoint: builds requests, takes the records out of responses
     options     the options of the source
     sink        the webhook
     client      sends requests: authenticates them and respects the rate limit
@@ -10,8 +10,8 @@
 Five small parts cover the ways in which APIs differ:
 
     template    places values in requests
-    selector    takes values from answers
-    answer      says what an answer means
+    selector    takes values from responses
+    answer      says what a response means
     body        reads JSON, JSON Lines, CSV and XML; `records` finds the records in it
     sign_in     tokens, passwords, logins
 
@@ -19,7 +19,8 @@ Below them:
 
     paging      decides which page to request next
     selection   leaves out records that the run did not ask for
-    cached      keeps answers, and asks only whether they have changed
+    cached      keeps responses, and asks only whether they have changed
+    echo        masks the credentials that a server repeats in its response
     fetch       one HTTP exchange, with redirects and size limits
     session     the pooled HTTP session of a process, and the limits on requests
     connector   resolves names and opens sockets under the `[network]` rules
@@ -27,6 +28,6 @@ Below them:
 The pages of an API depend on each other, so a run is one shard. A range run has one shard for each part of the range. A
 page is a batch, and the position after it names the next page to request.
 
-May import the modules directly below `plugins`, and `plugins.files` for ranges and byte order marks. Only `connector`
-imports aiohttp when it is loaded, because most worker processes never need it.
+May import the modules directly below `plugins`. Only `connector` imports aiohttp when it is loaded, because most worker
+processes never need it.
 """

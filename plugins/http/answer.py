@@ -27,7 +27,6 @@ MAX_WAIT_SECONDS = 86_400.0
 
 Action = Literal["accept", "ignore", "wait", "retry", "fail"]
 
-_RETRY_STATUSES = frozenset({408, 425})
 _HINTS = {401: "; check the credentials of the task", 404: "; check the URL"}
 RATE_LIMIT_PATTERN = re.compile(r"rate.?limit|limit.?exceeded|quota|throttl|too many requests", re.IGNORECASE)
 _REMAINING_HEADERS = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
@@ -66,8 +65,8 @@ class ResponseRule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if self.status is None and self.when is None:
             raise InvalidOption("status", "is missing", remedy="say which answers are meant, with status, when or both")
-        for name, path in (("when", self.when), ("retry_after", self.retry_after)):
-            check_selector(name, path)
+        check_selector("when", self.when)
+        check_selector("retry_after", self.retry_after)
 
     def matches_response(self, response: HttpResponse) -> bool:
         return self.status in (None, response.status) and (
@@ -80,11 +79,8 @@ def check_selector(field: str, path: Any) -> None:
     try:
         Selector(path if isinstance(path, str) else "")
     except ValueError as error:
-        raise InvalidOption(
-            field,
-            f"is not a path: {error}",
-            allowed='keys joined by dots, JMESPath, "header:NAME" or "link:next"',
-        ) from None
+        allowed = 'keys joined by dots, JMESPath, "header:NAME" or "link:next"'
+        raise InvalidOption(field, f"is not a path: {error}", allowed=allowed) from None
 
 
 def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now: float) -> Literal["accept", "ignore"]:
@@ -94,17 +90,18 @@ def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now
     if action in ("accept", "ignore"):
         return action
     after = None if rule is None else rule.retry_after
-    raise build_response_error(
-        response, action, _find_retry_delay(response, after, now) if action == "wait" or after is not None else None
-    )
+    if isinstance(after, str):
+        after = parse_retry_after(Selector(after).extract_value(response), now)
+    elif after is None and action == "wait":
+        after = parse_retry_after(_get_first_header(response.headers, _RESET_HEADERS), now)
+    raise build_response_error(response, action, after)
 
 
 def build_response_error(response: HttpResponse, action: Action, after: float | None = None) -> CollectError:
     code = f"http-{response.status}"
-    if action == "wait":
-        return Retryable(response.summary, after=after, give_up_after=MAX_WAIT_SECONDS, code=code)
-    if action == "retry":
-        return Retryable(response.summary, after=after, code=code)
+    if action in ("wait", "retry"):
+        max_wait = MAX_WAIT_SECONDS if action == "wait" else None
+        return Retryable(response.summary, after=after, give_up_after=max_wait, code=code)
     return Permanent(response.summary + _HINTS.get(response.status, ""), code=code)
 
 
@@ -116,22 +113,10 @@ def _classify_by_default(response: HttpResponse) -> Action:
         return "accept"
     if status == 429 or "Retry-After" in headers:
         return "wait"
-    if status >= 500 or status in _RETRY_STATUSES:
+    if status >= 500 or status in (408, 425):
         return "retry"
     limited = _get_first_header(headers, _REMAINING_HEADERS) == "0" or RATE_LIMIT_PATTERN.search(response.excerpt)
     return "wait" if status == 403 and limited else "fail"
-
-
-def _find_retry_delay(response: HttpResponse, after: float | str | None, now: float) -> float | None:
-    """Return the seconds to wait, or None if neither the rule nor the response says."""
-    if isinstance(after, float):
-        return after
-    return parse_retry_after(
-        _get_first_header(response.headers, _RESET_HEADERS)
-        if after is None
-        else Selector(after).extract_value(response),
-        now,
-    )
 
 
 def parse_retry_after(value: Any, now: float) -> float | None:

@@ -12,7 +12,6 @@ import json
 import re
 import zlib
 from codecs import BOM_UTF8 as BOM
-from collections.abc import Iterator
 from typing import Any, Literal
 from xml.etree import ElementTree as ET
 
@@ -22,14 +21,13 @@ from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 
 BodyFormat = Literal["auto", "json", "jsonl", "csv", "xml"]
 
-_FORMAT_PATTERNS = (
+_FORMAT_PATTERNS: tuple[tuple[BodyFormat, re.Pattern[str]], ...] = (
     ("jsonl", re.compile(r"ndjson|jsonl|json-?lines|json-seq|stream\+json|\.(jsonl|ndjson)$")),
     ("csv", re.compile(r"csv|tab-separated|\.tsv$")),
 )
 """By content type or by the end of the URL's path. JSON and XML are known by their first character."""
 _HTML_START = re.compile(rb"\s*(<!--.*?-->\s*)*<(!doctype\s+html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
 _UTF_16 = (b"\xff\xfe", b"\xfe\xff")
-_DELIMITERS = ",;\t|"
 
 
 class UnreadableBody(ValueError):
@@ -72,7 +70,7 @@ def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
     path = path.lower().removesuffix(".gz")
     for body_format, pattern in _FORMAT_PATTERNS:
         if pattern.search(content_type) or (pattern.search(path) and "json" not in content_type):
-            return body_format  # type: ignore[return-value]
+            return body_format
     return "xml" if body.lstrip(BOM + b" \t\r\n")[:1] == b"<" else "json"
 
 
@@ -124,17 +122,15 @@ def decode_text(body: bytes, charset: str | None) -> str:
         charset = "utf-8-sig" if body.startswith(BOM) else "utf-16"
     elif charset is not None and charset.lower() in ("iso-8859-1", "latin1"):
         charset = "cp1252"  # as browsers read it
-    for name in (charset, "utf-8-sig"):
-        try:
-            return body.decode(name or "utf-8-sig")
-        except (LookupError, ValueError):
-            continue
+    for name in (charset or "utf-8-sig", "utf-8-sig"):
+        with contextlib.suppress(LookupError, ValueError):
+            return body.decode(name)
     return body.decode("cp1252", "replace")
 
 
 def _parse_csv(text: str) -> list[list[str]]:
     header = text[: text.find("\n") + 1 or None]
-    delimiter = max(_DELIMITERS, key=header.count)
+    delimiter = max(",;\t|", key=header.count)
     try:
         return [row for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True) if row]
     except csv.Error as error:
@@ -153,7 +149,8 @@ def _parse_xml(body: bytes) -> Any:
 
 def _convert_element(element: ET.Element) -> Any:
     fields: dict[str, Any] = {f"@{_strip_namespace(key)}": value for key, value in element.items()}
-    for name, value in _convert_children(element):
+    for child in element:
+        name, value = _strip_namespace(child.tag), _convert_element(child)
         if name not in fields:
             fields[name] = value
         elif isinstance(fields[name], list):
@@ -164,10 +161,6 @@ def _convert_element(element: ET.Element) -> Any:
     if not fields:
         return text or None
     return {**fields, "#text": text} if text else fields
-
-
-def _convert_children(element: ET.Element) -> Iterator[tuple[str, Any]]:
-    return ((_strip_namespace(child.tag), _convert_element(child)) for child in element)
 
 
 def _strip_namespace(tag: str) -> str:

@@ -67,6 +67,7 @@ async def fetch_cached(
 
 
 async def store_response(context: PluginContext, response: HttpResponse) -> None:
+    """Cache a response if its request wants that. Call it only when you know that it reports no error."""
     seconds = response.request.cache
     if seconds is None or response.cached or response.status != 200:
         return

@@ -5,11 +5,11 @@ from collections.abc import Callable
 
 from yarl import URL
 
-from collect_node.plugin import Permanent, PluginContext
+from collect_node.plugin import PluginContext
 from plugins.http import cached
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import HttpRequest, HttpResponse, fetch_response, limit_response_size
-from plugins.http.session import throttle_request
+from plugins.http.session import require_session, throttle_request
 from plugins.http.sign_in import Auth, Credentials, get_auth_session
 from plugins.masking import mask_text
 
@@ -18,13 +18,12 @@ _PLAIN_PATH = re.compile(r"[\w.:-]*")
 
 class HttpClient:
     def __init__(self, context: PluginContext, auth: Auth | None) -> None:
-        self._context = context
-        self._auth, self._echoes = auth, EchoFilter(context)
+        self.context, self._auth, self._echoes = context, auth, EchoFilter(context)
         self._session = None if auth is None else get_auth_session(auth, context)
 
     async def send_request(self, build_request: Callable[[Credentials | None], HttpRequest]) -> HttpResponse:
         """Build the request with the current credentials and send it. After a 401, sign in again and retry once."""
-        session, cache = self._session, self._context.cache
+        session, cache = self._session, self.context.cache
         credentials = None if session is None else await session.get_credentials(self._send_sign_in, cache)
         response = await self._fetch_masked(build_request(credentials), credentials)
         if response.status != 401 or session is None or not session.can_renew:
@@ -32,23 +31,19 @@ class HttpClient:
         credentials = await session.get_credentials(self._send_sign_in, cache, refused=credentials)
         return await self._fetch_masked(build_request(credentials), credentials)
 
-    async def warm(self, url: URL | None) -> None:
+    async def warm_up(self, url: URL | None) -> None:
         """Sign in. Unless the node has a proxy, also open a pooled connection to the server of `url`."""
         from plugins.http.connector import prewarm_connection
 
-        context = self._context
+        context = self.context
         if self._session is not None:
             await self._session.get_credentials(self._send_sign_in, context.cache)
         if url and context.http and not getattr(context.network, "proxy", ""):
             await prewarm_connection(context.http(), url)
 
-    async def cache_response(self, response: HttpResponse) -> None:
-        """Cache the response if its request wants that. Call it only when you know that it reports no error."""
-        await cached.store_response(self._context, response)
-
     async def _fetch_masked(self, request: HttpRequest, credentials: Credentials | None) -> HttpResponse:
         send = self._send_throttled
-        response = await (send(request) if request.cache is None else cached.fetch_cached(self._context, request, send))
+        response = await (send(request) if request.cache is None else cached.fetch_cached(self.context, request, send))
         return await self._echoes.mask_response(
             response, tokens=credentials.secret_values if credentials else (), user_names=self._list_user_names(request)
         )
@@ -72,14 +67,9 @@ class HttpClient:
         return await self._echoes.mask_response(response)
 
     async def _send_throttled(self, request: HttpRequest) -> HttpResponse:
-        if self._context.http is None:
-            raise Permanent("this host offers no HTTP session to plugins", code="network")
-        request = limit_response_size(request, self._context)
-        async with throttle_request(self._context) as report_status:
-            response = await fetch_response(self._context.http(), request, self._context.secrets)
+        session, request = require_session(self.context), limit_response_size(request, self.context)
+        async with throttle_request(self.context) as report_status:
+            response = await fetch_response(session, request, self.context.secrets)
             report_status(response.status)
-        self._context.metrics.count("requests")
+        self.context.metrics.count("requests")
         return response
-
-    def read_clock(self) -> float:
-        return self._context.clock()

@@ -80,7 +80,7 @@ class EchoFilter:
 
 
 def _mask_body(body: bytes, values: frozenset[str]) -> bytes:
-    """Other charsets than UTF-16 are read as UTF-8, which keeps every byte that is not masked."""
+    """Mask the values in a body. Other charsets than UTF-16 are read as UTF-8, which keeps all other bytes."""
     encoding, errors = "utf-8", "surrogateescape"
     if b"\0" in body[:4] and len(body) % 2 == 0:
         big_endian = body.startswith((b"\xfe\xff", b"\0"))

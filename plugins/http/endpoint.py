@@ -1,7 +1,8 @@
 """Requests the pages of one endpoint: builds each request, classifies the response and extracts the records."""
 
 from collections.abc import Mapping
-from typing import Any, cast
+from http import HTTPStatus
+from typing import Any
 
 import msgspec
 from yarl import URL
@@ -9,6 +10,7 @@ from yarl import URL
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.exact_json import to_text
 from plugins.http.answer import classify_response
+from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest, HttpResponse, is_same_origin
 from plugins.http.options import Endpoint, HttpOptions
@@ -19,13 +21,8 @@ from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_template, render_url
 from plugins.option_decoding import MASK
 
-NO_CONTENT = 204
-"""The only successful status whose response may be empty."""
-
 PAST_END_STATUSES = frozenset({400, 416, 422})
 """Some APIs return these statuses, or 404, past the last page."""
-
-QueryPairs = list[tuple[str, str]]
 
 
 class ApiPage(msgspec.Struct):
@@ -69,13 +66,13 @@ class EndpointReader:
         if following is not None and "url" in following:
             following["url"] = _strip_own_params(following["url"], response.request.url, self._endpoint.params)
         records, rejected = split_items(items, self._endpoint.columns, text=response.format == "csv")
-        await self._client.cache_response(response)
+        await store_response(self._client.context, response)
         return ApiPage(records, rejected, following, len(response.body))
 
     def _classify_page(self, response: HttpResponse, *, later: bool) -> str:
-        """`later`: this is not the first page."""
+        """Return "accept" or "ignore", or raise. `later`: this is not the first page."""
         try:
-            return classify_response(response, self._endpoint.response_actions, self._client.read_clock())
+            return classify_response(response, self._endpoint.response_actions, self._client.context.clock())
         except Permanent as error:
             if response.status != 404 and not (later and response.status in PAST_END_STATUSES):
                 raise
@@ -103,24 +100,21 @@ class EndpointReader:
         if "token" in self.placeholders:
             headers.pop("Authorization", None)
         headers |= {name: to_text(text) for name, text in render_template(self._headers, values).items()}
-        params = [pair for pair in self._build_params(values) if "url" not in state or pair[0] not in url.query]
+        params = [
+            (name, to_text(value))
+            for name, many in render_template(endpoint.params, values).items()
+            if "url" not in state or name not in url.query
+            for value in (many if isinstance(many, list) else [many])
+        ]
         return msgspec.structs.replace(
             bare, url=url.update_query(params), headers=headers, body=render_template(endpoint.body, values)
         )
 
-    def _build_params(self, values: TemplateValues) -> QueryPairs:
-        rendered = cast("dict[str, Any]", render_template(self._endpoint.params, values))
-        return [
-            (name, to_text(value))
-            for name, many in rendered.items()
-            for value in (many if isinstance(many, list) else [many])
-        ]
-
     @staticmethod
     def _check_readable(response: HttpResponse) -> None:
-        """Gateways in trouble send empty bodies, web pages and JSON that is cut off. None of them is an empty page."""
+        """Raise Retryable for what gateways in trouble send: empty bodies, web pages and JSON that is cut off."""
         if not response.body.strip():
-            if response.status != NO_CONTENT:
+            if response.status != HTTPStatus.NO_CONTENT:
                 raise Retryable(f"{response.request}: {response.status} with an empty body", code="empty-answer")
         elif response.parse_error is not None:
             kind = response.headers.get("Content-Type", "unknown")

@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
+from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
@@ -37,6 +37,11 @@ _PARAMETER = re.compile(r';\s*([^\s=;,"]+)\s*(?:=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s
 REDIRECT_STATUSES = frozenset({301, 302, 303, 307, 308})
 
 
+def _describe_url(url: URL) -> str:
+    """Return scheme, host and path. The user and the query are left out, because they may contain credentials."""
+    return f"{url.scheme}://{url.authority.rpartition('@')[2]}{url.path}"
+
+
 class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to send.
 
@@ -57,9 +62,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     cache: float | None = None
 
     def __str__(self) -> str:
-        """Method, host and path. The query is left out, because it may contain credentials."""
-        url = self.url
-        return f"{self.method} {url.scheme}://{url.authority.rpartition('@')[2]}{url.path}"
+        return f"{self.method} {_describe_url(self.url)}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +125,14 @@ def limit_response_size(request: HttpRequest, context: PluginContext) -> HttpReq
 async def fetch_response(session: "aiohttp.ClientSession", request: HttpRequest, secrets: SecretHosts) -> HttpResponse:
     """Send the request and return the whole response. Raises only Permanent and Retryable."""
     with translate_http_errors(request):
-        return await _follow_redirects(session, request, secrets)
+        for _ in range(MAX_REDIRECTS + 1):
+            result = await _send_once(session, request)
+            if isinstance(result, HttpResponse):
+                return result
+            redirected = _build_redirect(request, *result)
+            _check_bindings(request, redirected.url, secrets)
+            request = redirected
+    raise Permanent(f"{request}: more than {MAX_REDIRECTS} redirects; set url to the final address", code="redirects")
 
 
 @contextlib.contextmanager
@@ -132,8 +142,6 @@ def translate_http_errors(request: HttpRequest) -> Iterator[None]:
 
     try:
         yield
-    except CollectError:
-        raise
     except UnreadableBody as error:
         raise Retryable(f"{request}: the response is {error}", code="unreadable") from None
     except TimeoutError:
@@ -142,19 +150,6 @@ def translate_http_errors(request: HttpRequest) -> Iterator[None]:
         raise Permanent(f"{request}: {error} is not a URL; correct the option url", code="url") from None
     except (aiohttp.ClientError, OSError) as error:
         raise explain_connection_error(str(request), error) from None
-
-
-async def _follow_redirects(
-    session: "aiohttp.ClientSession", request: HttpRequest, secrets: SecretHosts
-) -> HttpResponse:
-    for _ in range(MAX_REDIRECTS + 1):
-        result = await _send_once(session, request)
-        if isinstance(result, HttpResponse):
-            return result
-        redirected = _build_redirect(request, *result)
-        _check_bindings(request, redirected.url, secrets)
-        request = redirected
-    raise Permanent(f"{request}: more than {MAX_REDIRECTS} redirects; set url to the final address", code="redirects")
 
 
 async def _send_once(session: "aiohttp.ClientSession", request: HttpRequest) -> HttpResponse | tuple[int, URL]:
@@ -234,10 +229,8 @@ def resolve_redirect(url: URL, location: str) -> URL:
         if target.scheme in ("http", "https"):
             normalize_host(target.raw_host or "")
     except ValueError:
-        raise Permanent(
-            f"{url.host} redirects to an address without a valid host; set the final address in the task",
-            code="url",
-        ) from None
+        problem = f"{url.host} redirects to an address without a valid host; set the final address in the task"
+        raise Permanent(problem, code="url") from None
     return target
 
 
@@ -256,24 +249,19 @@ def _check_bindings(request: HttpRequest, target: URL, secrets: SecretHosts) -> 
 
 
 def _build_redirect(request: HttpRequest, status: int, target: URL) -> HttpRequest:
-    description = f"{request}: redirect to {target.scheme}://{target.authority.rpartition('@')[2]}{target.path}"
     if target.scheme not in ("http", "https") or (request.url.scheme, target.scheme) == ("https", "http"):
-        raise Permanent(
-            f"{description} is refused, because it drops TLS or leaves HTTP; set url to the final address",
-            code="redirects",
-        )
-    if request.method != "GET" and status not in (307, 308):
-        raise Permanent(
-            f"{description} would turn {request.method} into GET; set url to the final address", code="redirects"
-        )
-    if is_same_origin(request.url, target):
+        problem = "is refused, because it drops TLS or leaves HTTP"
+    elif request.method != "GET" and status not in (307, 308):
+        problem = f"would turn {request.method} into GET"
+    elif is_same_origin(request.url, target):
         return msgspec.structs.replace(request, url=target)
-    if request.body is not None:
-        raise Permanent(
-            f"{description} is refused, because the body may hold credentials; set url to the final address",
-            code="redirects",
-        )
-    return msgspec.structs.replace(request, url=target, headers={})
+    elif request.body is None:
+        return msgspec.structs.replace(request, url=target, headers={})
+    else:
+        problem = "is refused, because the body may hold credentials"
+    raise Permanent(
+        f"{request}: redirect to {_describe_url(target)} {problem}; set url to the final address", code="redirects"
+    )
 
 
 def is_same_origin(url: URL, other: URL) -> bool:

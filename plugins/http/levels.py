@@ -8,7 +8,7 @@ is none).
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
@@ -19,9 +19,6 @@ from plugins.http.selector import Selector
 from plugins.http.template import TemplateValues
 
 NOT_FOUND_CODES = frozenset({"http-404", "http-410"})
-_PARENT_KEYS = ("parent", "then", "skip", "last")
-
-
 PREFETCH_PARENTS = 4
 """The number of parents whose first page is prefetched. More would strain small APIs."""
 
@@ -40,7 +37,7 @@ class PageStep(NamedTuple):
 class NestedEndpoints:
     """The levels of one source. `dropped`: parents without a page of their own; the caller clears it."""
 
-    def __init__(self, levels: Sequence[EndpointReader], extra_names: Sequence[str]) -> None:
+    def __init__(self, levels: Sequence[EndpointReader], extra_names: Iterable[str]) -> None:
         """`extra_names`: the placeholders of parents that the caller needs besides those in the requests."""
         self._levels = levels
         self._needs: list[set[str]] = [set() for _ in levels]
@@ -97,8 +94,7 @@ class NestedEndpoints:
                     async for parent in parents:
                         request = None
                         if ahead and parent[0] is not None:
-                            page = self._read_page(depth, parent[2], {**values, **parent[0]})
-                            request = asyncio.get_running_loop().create_task(page)
+                            request = asyncio.create_task(self._read_page(depth, parent[2], {**values, **parent[0]}))
                         waiting.append((parent, request))
                         if len(waiting) > ahead:
                             yield waiting.popleft()
@@ -119,9 +115,15 @@ class NestedEndpoints:
     ) -> AsyncGenerator[tuple[ApiPage, PageState], None]:
         """Yield the pages of one endpoint for these values. `first`: the page at `start`, if it was prefetched."""
         state: PageState | None = start
-        cycles = _CycleDetector()
+        earlier, count = None, 0
         while state is not None:
-            cycles.check_state(state)
+            if state == earlier:
+                raise Permanent(
+                    f"the pages form a circle: {state} was already read; check the option next", code="paging"
+                )
+            count += 1
+            if (count + 1).bit_count() == 1:  # Brent's algorithm: replace the earlier state at doubling intervals
+                earlier = state
             page = await (self._read_page(depth, state, values) if first is None else first)
             first = None
             yield page, state
@@ -145,11 +147,11 @@ class NestedEndpoints:
         """
         above = position.get("then", {})
         if "parent" in position:
-            yield position["parent"], above, _get_page_state(position)
+            yield position["parent"], above, omit_keys(position, "parent", "then", "skip", "last")
         if above is None:
             return
         last, skip = above.get("last"), above.get("skip", 0)
-        async with aclosing(self._iter_level(depth - 1, _rewind_to_page(above), values)) as pages:
+        async with aclosing(self._iter_level(depth - 1, omit_keys(above, "skip", "last"), values)) as pages:
             async for page, outer, at, after in pages:
                 parents = [self._extract_parent_values(depth, record, outer) for record in page.items]
                 first = parents.index(last) + 1 if last in parents else skip
@@ -170,26 +172,5 @@ class NestedEndpoints:
         }
 
 
-class _CycleDetector:
-    """Notices pages that form a cycle (Brent's algorithm): keeps one state and replaces it at doubling intervals."""
-
-    def __init__(self) -> None:
-        self._kept: PageState | None = None
-        self._steps, self._limit = 0, 1
-
-    def check_state(self, state: PageState) -> None:
-        if state == self._kept:
-            raise Permanent(f"the pages form a circle: {state} was already read; check the option next", code="paging")
-        self._steps += 1
-        if self._steps == self._limit:
-            self._kept, self._steps, self._limit = state, 0, 2 * self._limit
-
-
-def _get_page_state(position: Mapping[str, Any]) -> PageState:
-    """Return the state of the page within a position."""
-    return {key: value for key, value in position.items() if key not in _PARENT_KEYS}
-
-
-def _rewind_to_page(position: Mapping[str, Any]) -> PageState:
-    """Return the position at the start of a partly processed page."""
-    return {key: value for key, value in position.items() if key not in ("skip", "last")}
+def omit_keys(position: PageState, *keys: str) -> PageState:
+    return {key: value for key, value in position.items() if key not in keys}

@@ -194,7 +194,7 @@ class HttpOptions(Endpoint, kw_only=True):
             )
 
     def _find_ignored_in(self, endpoint: Endpoint, depth: int, usage: PluginUsage) -> Iterator[OptionProblem]:
-        """`depth`: how many parents the endpoint has."""
+        """Yield the options of an endpoint that have no effect. `depth`: how many parents it has."""
         if endpoint.has_more and endpoint.next == "":
             yield report_ignored("has_more", 'with next = "", which reads one page', "remove next")
         for index, rule in enumerate(endpoint.response_actions):
@@ -210,7 +210,7 @@ class HttpOptions(Endpoint, kw_only=True):
                     yield report_placeholder(field, name, reason)
 
     def _explain_placeholder(self, name: str, endpoint: Endpoint, depth: int, usage: PluginUsage) -> str:
-        """Why a placeholder has no effect; "" if it has one."""
+        """Explain why a placeholder has no effect; "" if it has one."""
         if name in ("since", "until") and usage.mode == "full":
             return 'it has a value only with mode = "incremental" or "range"'
         if name == "token" and (self.auth is None or self.auth.type == "basic"):

@@ -15,7 +15,7 @@ read again, from the first record that was not taken:
 1. `{"page": n + 1, "short": r}`: page `n` had `r` records. Page `n + 1` is only checked for records, none are taken.
 2. `{"page": n, "seen": r}`: page `n` again, without its first `r` records.
 
-If the second reading brings nothing new, the pages of this source simply differ in size. `"steady"` notes that, and
+If the second reading brings nothing new, the pages of this source simply differ in size. `"steady"` records that, and
 short pages are not read again. `"full"` is the largest number of records in one page so far.
 """
 
@@ -80,9 +80,7 @@ class Paginator:
         self, state: PageState, response: HttpResponse, items: list[Any]
     ) -> tuple[list[Any], PageState | None]:
         """Return the items to take from the page that was read, and the state of the next page, or None at the end."""
-        if self.kind == "once":
-            return items, None
-        if self._more is not None and not is_truthy(self._more.extract_value(response)):
+        if self.kind == "once" or (self._more is not None and not is_truthy(self._more.extract_value(response))):
             return items, None
         if self.kind in ("page", "offset"):
             taken, next_state = self._advance_numbered(state, items)
@@ -125,9 +123,8 @@ class Paginator:
         size = 1 if self.kind == "offset" or not state else state.get("full")
         passed = state.get(self.kind, self._first) - min(self._first, 1)
         hints = _find_paging_hints(response, "", None if size is None else passed * size)
-        hint = next((f"{path} = {value}" for path, value in hints if value is True or _is_total(path, value)), None)
-        if self._more is not None:
-            hint = self._read_more_flag(response)
+        claims = (f"{path} = {value}" for path, value in hints if value is True or _is_total(path, value))
+        hint = next(claims, None) if self._more is None else self._read_more_flag(response)
         if hint is not None:
             raise Permanent(
                 f"{response.request}: the page {'repeats the one before' if count else 'is empty'}, but the response "
@@ -137,20 +134,16 @@ class Paginator:
             )
 
     def _advance_linked(self, state: PageState, response: HttpResponse, count: int) -> PageState | None:
-        next_value = (
-            Selector("link:next").extract_value(response) if self._next is None else self._next.extract_value(response)
-        )
+        next_value = (self._next or Selector("link:next")).extract_value(response)
         parent_path = self._next.path.rpartition(".")[0] if self._next is not None and self._next.is_plain else ""
         hints = list(_find_paging_hints(response, parent_path, count))
         if next_value is None and self._next is None:
             next_value = next((value for _, value in hints if _is_url(value)), None)
         flags = {value for _, value in hints if isinstance(value, bool)}
         promised = self._more is not None or flags == {True}
-        next_state = (
-            {"cursor": next_value}
-            if self.kind == "cursor" or not next_value
-            else {"url": _rebase_next_url(str(next_value), response)}
-        )
+        next_state = {"cursor": next_value}
+        if next_value and self.kind != "cursor":
+            next_state = {"url": _rebase_next_url(str(next_value), response)}
         if not next_value or next_state.items() <= state.items():
             if not state or (promised and (count or not next_value)):
                 self._check_complete(response, hints, first=not state)
@@ -168,13 +161,9 @@ class Paginator:
         return {**next_state, "empty": empty} if empty else next_state
 
     def _read_more_flag(self, response: HttpResponse) -> str | None:
-        """The option `has_more` as a sign, if it names a flag of the API. An expression is only a guess."""
+        """Return the option `has_more` as a hint, if it names a flag of the API. An expression is only a guess."""
         more = self._more
-        return (
-            f"{more.path} = True"
-            if more is not None and more.is_plain and more.extract_value(response) is True
-            else None
-        )
+        return f"{more.path} = True" if more and more.is_plain and more.extract_value(response) is True else None
 
     def _check_complete(self, response: HttpResponse, hints: list[tuple[str, Any]], *, first: bool) -> None:
         """Raise Permanent if a page names no further page, but says that there is more."""
@@ -200,9 +189,9 @@ def _find_paging_hints(response: HttpResponse, parent_path: str, count: int | No
     for name in _TOTAL_HEADERS:
         if count is not None and (text := response.headers.get(name, "")).isdigit() and int(text) > count:
             yield f"header:{name}", int(text)
-    objects = [("", response.document)] + (
-        [(f"{parent_path}.", Selector(parent_path).search_document(response.document))] if parent_path else []
-    )
+    objects = [("", response.document)]
+    if parent_path:
+        objects.append((f"{parent_path}.", Selector(parent_path).search_document(response.document)))
     for prefix, node in objects:
         for key, value in node.items() if isinstance(node, dict) else ():
             name, path = key.lower().replace("_", "").replace("-", ""), f"{prefix}{key}"

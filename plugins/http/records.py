@@ -49,10 +49,9 @@ def split_items(items: list[Any], columns: list[str], *, text: bool) -> tuple[li
     if items and all(isinstance(item, list) for item in items):
         return _rows_to_records(items, columns, text=text)
     records = [item for item in items if isinstance(item, dict)]
-    if len(records) == len(items):
-        return records, []
-    others = (item for item in items if not isinstance(item, dict))
-    return records, [Rejected(item, "is not an object", "not-an-object") for item in others]
+    return records, [
+        Rejected(item, "is not an object", "not-an-object") for item in items if not isinstance(item, dict)
+    ]
 
 
 def _rows_to_records(rows: list[list[Any]], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
@@ -65,8 +64,7 @@ def _rows_to_records(rows: list[list[Any]], columns: list[str], *, text: bool) -
         if min_width <= len(row) <= len(names):
             records.append(dict(zip(names, row + [None] * (len(names) - len(row)), strict=True)))
         else:
-            reason = f"has {len(row)} values, but there are {len(names)} columns"
-            rejected.append(Rejected(row, reason, "ragged"))
+            rejected.append(Rejected(row, f"has {len(row)} values, but there are {len(names)} columns", "ragged"))
     return records, rejected
 
 
@@ -91,17 +89,11 @@ def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> 
     """
     if not isinstance(document, dict):
         return False
-    if not whole and not records and _reports_error(document):
+    failed = any(document.get(key) is False for key in ("success", "ok")) or any(map(document.get, ("error", "errors")))
+    if failed and not whole and not records:
         return True
     only_message = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
     return not first and only_message and (whole or records is None)
-
-
-def _reports_error(document: Any) -> bool:
-    """Check whether a response with a success status reports an error."""
-    return isinstance(document, dict) and (
-        any(document.get(key) is False for key in ("success", "ok")) or any(map(document.get, ("error", "errors")))
-    )
 
 
 def _check_missing(response: HttpResponse, path: Selector) -> None:
@@ -110,14 +102,11 @@ def _check_missing(response: HttpResponse, path: Selector) -> None:
     if path.is_plain and not stop:
         return
     inside = (
-        f"it has {', '.join(sorted(stop))[:200]}"
-        if isinstance(stop, dict)
-        else f"it begins with {response.excerpt[:100]}"
+        f"has {', '.join(sorted(stop))[:200]}" if isinstance(stop, dict) else f"begins with {response.excerpt[:100]}"
     )
     raise Permanent(
-        f"{response.request}: the response has no {path.path!r} ({inside}); correct records. "
-        "If the API leaves an empty "
-        f'list out, set records = "{path.path} || `[]`"',
+        f"{response.request}: the response has no {path.path!r} (it {inside}); correct records. If the API leaves an "
+        f'empty list out, set records = "{path.path} || `[]`"',
         code="records",
     )
 

@@ -47,9 +47,9 @@ class TimeFilter:
         """Leave out the records of a batch that the run did not ask for."""
         if not self.field or not batch.records:
             return
-        self._filter = record_filter = self._filter or self._build_filter(batch.records)
-        batch.max_cursor = record_filter.find_max_cursor(batch.records)
-        batch.records, batch.dropped = record_filter.filter_records(batch.records)
+        self._filter = self._filter or self._build_filter(batch.records)
+        batch.max_cursor = self._filter.find_max_cursor(batch.records)
+        batch.records, batch.dropped = self._filter.filter_records(batch.records)
 
     def cap_cursor(self, batch: Batch, began: str) -> None:
         """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`."""
@@ -60,11 +60,9 @@ class TimeFilter:
         if since.keyed:
             older = [record for record, value in zip(batch.records, values, strict=True) if not is_recent(value)]
             if len(older) < len(values):  # prefer the API's own spelling of a time; a first run must leave a cursor
-                high = (
-                    self._filter.find_max_cursor(older)
-                    or ordering.MaxValue().include_values(get_column(older, self.field)).best
-                )
-                batch.max_cursor = high or (began if since.value is None else "")
+                highest = self._filter.find_max_cursor(older)
+                highest = highest or ordering.MaxValue().include_values(get_column(older, self.field)).best
+                batch.max_cursor = highest or (began if since.value is None else "")
             return
         later = [is_recent(value) and _ABSOLUTE_TIME.fullmatch(str(value)) is not None for value in values]
         if any(later):

@@ -5,28 +5,17 @@ such as `@odata.nextLink`. All other paths are JMESPath (jmespath.org), so they 
 """
 
 import re
-from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any
 
 import jmespath
 from jmespath.exceptions import JMESPathError
-from yarl import URL
+
+from plugins.http.fetch import HttpResponse
 
 _PLAIN_PATH = re.compile(r"[^\s\[\]{}()|&*?\"'`!<>=,]+")
 MAX_EXPRESSION_CHARS = 4096
 """Characters of a JMESPath expression. The node compiles it when a task is submitted."""
 _FALSE_WORDS = frozenset({"", "0", "false", "no"})
-
-
-class SelectorInput(Protocol):
-    """What a selector looks at. `links`: relation -> URL, from the Link header."""
-
-    @property
-    def document(self) -> Any: ...
-    @property
-    def headers(self) -> Mapping[str, str]: ...
-    @property
-    def links(self) -> Mapping[str, URL]: ...
 
 
 class Selector:
@@ -45,7 +34,7 @@ class Selector:
         except RecursionError:
             raise ValueError("it is nested too deeply") from None
 
-    def extract_value(self, response: SelectorInput) -> Any:
+    def extract_value(self, response: HttpResponse) -> Any:
         """Return the value from the headers, links or body, or None if the response has none."""
         if self._prefix == "header":
             return response.headers.get(self._name)

@@ -6,9 +6,9 @@ aiohttp is loaded on first use, because most worker processes never need it.
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
-from collect_node.plugin import PluginContext, Retryable
+from collect_node.plugin import Permanent, PluginContext, Retryable
 from collect_node.plugin.context import Permit
 from plugins.net import NetworkRules
 
@@ -43,6 +43,12 @@ class SessionPool:
     async def close(self) -> None:
         while self._sessions:
             await self._sessions.popitem()[1].close()
+
+
+def require_session(context: PluginContext) -> "aiohttp.ClientSession":
+    if context.http is None:
+        raise Permanent("this host offers no HTTP session to plugins", code="network")
+    return cast("aiohttp.ClientSession", context.http())
 
 
 @contextlib.asynccontextmanager

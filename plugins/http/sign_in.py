@@ -7,7 +7,7 @@ Other processes and nodes find the token in the cache.
 import asyncio
 import base64
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 from yarl import URL
@@ -40,25 +40,11 @@ MAX_TOKEN_TTL = 3600.0
 MAX_SESSIONS = 1000
 """Sessions that a process keeps."""
 
-_REQUIRED_FIELDS = {
-    "bearer": ("token",),
-    "basic": (),
-    "oauth2": ("token_url",),
-    "login": ("url",),
-}
+_REQUIRED_FIELDS = {"bearer": "token", "oauth2": "token_url", "login": "url"}
 _USED_FIELDS = {
     "bearer": {"token"},
     "basic": {"user", "password"},
-    "oauth2": {
-        "token_url",
-        "client_id",
-        "client_secret",
-        "refresh_token",
-        "scope",
-        "headers",
-        "body",
-        "token_path",
-    },
+    "oauth2": {"token_url", "client_id", "client_secret", "refresh_token", "scope", "headers", "body", "token_path"},
     "login": {"url", "headers", "body", "token_path"},
 }
 
@@ -94,12 +80,9 @@ class Auth(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = ""
 
     def __post_init__(self) -> None:
-        for field in _REQUIRED_FIELDS[self.type]:
-            if not getattr(self, field):
-                secret = field in ("token", "password")
-                raise InvalidOption(
-                    field, "is missing", remedy=f"{field} = {{secret = NAME}}" if secret else f"add {field}"
-                )
+        if (field := _REQUIRED_FIELDS.get(self.type)) and not getattr(self, field):
+            remedy = "token = {secret = NAME}" if field == "token" else f"add {field}"
+            raise InvalidOption(field, "is missing", remedy=remedy)
         if self.type == "basic" and not (self.user or self.password):
             raise InvalidOption("password", "is missing", remedy="password = {secret = NAME}")
         if self.type == "oauth2" and self.client_secret is None and self.refresh_token is None:
@@ -136,8 +119,7 @@ class AuthSession:
     """Signs in when needed. Requests that need a token at the same moment share one sign-in."""
 
     def __init__(self, auth: Auth, clock: Callable[[], float]) -> None:
-        self._auth = auth
-        self._clock = clock
+        self._auth, self._clock = auth, clock
         self._lock = asyncio.Lock()
         self._credentials: Credentials | None = None
         self._refresh_token = auth.refresh_token
@@ -156,27 +138,18 @@ class AuthSession:
             return grant
 
     async def _renew_credentials(self, send: Send, cache: Cache, *, refused: bool) -> Credentials:
-        if not self.can_renew:
-            return await self._sign_in(send)
-        key = msgspec.json.encode(self._auth).decode()
+        auth = self._auth
+        if auth.type == "bearer":
+            return _build_bearer(str(auth.token))
+        if auth.type == "basic":
+            return Credentials(headers={"Authorization": _format_basic_auth(auth.user, auth.password or "")})
+        key = msgspec.json.encode(auth).decode()
         if not refused and (hits := await cache.get("token", [key])):
             return msgspec.msgpack.decode(hits[key], type=Credentials)
-        grant = await self._sign_in(send)
+        grant = await (self._log_in(send) if auth.type == "login" else self._fetch_token(send))
         ttl = min(MAX_TOKEN_TTL, grant.until - RENEWAL_MARGIN - self._clock())
         await cache.put("token", {key: msgspec.msgpack.encode(grant)}, ttl=ttl)
         return grant
-
-    async def _sign_in(self, send: Send) -> Credentials:
-        auth = self._auth
-        match auth.type:
-            case "bearer":
-                return _build_bearer(str(auth.token))
-            case "basic":
-                return Credentials(headers={"Authorization": _format_basic_auth(auth.user, auth.password or "")})
-            case "login":
-                return await self._log_in(send)
-            case _:
-                return await self._fetch_token(send)
 
     async def _log_in(self, send: Send) -> Credentials:
         auth = self._auth
@@ -203,19 +176,13 @@ class AuthSession:
         if self._refresh_token:
             form |= {"grant_type": "refresh_token", "refresh_token": self._refresh_token}
         client = {"client_id": auth.client_id, "client_secret": auth.client_secret or ""}
-        headers = {
-            "Content-Type": "application/x-www-form-urlencoded",
-            "Accept": "application/json",
-            **auth.headers,
-        }
+        headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json", **auth.headers}
         basic = {**headers, "Authorization": _format_basic_auth(*client.values())}
-        response = None
         for sent, more in ((basic, {}), (headers, client)):
             body = {name: value for name, value in {**form, **more}.items() if value}
             response = await send(HttpRequest(method="POST", url=URL(auth.token_url), headers=sent, body=body))
             if response.status not in (400, 401):
                 break
-        assert response is not None
         classify_response(response, (), self._clock())
         token = self._extract_token(response, auth.token_path or "access_token")
         self._refresh_token = Selector("refresh_token").extract_value(response) or self._refresh_token
@@ -224,8 +191,7 @@ class AuthSession:
 
     @staticmethod
     def _extract_token(response: HttpResponse, path: str) -> str:
-        token = Selector(path).extract_value(response)
-        if not token:
+        if not (token := Selector(path).extract_value(response)):
             raise Permanent(
                 f"{response.request}: the answer has no {path!r}; name the path of the token in auth.token_path",
                 code="sign-in",
@@ -253,5 +219,5 @@ def _build_bearer(token: str, until: float = float("inf")) -> Credentials:
     return Credentials(token, {"Authorization": f"Bearer {token}"}, until)
 
 
-def _format_basic_auth(user: Any, password: Any) -> str:
+def _format_basic_auth(user: str, password: str) -> str:
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()

@@ -11,7 +11,7 @@ import base64
 import hashlib
 import hmac
 from collections.abc import Iterator
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 from yarl import URL
@@ -115,7 +115,8 @@ class WebhookSink(AppendSink[WebhookOptions]):
 
     async def _post_records(self, records: list[Record]) -> None:
         options = self.options
-        body = to_json(render_template(options.body, self._build_values(records))).decode()
+        values = {name: Selector(name[7:]).search_document(records[0]) for name in self._placeholders}
+        body = to_json(render_template(options.body, {"records": records, "record": records[0], **values})).decode()
         response = await self._client.send_request(
             lambda credentials: HttpRequest(
                 method="POST",
@@ -128,19 +129,13 @@ class WebhookSink(AppendSink[WebhookOptions]):
         )
         if response.status in REJECTION_STATUSES and len(records) == 1:
             raise RecordError(records[0], response.summary, code=f"http-{response.status}")
-        classify_response(response, (), self._client.read_clock())
+        classify_response(response, (), self.context.clock())
         self._sent |= set(map(id, records))
-
-    def _build_values(self, records: list[Record]) -> dict[str, Any]:
-        single = {name: Selector(name[7:]).search_document(records[0]) for name in self._placeholders}
-        return {"records": records, "record": records[0], **single}
 
     def _sign_request(self, body: str) -> dict[str, str]:
         """Return the headers with the idempotency key and the signature of a request."""
-        message_id = hashlib.blake2b(
-            msgspec.json.encode([self.shard.task, self.shard.run, self.shard.shard, self._start, body]),
-            digest_size=16,
-        ).hexdigest()
+        identity = [self.shard.task, self.shard.run, self.shard.shard, self._start, body]
+        message_id = hashlib.blake2b(msgspec.json.encode(identity), digest_size=16).hexdigest()
         now = str(int(self.context.clock()))
         headers = {"Idempotency-Key": message_id, "webhook-id": message_id, "webhook-timestamp": now}
         if self.options.secret is not None:

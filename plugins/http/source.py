@@ -22,7 +22,6 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     Position,
-    Range,
     Record,
     ShardPlan,
     Source,
@@ -33,7 +32,7 @@ from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.ordering import NUMBER, split_range, to_sort_key, unwrap_cursor
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
-from plugins.http.levels import NestedEndpoints
+from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import PageState
 from plugins.http.selection import TimeFilter
@@ -41,6 +40,7 @@ from plugins.http.template import TemplateValues, find_placeholders, render_temp
 from plugins.selection import slice_range
 
 DONE: PageState = {"done": True}
+_TYPE_NAMES: dict[type, str] = {str: "text", bool: "boolean", list: "list", dict: "object"}
 
 
 class TimeWindow(NamedTuple):
@@ -73,11 +73,11 @@ class HttpSource(Source[HttpOptions]):
         for endpoint in self.options.endpoints:
             home = parse_origin(endpoint.url) or home
             levels.append(EndpointReader(endpoint, self.options, client, home))
-        self._levels = NestedEndpoints(levels, list(find_placeholders(self.options.add_fields)))
+        self._levels = NestedEndpoints(levels, find_placeholders(self.options.add_fields))
         self._host = None if home is None else home.host
 
     async def warm_up(self) -> None:
-        await self._client.warm(parse_origin(self.options.endpoints[0].url))
+        await self._client.warm_up(parse_origin(self.options.endpoints[0].url))
 
     async def check_connection(self) -> None:
         """Make the first request. Skip it if it has side effects, such as ordering a report."""
@@ -86,21 +86,16 @@ class HttpSource(Source[HttpOptions]):
 
     async def discover(self) -> list[Stream]:
         records = await self._sample_records()
-        fields = {
-            name: _describe_type(value) for record in records for name, value in record.items() if value is not None
-        }
+        values = {name: value for record in records for name, value in record.items() if value is not None}
+        fields = {name: _TYPE_NAMES.get(type(value), "number") for name, value in values.items()}
         name = self.options.stream or URL(self.options.url).path.rstrip("/").rpartition("/")[2]
         ids = {to_text(record["id"]) for record in records if record.get("id") is not None}
         return [Stream(name=name, fields=fields, key=("id",) if 0 < len(ids) == len(records) else ())]
 
     async def _sample_records(self) -> list[Record]:
         """Return the first records of the source. Requests that name a time ask for the last 24 hours."""
-        now = self.context.clock()
-        values = {
-            "now": _format_timestamp(now),
-            "since": _format_timestamp(now - 86_400),
-            "until": _format_timestamp(now),
-        }
+        now, yesterday = _format_timestamp(self.context.clock()), _format_timestamp(self.context.clock() - 86_400)
+        values = {"now": now, "since": yesterday, "until": now}
         async with contextlib.aclosing(self._levels.iter_pages({}, values)) as page_steps:
             async for step in page_steps:
                 if step.page.records or step.after is None:
@@ -108,27 +103,26 @@ class HttpSource(Source[HttpOptions]):
         return []
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        """One shard. A range run has one for each part of the range, so that finished parts are recorded."""
+        """Plan one shard. A range run has one for each part of the range, so that finished parts are recorded."""
         if request.range is None:
             return [ShardPlan(key="0", affinity=self._host)]
-        return [
-            ShardPlan(key=f"{index:04d}", affinity=self._host, covers=part)
-            for index, part in enumerate(_list_range_parts(request, request.range))
-        ]
+        # Without a step the bounds keep the user's spelling, because the API may not accept another.
+        missing = request.ranges or [(request.range.from_, request.range.to)]
+        parts = missing if request.range.step is None else slice_range(request)
+        return [ShardPlan(key=f"{index:04d}", affinity=self._host, covers=part) for index, part in enumerate(parts)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         position: Position = context.resume
-        if position is not None and position.get("done"):
-            return
         rest = dict(position or {})
+        if rest.get("done"):
+            return
         server_filters = not self.options.all_placeholders.isdisjoint({"since", "until"})
         selection = TimeFilter(context, self.options.formats, server_filters=server_filters, layout=rest.pop("as", ""))
         began = rest.pop("began", _format_timestamp(self.context.clock()))
         async with contextlib.aclosing(self._read_batches(selection, rest)) as batches:
             async for batch in batches:
-                if selection.is_open_ended and (
-                    position is not None or batch.end is not DONE
-                ):  # one page is a snapshot
+                is_snapshot = position is None and batch.end is DONE  # the run has only one page
+                if selection.is_open_ended and not is_snapshot:
                     selection.cap_cursor(batch, began)
                     batch.end = DONE if batch.end is DONE else {**batch.end, "began": began}
                 if selection.layout and batch.end is not DONE:
@@ -140,13 +134,12 @@ class HttpSource(Source[HttpOptions]):
         """Yield the pages from `position` on. The caller sets `start` of each batch."""
         now = _format_timestamp(self.context.clock())
         for window in self._list_windows(selection, now, position):
-            inner = {key: value for key, value in position.items() if key not in ("from", "until")}
-            position = {}
+            inner, position = omit_keys(position, "from", "until"), {}
             values = {"now": now, "since": window.since, "until": window.until}
             async with contextlib.aclosing(self._levels.iter_pages(inner, values)) as page_steps:
                 async for page, page_values, _, after in page_steps:
-                    batch = Batch(self.options.stream, page.records, None, DONE, page.size, page.rejected)
-                    batch.end = window.after if after is None else {**after, **window.shared_state}
+                    end = window.after if after is None else {**after, **window.shared_state}
+                    batch = Batch(self.options.stream, page.records, None, end, page.size, page.rejected)
                     self._finish_batch(batch, selection, page_values)
                     yield batch
 
@@ -178,11 +171,6 @@ def _format_timestamp(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _describe_type(value: Any) -> str:
-    kinds: dict[type, str] = {str: "text", bool: "boolean", list: "list", dict: "object"}
-    return kinds.get(type(value), "number")
-
-
 def _split_window(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
     if since is None:
         raise Permanent("the option window needs a time to begin at: set start in [incremental]", code="window")
@@ -201,13 +189,3 @@ def _format_now_like(since: Any, now: str, clock: float) -> Any:
     if key is None or key[0] != NUMBER:
         return now
     return int(clock * 1000) if key[1] > 1e11 else int(clock)
-
-
-def _list_range_parts(request: CollectRequest, wanted: Range) -> list[tuple[Any, Any]]:
-    """Return the missing parts of the range, cut by the step.
-
-    Without a step the bounds keep the user's spelling, because the API may not accept another.
-    """
-    if wanted.step is not None:
-        return slice_range(request)
-    return list(request.ranges or [(wanted.from_, wanted.to)])

@@ -9,7 +9,7 @@ of times.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any
 from urllib.parse import quote
@@ -32,12 +32,11 @@ _LOOKS_LIKE_PLACEHOLDER = re.compile(r"\{([A-Za-z_][A-Za-z_.]*)(?::[^{}]*)?\}")
 
 def find_placeholders(template: Any) -> dict[str, str | None]:
     """Return the placeholders in a text, or in all texts of a JSON value, with their formats."""
-    matches = (match for text in _iter_strings(template) for match in _PLACEHOLDER.finditer(text))
-    return {match[1]: match[2] for match in matches}
+    return {match[1]: match[2] for text in _iter_strings(template) for match in _PLACEHOLDER.finditer(text)}
 
 
 def is_time_format(form: str) -> bool:
-    """A percent sign before a digit, as in the cursor `abc%3D`, is not a directive of `strftime`."""
+    """Check for a time format. A percent sign before a digit, as in the cursor `abc%3D`, is not a directive."""
     return form in ("epoch", "epoch_ms") or re.search(r"%\D", form) is not None
 
 
@@ -51,8 +50,7 @@ def find_unknown_formats(template: Any) -> Iterator[str]:
 def find_misspelling(template: Any) -> str | None:
     """Describe a text that looks like a placeholder but is not one, or return None if there is no such text."""
     for text in _iter_strings(template):
-        match = _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)
-        if match is not None and not _PLACEHOLDER.fullmatch(text):
+        if (match := _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)) and not _PLACEHOLDER.fullmatch(text):
             near = find_nearest_name(match[1], PLACEHOLDER_NAMES)
             return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
     return None
@@ -93,11 +91,10 @@ def render_url(template: str, values: TemplateValues) -> str:
     return first + rest
 
 
-def _render_text(template: str, values: TemplateValues, escape: Any) -> str | None:
+def _render_text(template: str, values: TemplateValues, escape: Callable[[str], str]) -> str | None:
     parts, at = [], 0
     for match in _PLACEHOLDER.finditer(template):
-        value = _format_value(match, values)
-        if value is None:
+        if (value := _format_value(match, values)) is None:
             return None
         parts += [template[at : match.start()], escape(to_text(value))]
         at = match.end()
@@ -117,10 +114,8 @@ def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
         key = next(filter(None, (compile_layout(unit).read(value) for unit in EPOCHS)), None)
     if key is None or key[0] != ordering.INSTANT:
         raise Permanent(f"{match[0]}: {value!r} is not a time; leave out the format", code="format")
-    if form == "epoch":
-        return key[1] // 10**9
-    if form == "epoch_ms":
-        return key[1] // 10**6
+    if form in ("epoch", "epoch_ms"):
+        return key[1] // (10**9 if form == "epoch" else 10**6)
     return (ordering.EPOCH + timedelta(microseconds=key[1] // 1000)).strftime(form)
 
 

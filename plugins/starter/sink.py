@@ -56,18 +56,19 @@ class StarterSink(Sink[SinkOptions]):
         self._records: list[Record] = []
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        self._shard, self._generation = (context.task, context.run, context.shard), context.generation
         """Return how far this shard has been stored."""
+        self._shard, self._generation = (context.task, context.run, context.shard), context.generation
         return Checkpoint(self._read_position())
 
     async def write(self, batch: Batch) -> None:
-        """To refuse one record, raise `RecordError` before you take any."""
+        """Keep the records for the next commit. To refuse one, raise `RecordError` before you take any."""
         self._records += batch.records
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        """Another node may have worked on the same shard. Its records then win, and these are dropped."""
+        """Store the records, unless another node has worked on the same shard. Its records then win."""
         records, self._records = self._records, []
-        with _Transaction(self._db):
+        with self._db:
+            self._db.execute("BEGIN IMMEDIATE")
             if (position := self._read_position()) != expected:
                 raise PositionMoved(position)
             rows = [(*self._shard, self._generation, to_json(record).decode()) for record in records]
@@ -79,7 +80,8 @@ class StarterSink(Sink[SinkOptions]):
 
         It may be called again, on any node.
         """
-        with _Transaction(self._db):
+        with self._db:
+            self._db.execute("BEGIN IMMEDIATE")
             if run.replaces and not run.complete:
                 return
             if run.complete:
@@ -96,14 +98,3 @@ class StarterSink(Sink[SinkOptions]):
         query = "SELECT position FROM positions WHERE (task, run, shard) = (?, ?, ?)"
         row = self._db.execute(query, self._shard).fetchone()
         return None if row is None else json.loads(row[0])
-
-
-class _Transaction:
-    def __init__(self, db: sqlite3.Connection) -> None:
-        self._db = db
-
-    def __enter__(self) -> None:
-        self._db.execute("BEGIN IMMEDIATE")
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._db.execute("COMMIT" if kind is None else "ROLLBACK")

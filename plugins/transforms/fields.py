@@ -7,7 +7,7 @@ set, and values are converted column by column.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import compress, product
 from typing import Annotated, Any
 
@@ -19,15 +19,13 @@ from plugins import formats
 from plugins.files.reading.casts import ColumnType
 from plugins.transforms.operations import (
     KINDS,
+    ColumnTransform,
     MaskKind,
     build_converter,
     build_masker,
     compile_condition,
     flatten_record,
 )
-
-ColumnTransform = Callable[[Sequence[Any]], Sequence[Any]]
-"""The new values of a column. A ValueError stands for a value that cannot be changed."""
 
 
 class FieldsOptions(PluginOptions, kw_only=True):
@@ -122,9 +120,8 @@ class FieldsOptions(PluginOptions, kw_only=True):
         for old, new in self.rename.items():
             if new == name:
                 return old
-        now = self.get_new_name(name)
-        if now != name:
-            raise LookupError(f"a transform renames to {now!r}" if now else "a transform drops")
+        if (new_name := self.get_new_name(name)) != name:
+            raise LookupError(f"a transform renames to {new_name!r}" if new_name else "a transform drops")
         return name
 
     def _check_new_names(self) -> None:
@@ -155,12 +152,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         await super().initialize(context)
         options = self.options
         self._conditions = [compile_condition(text) for text in options.conditions]
-        self._changes: list[tuple[str, ColumnTransform]] = [
+        self._changes = [
             (name, build_converter(kind, options.formats.get(name), options.null))
             for name, kind in options.types.items()
         ]
-        for name, kind in options.mask.items():
-            self._changes.append((name, functools.partial(_map_values, build_masker(kind, options.mask_key))))
+        self._changes += [(name, build_masker(kind, options.mask_key)) for name, kind in options.mask.items()]
         self._names = functools.lru_cache(maxsize=1024)(self._map_names)
         named = {*options.keep, *options.drop, *options.rename, *options.types, *options.mask}
         self._nested_names = [] if options.flatten else [name for name in sorted(named) if "." in name]
@@ -170,8 +166,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         if options.stream not in ("", batch.stream):
             return batch
         records, errors = batch.records, dict[int, str]()
-        if self._nested_names:
-            self._check_objects(records)
+        self._check_objects(records)
         inputs = [flatten_record(record, options.flatten) for record in records] if options.flatten else records
         if self._conditions:
             kept = [all(test(record) for test in self._conditions) for record in inputs]
@@ -223,10 +218,6 @@ class FieldsTransform(Transform[FieldsOptions]):
             for name, kind in options.types.items()
             if name not in options.mask and KINDS.get(kind)
         }
-
-
-def _map_values(change: Callable[[Any], Any], values: Sequence[Any]) -> list[Any]:
-    return [change(value) for value in values]
 
 
 def _transform_field(

@@ -4,7 +4,6 @@ A condition such as `distance >= 500` compares values by their meaning, not as t
 Masking leaves null and empty text as they are.
 """
 
-import functools
 import hmac
 import operator
 import re
@@ -15,7 +14,7 @@ from typing import Any, Literal
 from collect_node.plugin import Record, ordering
 from collect_node.plugin.exact_json import to_text
 from plugins import formats
-from plugins.files.reading.casts import Cast, ColumnType, build_cast
+from plugins.files.reading.casts import ColumnType, build_cast
 
 _OPERATOR = re.compile("!=|<=|>=|==?|<|>")
 _COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
@@ -32,6 +31,8 @@ _NATIVE_TYPES: dict[ColumnType, frozenset[type]] = {
     "json": frozenset({bool, int, float, Decimal, list, dict}),
 }
 """Values that need no conversion."""
+ColumnTransform = Callable[[Sequence[Any]], Sequence[Any]]
+"""Gives the new values of a column. A ValueError stands for a value that cannot be changed."""
 MaskKind = Literal["hash", "last4", "redact"]
 REDACTED = "***"
 
@@ -85,44 +86,30 @@ def flatten_record(record: Record, separator: str, depth: int = MAX_DEPTH) -> Re
     return flattened
 
 
-def build_converter(
-    kind: ColumnType, layout: str | None, null: Collection[str]
-) -> Callable[[Sequence[Any]], list[Any]]:
-    """Build a function that casts a column. It gives a ValueError in place of each value that does not fit.
-
-    `layout`: the format of the values. `null`: texts that mean null.
-    """
+def build_converter(kind: ColumnType, layout: str | None, null: Collection[str]) -> ColumnTransform:
+    """Build a function that casts a column. `layout`: the format of the values. `null`: texts that mean null."""
     caster = build_cast(kind, formats.compile_layout(layout) if layout else formats.STANDARD)
     null_texts = frozenset(null) if kind == "text" else frozenset([*null, ""])
-    return functools.partial(_convert_column, caster, _NATIVE_TYPES.get(kind, frozenset()) | {type(None)}, null_texts)
+    # Nulls do not reach the cast: without them it converts whole columns, in a fraction of the time.
+    native_types = _NATIVE_TYPES.get(kind, frozenset()) | {type(None)}
+
+    def convert_column(values: Sequence[Any]) -> list[Any]:
+        values = [None if isinstance(value, str) and value in null_texts else value for value in values]
+        texts = [to_text(value) for value in values if type(value) not in native_types]
+        others = iter(caster.convert_column(texts)[0] if texts else ())
+        return [value if type(value) in native_types else next(others) for value in values]
+
+    return convert_column
 
 
-def _convert_column(
-    caster: Cast, native_types: frozenset[type], null_texts: frozenset[str], values: Sequence[Any]
-) -> list[Any]:
-    """Nulls do not reach the cast: without them it converts whole columns, in a fraction of the time."""
-    values = [None if isinstance(value, str) and value in null_texts else value for value in values]
-    texts = [to_text(value) for value in values if type(value) not in native_types]
-    others = iter(caster.convert_column(texts)[0] if texts else ())
-    return [value if type(value) in native_types else next(others) for value in values]
-
-
-def build_masker(kind: MaskKind, key: str) -> Callable[[Any], Any]:
-    """`key`: for `hash`. Equal values then give equal hashes, but only with the same key."""
+def build_masker(kind: MaskKind, key: str) -> ColumnTransform:
+    """Build a function that masks a column. With `hash`, equal values give equal hashes, but only with the same key."""
     secret = key.encode()
 
-    def hash_text(text: str) -> str:
-        return hmac.digest(secret, text.encode("utf-8", "surrogatepass"), "sha256").hex()
+    def mask_text(text: str) -> str:
+        if kind == "hash":
+            return hmac.digest(secret, text.encode("utf-8", "surrogatepass"), "sha256").hex()
+        # the last four characters of a short text would reveal too much
+        return REDACTED + text[-4:] if kind == "last4" and len(text) >= 8 else REDACTED
 
-    maskers: dict[MaskKind, Callable[[str], str]] = {
-        "hash": hash_text,
-        "last4": _keep_last4,
-        "redact": lambda _: REDACTED,
-    }
-    hide = maskers[kind]
-    return lambda value: value if value is None or value == "" else hide(to_text(value))
-
-
-def _keep_last4(text: str) -> str:
-    """The last four characters of a short text would reveal too much."""
-    return REDACTED + text[-4:] if len(text) >= 8 else REDACTED
+    return lambda values: [value if value is None or value == "" else mask_text(to_text(value)) for value in values]

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from collect_node.plugin import Batch, Dropped, Permanent, PluginContext, PluginOptions, Rejected, Transform
+from collect_node.plugin import Batch, Dropped, Permanent, PluginOptions, Rejected, Transform
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 
@@ -36,8 +36,7 @@ class SchemaOptions(PluginOptions, kw_only=True):
     stream: Annotated[str, about("Check only the records of this stream, such as a table.", "orders")] = ""
 
     def __post_init__(self) -> None:
-        unknown = [name for name in self.required if self.fields and name not in self.fields]
-        if unknown:
+        if unknown := [name for name in self.required if self.fields and name not in self.fields]:
             raise InvalidOption("required", f"{unknown[0]!r} is not in fields", remedy="add it to fields")
 
 
@@ -46,10 +45,6 @@ class SchemaTransform(Transform[SchemaOptions]):
 
     operational_options = frozenset({"new_fields", "fields", "required"})
 
-    async def initialize(self, context: PluginContext) -> None:
-        await super().initialize(context)
-        self._known = context.known_fields
-
     def apply(self, batch: Batch) -> Batch:
         options, stream = self.options, batch.stream
         if options.stream not in ("", stream):
@@ -57,10 +52,15 @@ class SchemaTransform(Transform[SchemaOptions]):
         shapes = set(map(tuple, batch.records))
         if not all(map(set(options.required).issubset, shapes)):
             batch = _reject_incomplete(batch, options.required)
-        known = options.fields or self._known.get(stream, ())
+        known = options.fields or self.context.known_fields.get(stream, ())
         new = [name for name in dict.fromkeys(chain.from_iterable(shapes)) if name not in known]
         if new and known and options.new_fields == "freeze":
-            raise Permanent(self._explain_freeze(_qualify_field(stream, new[0])), code="schema")
+            add = "add it to fields, or " if options.fields else ""
+            raise Permanent(
+                f"the source has a new field {_qualify_field(stream, new[0])!r}; {add}set new_fields to evolve to "
+                "accept it, or to discard to leave it out, then run `collect apply FILE` and `collect retry TASK`",
+                code="schema",
+            )
         if new and known and options.new_fields == "discard":
             return _drop_fields(batch, new)
         self._record_new_fields(stream, new)
@@ -72,13 +72,6 @@ class SchemaTransform(Transform[SchemaOptions]):
         more = [name for name in new if name not in before]
         if more and len(before) < MAX_NEW_FIELDS:
             self.new_fields = {**self.new_fields, stream: [*before, *more][:MAX_NEW_FIELDS]}
-
-    def _explain_freeze(self, field: str) -> str:
-        add = "add it to fields, or " if self.options.fields else ""
-        return (
-            f"the source has a new field {field!r}; {add}set new_fields to evolve to accept it, or to discard to leave "
-            "it out, then run `collect apply FILE` and `collect retry TASK`"
-        )
 
 
 def _qualify_field(stream: str, field: str) -> str:
@@ -101,8 +94,7 @@ def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:
     """Return the batch without the new fields, and with the number of values that this leaves out."""
     dropped = []
     for name in new:
-        values = [record[name] for record in batch.records if name in record]
-        if values:
+        if values := [record[name] for record in batch.records if name in record]:
             reason = f"values of the new field {_qualify_field(batch.stream, name)!r}"
             dropped.append(Dropped(reason, len(values), to_text(values[0]), expected=True))
     records = [{name: value for name, value in record.items() if name not in new} for record in batch.records]

@@ -1,4 +1,4 @@
-"""Collectors for web sites and feeds. They need the extra `web`.
+"""Sources for web sites and feeds. They need the extra `web`.
 
     crawl     visits the pages of a site, and makes batches of them
     options   the options of a crawl

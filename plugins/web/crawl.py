@@ -8,9 +8,9 @@ Otherwise the page gets one more request before it becomes a dead letter.
 A record always has the URL from which its content came. A redirect only adds its target to the frontier.
 
 A finished shard is compared with the last published crawl (`plugins.web.losses`), and fails if it has lost pages. To
-find that crawl, each plan notes its own name, and each finished shard stores its last position under that name in the
-durable cache. The node passes on only the notes of published runs. There is no note after the task has changed, or
-after a crawl by version 1.0.0. The positions then come from `replaced_positions`, and less can be compared.
+find that crawl, each plan puts its own name into `source_state`, and each finished shard stores its last position under
+that name in the durable cache. The node passes on only the state of published runs. There is none after the task has
+changed, or after a crawl by version 1.0.0. The positions then come from `replaced_positions`, and less can be compared.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ from plugins.web.frontier import RECORDED_KINDS, SEGMENT_TTL, CrawlResult, Front
 from plugins.web.losses import CrawlResults, compare_after_edit, compare_crawls, list_failures, was_read
 from plugins.web.options import CrawlOptions
 from plugins.web.page import WebPage
-from plugins.web.urls import CrawlScope, get_site, is_login_redirect, normalize_url
+from plugins.web.urls import CrawlScope, get_site, is_login_url, normalize_url
 from plugins.web.visitor import NOT_FOUND_REASON, REFUSED_REASON, PageFetcher, VisitOutcome
 
 PREFETCH_FACTOR = 16
@@ -73,29 +73,26 @@ class CrawlSource(Source[CrawlOptions]):
 
     @staticmethod
     def list_hosts(options: CrawlOptions) -> list[str]:
-        """Secrets are in `headers`, which no other hosts get."""
+        """List only `urls`: secrets are in `headers`, which no other hosts get."""
         return options.urls
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._seeds: defaultdict[str, list[str]] = defaultdict(list)
         """Key of a shard -> where it starts."""
-        for url in filter(None, map(normalize_url, context.options.urls)):
-            self._seeds[_hash_value("" if context.options.hosts else get_site(url))].append(url)
+        for url in filter(None, map(normalize_url, self.options.urls)):
+            self._seeds[_hash_value("" if self.options.hosts else get_site(url))].append(url)
 
     async def warm_up(self) -> None:
         for seeds in list(self._seeds.values())[:MAX_WARM_SITES]:
-            await PageFetcher(self.context, seeds).warm(seeds[0])
+            await PageFetcher(self.context, seeds).warm_up(seeds[0])
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        """A shard has no fixed end, so its `end` carries the name of this crawl and a reference to the last one."""
-        self.source_state = {"crawl": _hash_value([request.task, request.run])}
+        """Plan a shard for each site. Its `end` carries the name of this crawl and a reference to the last one."""
+        name = _hash_value([request.task, request.run])
+        self.source_state = {"crawl": name}
         return [
-            ShardPlan(
-                key=key,
-                end=[self.source_state["crawl"], _find_last_crawl(request, key)],
-                affinity=get_site(seeds[0]),
-            )
+            ShardPlan(key=key, end=[name, _find_last_crawl(request, key)], affinity=get_site(seeds[0]))
             for key, seeds in self._seeds.items()
         ]
 
@@ -202,7 +199,7 @@ class _Crawl:
         return results
 
     async def _check_losses(self, *, edited: bool) -> None:
-        """Raise Permanent if the crawl must not replace the last published one. `edited`: that one left no note."""
+        """Raise Permanent if the crawl must not replace the last published one. `edited`: that one left no state."""
         now, allowed = self._frontier.results, self._options.max_lost_pages
         if self._last_results is None:
             losses = list_failures(now)
@@ -237,11 +234,8 @@ class _Crawl:
                 return error
             self._visits.popleft()
             self._frontier.visited += 1
-            if (
-                len(pending.records) >= context.batch_records
-                or pending.size >= context.batch_bytes
-                or time.monotonic() > end
-            ):
+            is_full = len(pending.records) >= context.batch_records or pending.size >= context.batch_bytes
+            if is_full or time.monotonic() > end:
                 break
         return None
 
@@ -269,7 +263,7 @@ class _Crawl:
         return await self._visitor.fetch_page(url, start=not depth, cached_page=cached_page)
 
     async def _await_outcome(self, visit: _Visit) -> VisitOutcome:
-        """Raise Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
+        """Await a visit. Raises Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
         outcome = await visit.outcome
         if isinstance(outcome, Retryable) and outcome.give_up_after is None:
             await asyncio.sleep(visit.started + RETRY_DELAY - time.monotonic())
@@ -278,21 +272,16 @@ class _Crawl:
             outcome = await self._visitor.fetch_page(visit.url, start=not visit.depth)
         if isinstance(outcome, Retryable) and outcome.give_up_after is not None:
             raise outcome
-        if (
-            isinstance(outcome, Retryable)
-            and not self._options.max_lost_pages
-            and was_read(self._last_results or {}, visit.url)
-        ):
+        must_read = not self._options.max_lost_pages and was_read(self._last_results or {}, visit.url)
+        if isinstance(outcome, Retryable) and must_read:
             raise Retryable(f"{outcome}; the last crawl could read it. {LOST_PAGES_REMEDY}", code=outcome.code)
         if (
             _is_refused(outcome)
             and visit.url not in self._seeds
             and _is_refused(await self._visitor.fetch_page(self._seeds[0], start=False))
         ):
-            raise Retryable(
-                f"{get_site(self._seeds[0])} now refuses its first URL too; raise delay, or check headers",
-                code="refused",
-            )
+            problem = f"{get_site(self._seeds[0])} now refuses its first URL too; raise delay, or check headers"
+            raise Retryable(problem, code="refused")
         return outcome
 
     async def _handle_outcome(self, visit: _Visit, outcome: VisitOutcome) -> None:
@@ -321,7 +310,7 @@ class _Crawl:
         if self._detect_redirect_loop(url, page.links):
             self._skip_page(url, Dropped("redirect to itself", example=url))
             return
-        if is_login_redirect(url, target):
+        if is_login_url(target) and not is_login_url(url):
             reason = f"{url} redirects to the login page {target.partition('?')[0]}; check headers, or set exclude"
             self._skip_page(url, Permanent(reason, code="login"))
             return
@@ -357,7 +346,7 @@ class _Crawl:
         return target == [url]
 
     def _skip_page(self, url: str, why: Dropped | CollectError) -> None:
-        """A link may lead nowhere. A URL of the task, a sitemap and a page that is refused become dead letters."""
+        """Drop a link that leads nowhere. A URL of the task, a sitemap and a refused page become dead letters."""
         reason = f"{why.reason} ({why.example})" if isinstance(why, Dropped) else str(why)
         result = CrawlResult("gone" if _is_gone(why) else "failed", reason)
         if isinstance(why, Dropped):

@@ -18,18 +18,10 @@ from typing import Annotated, Any
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    Permanent,
-    PluginContext,
-    PluginOptions,
-    Record,
-    Retryable,
-    Source,
-)
+from collect_node.plugin import Batch, CollectContext, Permanent, PluginOptions, Record, Retryable, Source
 from collect_node.plugin.options import MaybeSecret, about, check_headers, require_package
 from plugins.http.answer import classify_response
+from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest, HttpResponse
 from plugins.http.options import MAX_RESPONSE_BYTES
@@ -66,14 +58,10 @@ class FeedSource(Source[FeedOptions]):
     deterministic = False
     operational_options = frozenset({"headers", "max_bytes", "timeout"})
 
-    async def initialize(self, context: PluginContext) -> None:
-        await super().initialize(context)
-        self._client = HttpClient(context, None)
-
     async def warm_up(self) -> None:
         import feedparser  # noqa: F401 -- loading it is the purpose
 
-        await self._client.warm(URL(self.options.url))
+        await HttpClient(self.context, None).warm_up(URL(self.options.url))
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         if context.resume is not None:  # the only batch is stored
@@ -82,7 +70,7 @@ class FeedSource(Source[FeedOptions]):
         seen = dict.fromkeys(_parse_cursor(since.value) if since else ())
         response = await self._fetch_feed()
         entries = _index_entries(await asyncio.to_thread(_parse_entries, response))
-        await self._client.cache_response(response)
+        await store_response(self.context, response)
         new = [record for entry_hash, record in entries.items() if entry_hash not in seen]
         departed = [entry_hash for entry_hash in seen if entry_hash not in entries]
         end = [" ".join([*entries, *departed[: max(REMEMBERED_ENTRIES, len(seen) - len(entries))]])]
@@ -98,8 +86,8 @@ class FeedSource(Source[FeedOptions]):
             max_bytes=options.max_bytes,
             cache=0,
         )
-        response = await self._client.send_request(lambda _: request)
-        classify_response(response, (), self._client.read_clock())
+        response = await HttpClient(self.context, None).send_request(lambda _: request)
+        classify_response(response, (), self.context.clock())
         return response
 
 
@@ -121,7 +109,7 @@ def _index_entries(entries: Sequence[Record]) -> dict[str, Record]:
 
 
 def _join_surrogates(references: re.Match[bytes]) -> bytes:
-    """Some feeds write an emoji as a UTF-16 surrogate pair. feedparser fails on those."""
+    """Join the UTF-16 surrogate pairs in which some feeds write an emoji. feedparser fails on those."""
     numbers = (
         int(text[1:], 16) if text[:1] == b"x" else int(text) for text in references[0].lower()[2:-1].split(b";&#")
     )

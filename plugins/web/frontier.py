@@ -102,8 +102,7 @@ class Frontier:
             self.waiting.popleft()
 
     async def _load_segment(self, name: str) -> tuple[str, list[FrontierEntry]]:
-        hits = await self._cache.get("frontier", [name], durable=True)
-        if not hits:
+        if not (hits := await self._cache.get("frontier", [name], durable=True)):
             raise Retryable(
                 "no live node has the frontier of this crawl; start the missing nodes, "
                 "or crawl anew with `collect run`",

@@ -117,12 +117,8 @@ def _find_replaced_pages(before: CrawlResults, now: CrawlResults) -> dict[str, s
     known = {result.detail for result in before.values() if result.kind in RECORDED_KINDS}
     changed = defaultdict(list)
     for url, result in now.items():
-        if (
-            result.kind in RECORDED_KINDS
-            and result.detail not in known
-            and url in before
-            and before[url].kind in RECORDED_KINDS
-        ):
+        was_recorded = url in before and before[url].kind in RECORDED_KINDS
+        if was_recorded and result.kind in RECORDED_KINDS and result.detail not in known:
             changed[result.detail].append(url)
     return {
         url: f"it is one of {len(urls)} pages that now have the same title and fields"
@@ -133,7 +129,7 @@ def _find_replaced_pages(before: CrawlResults, now: CrawlResults) -> dict[str, s
 
 
 def _guess_content(url: str, now: CrawlResult) -> str:
-    """Stands in for the digest that version 1.0.0 did not store: ordinary URLs did not all have one login form."""
+    """Stand in for the digest that version 1.0.0 did not store: ordinary URLs did not all have one login form."""
     return url if now.kind == "login" and not is_login_url(url) else ""
 
 

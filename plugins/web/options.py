@@ -57,9 +57,8 @@ class CrawlOptions(PluginOptions, kw_only=True):
     stream: Annotated[str, about("A label for the records.", "pages")] = ""
 
     def __post_init__(self) -> None:
-        require_package("urls", "selectolax", "web")
-        require_package("urls", "protego", "web")
-        require_package("urls", "webencodings", "web")
+        for package in ("selectolax", "protego", "webencodings"):
+            require_package("urls", package, "web")
         check_headers({**self.headers, "User-Agent": self.user_agent})
         for url in self.urls:
             check_web_url("urls", url)

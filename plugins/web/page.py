@@ -26,7 +26,7 @@ MAX_PARENTHESES = 24
 """In one selector. Nested pseudo-classes such as `:has(...)` multiply the work."""
 _REFRESH = re.compile(r"""url\s*=\s*["']?([^"']+)""", re.IGNORECASE)
 _CRAWLER = re.compile(r"(?!max-|unavailable_after)([\w-]+):", re.IGNORECASE)
-_ATTRIBUTE = re.compile(r"(.*?)(?:@([\w:-]+))?", re.DOTALL)
+_ATTRIBUTE = re.compile(r"(.*)@([\w:-]+)", re.DOTALL)
 _RELATED = frozenset({"next", "prev", "index", "search", "author", "help", "license", "copyright"})
 """Values of `rel` with which a link element leads to a page."""
 _BLOCKS = "p, div, br, li, td, th, dt, dd, h1, h2, h3, h4, h5, h6"
@@ -95,7 +95,7 @@ def filter_robots_headers(agent: str, headers: Iterable[str]) -> str:
 
 
 def apply_robots_rules(page: WebPage, rules: str) -> None:
-    """Note the rules of a robots meta tag, or of the header X-Robots-Tag."""
+    """Apply the rules of a robots meta tag, or of the header X-Robots-Tag."""
     words = set(rules.lower().replace(",", " ").split())
     page.noindex |= bool(words & {"noindex", "none"})
     page.nofollow |= bool(words & {"nofollow", "none"})
@@ -140,8 +140,7 @@ def _extract_field(tree: "LexborHTMLParser", selector: str | list[str], base: st
 def _split_selector(selector: str) -> tuple[str, str | None]:
     """Return the CSS selector, and the attribute after it."""
     match = _ATTRIBUTE.fullmatch(selector)
-    assert match is not None
-    return match[1], match[2]
+    return (match[1], match[2]) if match else (selector, None)
 
 
 def _extract_value(node: "LexborNode", attribute: str | None, base: str) -> str | None:

@@ -67,11 +67,6 @@ def is_login_url(url: str) -> bool:
     return _LOGIN.match(url) is not None
 
 
-def is_login_redirect(url: str, target: str) -> bool:
-    """Check whether a redirect leads from an ordinary URL to one that looks like a login page."""
-    return is_login_url(target) and not is_login_url(url)
-
-
 def check_web_url(field: str, url: str) -> None:
     check_hosts(field, url)  # first, because `URL` takes minutes to encode a very long host
     if normalize_url(url) is None:

@@ -7,7 +7,7 @@ links to videos and archives.
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from string import punctuation
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -20,7 +20,7 @@ from plugins.http.cached import build_conditional_headers
 from plugins.http.client import HttpClient
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import REDIRECT_STATUSES, HttpRequest, limit_response_size, read_body, translate_http_errors
-from plugins.http.session import throttle_request
+from plugins.http.session import require_session, throttle_request
 from plugins.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.page import WebPage, apply_robots_rules, extract_html_page, filter_robots_headers, parse_sitemap
@@ -68,9 +68,7 @@ class PageFetcher:
     def __init__(self, context: PluginContext, seeds: Iterable[str]) -> None:
         import aiohttp
 
-        if context.http is None:
-            raise Permanent("this host offers no HTTP session to plugins", code="network")
-        self._context, self._session = context, context.http()
+        self._context, self._session = context, require_session(context)
         self._options: CrawlOptions = context.options
         self._timeout = aiohttp.ClientTimeout(total=self._options.timeout)
         self._trusted = set(map(get_origin, seeds))
@@ -87,20 +85,18 @@ class PageFetcher:
                     return await self._fetch_if_allowed(server, url, start=start, cached_page=cached_page)
                 except Retryable as error:
                     failure = error
-                    if error.give_up_after is None:
-                        break
                     wait = 1.0 if error.after is None else error.after
-                    if wait > MAX_SHORT_WAIT:
+                    if error.give_up_after is None or wait > MAX_SHORT_WAIT:
                         break
                     server.next_request_at = max(server.next_request_at, time.monotonic() + wait)
                 except CollectError as error:
                     return error
         return failure
 
-    async def warm(self, url: str) -> None:
+    async def warm_up(self, url: str) -> None:
         if self._options.robots:
             await self._load_robots_rules(self._servers[get_origin(url)], get_origin(url))
-        await HttpClient(self._context, None).warm(URL(url, encoded=True))
+        await HttpClient(self._context, None).warm_up(URL(url, encoded=True))
 
     async def _fetch_if_allowed(
         self, server: _Server, url: str, *, start: bool, cached_page: WebPage | None
@@ -131,10 +127,8 @@ class PageFetcher:
                     return WebPage("redirect", links, temporary=response.status not in (301, 308))
                 self._check_status(request, response.status, response.headers)
                 if response.status not in (200, 203):  # a challenge for bots may come with 202
-                    return Dropped(
-                        NOT_FOUND_REASON if response.status in (404, 410) else REFUSED_REASON,
-                        example=f"{response.status} {url}",
-                    )
+                    reason = NOT_FOUND_REASON if response.status in (404, 410) else REFUSED_REASON
+                    return Dropped(reason, example=f"{response.status} {url}")
                 page = await self._parse_response(url, request, response, start=start)
         return page or Dropped("not an HTML page", example=url)
 
@@ -170,12 +164,12 @@ class PageFetcher:
             max_bytes=options.max_bytes,
         )
 
-    def _check_status(self, request: HttpRequest, status: int, headers: Any) -> None:
+    def _check_status(self, request: HttpRequest, status: int, headers: Mapping[str, str]) -> None:
         """Raise Retryable if the server cannot answer now."""
         if status >= 500 or status in (408, 429):
             after = parse_retry_after(headers.get("Retry-After"), self._context.clock())
-            patience = MAX_WAIT_SECONDS if status == 429 or after is not None else None
-            raise Retryable(f"{request}: status {status}", after=after, give_up_after=patience, code=f"http-{status}")
+            max_wait = MAX_WAIT_SECONDS if status == 429 or after is not None else None
+            raise Retryable(f"{request}: status {status}", after=after, give_up_after=max_wait, code=f"http-{status}")
 
     async def _load_robots_rules(self, server: _Server, origin: str) -> None:
         from protego import Protego
@@ -188,7 +182,7 @@ class PageFetcher:
             server.rules_loaded = True
 
     async def _fetch_robots(self, url: str) -> bytes:
-        """As RFC 9309 says: without the file everything is allowed, and while the server fails nothing is."""
+        """Fetch robots.txt. Without the file everything is allowed, and while the server fails nothing is; RFC 9309."""
         cache, request = self._context.cache, self._build_request(url, {})
         key = f"{url} {request.headers}"
         if hits := await cache.get("robots", [key]):

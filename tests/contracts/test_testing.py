@@ -99,12 +99,12 @@ class NeverReplacingSink(StarterSink):
 
 
 async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> None:
-    from plugins.starter.tests.test_sink import stored
+    from plugins.starter.tests.test_sink import read_stored
 
     def target(name: str) -> SinkTarget:
         return SinkTarget(
             options=SinkOptions(path=f"{name}.db"),
-            stored=lambda: stored(tmp_path / f"{name}.db"),
+            stored=lambda: read_stored(tmp_path / f"{name}.db"),
             roots=FolderRoots(tmp_path),
             mode="replace",
         )

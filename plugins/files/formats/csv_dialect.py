@@ -16,8 +16,6 @@ from plugins.files.reading.casts import DOMAINS, ColumnType
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import is_text_encoding
 
-SNIFF_BYTES = 1 << 16
-"""Bytes examined at the start of a file."""
 DELIMITERS = ",;\t|"
 """In the order of preference if several fit equally well."""
 DELIMITER_SENTINEL, NULL_SENTINEL = "\ud800", "\ud801"
@@ -148,28 +146,28 @@ def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
     if lines and (named := _SEP_LINE.fullmatch(lines[0])):
         return CsvDialect(options, delimiter or named[1], skip + 1)
     if not delimiter:
-        if options.comment:
-            lines = [line for line in lines if not line.startswith(options.comment)]
+        lines = [line for line in lines if not (options.comment and line.startswith(options.comment))]
         candidates = [candidate for candidate in DELIMITERS if candidate not in (options.quotechar, options.escape)]
-        scores = {
-            candidate: find_common_width(_count_row_widths(lines, candidate, options)) for candidate in candidates
-        }
-        delimiter = max(candidates, key=lambda candidate: scores[candidate])
+        delimiter = max(candidates, key=lambda char: find_common_width(_count_row_widths(lines, char, options)))
     return CsvDialect(options, delimiter, skip)
 
 
-def _count_row_widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[int]:
-    rows = csv.reader(
+def parse_csv(lines: Iterable[str], delimiter: str, options: CsvOptions, *, trim: bool = False) -> Iterator[list[str]]:
+    return csv.reader(
         lines,
         delimiter=delimiter,
         quotechar=options.quotechar or None,
         escapechar=options.escape or None,
         quoting=csv.QUOTE_MINIMAL if options.quotechar else csv.QUOTE_NONE,
-        strict=True,  # a wrong delimiter leaves text after a closing quote
+        skipinitialspace=trim,
+        strict=True,  # notices an unclosed quote, and the text after a closing one that a wrong delimiter leaves
     )
+
+
+def _count_row_widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[int]:
     widths: list[int] = []
     with contextlib.suppress(csv.Error):
-        widths.extend(map(len, rows))  # keeps those before an error
+        widths.extend(map(len, parse_csv(lines, delimiter, options)))  # keeps those before an error
     return widths
 
 

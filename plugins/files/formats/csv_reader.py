@@ -4,13 +4,14 @@ Record borders are found by parsing, so line ends within quotes never cut a reco
 follows it, the first line of the record becomes a dead letter. The reader continues with the next line.
 """
 
+import collections
 import contextlib
 import csv
 import functools
 import io
 import itertools
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -21,17 +22,18 @@ from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.casts import DOMAINS, Cast, build_cast
 from plugins.files.reading.lines import (
     BOM,
+    HEAD_BYTES,
     LineDecoder,
-    check_format,
     detect_line_end,
     drop_last_lines,
     find_tail_offset,
+    open_text,
+    read_between,
     read_blocks,
-    read_bytes,
 )
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import SAMPLE_RECORDS, FilterFactory, ReadResult, SegmentReader
-from plugins.files.stores.charset import transcode_if_needed
+from plugins.files.stores.inputs import build_changed_error
 from plugins.files.writing.partitions import parse_partition_path
 from plugins.selection import check_field, choose_layout
 
@@ -54,41 +56,30 @@ MAX_STRUCT_COLUMNS = 1000
 
 
 class CsvReader(SegmentReader):
-    """Reads the records of one segment as dicts. `plugins.files.reading.shards` explains the positions.
+    """Reads the records of one segment as dicts. `plugins.files.reading.shards` explains the positions."""
 
-    `make_filter`: decides which records to keep; None: all.
-    """
+    options: CsvOptions
+    data_end = 0
+    """Where a plain file ends without its footer."""
 
-    def __init__(self, segment: Segment, options: CsvOptions, make_filter: FilterFactory | None) -> None:
-        super().__init__(segment.input_file)
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+        options = self.options
         csv.field_size_limit(MAX_FIELD_CHARS)
-        self._options, self._input_file = options, segment.input_file
-        self._end = None if segment.input_file.is_plain else segment.end
-        self._bad_line, self._undecoded = "", False
-        self.data_end = 0
-        """Where a plain file ends without its footer."""
-        self._stream = self._exit_stack.enter_context(segment.input_file.open())
-        try:
-            self._open_text()
-            self._header, self.columns = self._read_header()
-            self._parse_rows(options.skip_below_header)
-            sample = self._peek_rows()
-            folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
-            typed = [name for name in options.types if name in self.columns or name not in folders]
-            casts = {name: self._build_cast(name, sample) for name in typed if self.columns}
-            self._casts = [(self.columns.index(name), caster) for name, caster in casts.items()]
-            self._index = 0
-            if make_filter is not None and self.columns:
-                self.selection = make_filter(lambda field: self._get_column_values(field, sample))
-            if self.selection is not None:
-                self._index = self.columns.index(self.selection.field)
-            if segment.input_file.is_plain:
-                self._seek_segment(segment)
-            else:
-                self._skip_to_record(segment.start or 0)
-        except BaseException:
-            self.close()
-            raise
+        self._open_text()
+        self._header, self.columns = self._read_header()
+        self._parse_rows(options.skip_below_header)
+        sample = self._peek_rows()
+        folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
+        typed = [name for name in options.types if name in self.columns or name not in folders]
+        casts = {name: self._build_cast(name, sample) for name in typed if self.columns}
+        self._casts = [(self.columns.index(name), caster) for name, caster in casts.items()]
+        if make_filter is not None and self.columns:
+            self.selection = make_filter(lambda field: self._get_column_values(field, sample))
+        self._index = 0 if self.selection is None else self.columns.index(self.selection.field)
+        if segment.input_file.is_plain:
+            self._seek_segment(segment)
+        else:
+            self._skip_to_record(segment.start or 0)
 
     def _read_into(self, count: int, chunk: ReadResult) -> None:
         before = self._text.get_offset()
@@ -99,60 +90,45 @@ class CsvReader(SegmentReader):
         if error:
             self._reject_line(error, chunk)
 
-    def skip_rows(self, count: int) -> bool:
-        """Skip up to `count` records. Returns False at the end."""
+    def skip_rows(self, count: int) -> int:
+        """Skip up to `count` records. Returns their number, which is 0 at the end."""
         rows, error = self._parse_rows(count)
-        return bool(rows or error)
+        return len(rows) + bool(error)
 
     # ---- from the first byte to the first record
 
     def _open_text(self) -> None:
         """Recognise the dialect and go to the header."""
-        encoding = re.sub("(?i)^utf[-_]?8[-_]sig$", "utf-8", self._options.encoding)
-        if not self._input_file.is_plain:
-            self._stream, encoding = transcode_if_needed(self._stream, encoding)
-            self._exit_stack.callback(self._stream.close)
-        head = read_bytes(self._stream, self._name, size=csv_dialect.SNIFF_BYTES)
-        check_format(head.removeprefix(BOM), self._name, "CSV")
-        self._encoding, self.line_end = encoding, detect_line_end(head)
+        encoding = re.sub("(?i)^utf[-_]?8[-_]sig$", "utf-8", self.options.encoding)
+        self._stream, self._encoding, head = open_text(self._input_file, self._exit_stack, encoding, "CSV")
+        self.line_end = detect_line_end(head)
         source = read_blocks(self._stream, self._name, end=self.line_end, first=head)
-        if self._options.skip_footer and not self._input_file.is_plain:
-            source = drop_last_lines(source, self._options.skip_footer, self.line_end)
+        if self.options.skip_footer and not self._input_file.is_plain:
+            source = drop_last_lines(source, self.options.skip_footer, self.line_end)
         first = next(source, b"")
         bom_length = len(BOM) if first.startswith(BOM) else 0
-        head_text = (
-            first[bom_length : csv_dialect.SNIFF_BYTES].replace(self.line_end, b"\n").decode(encoding, "replace")
-        )
+        head_text = first[bom_length:HEAD_BYTES].replace(self.line_end, b"\n").decode(self._encoding, "replace")
         lines = io.StringIO(head_text, newline="\n").readlines()  # `splitlines` also cuts at other characters
-        self._dialect = csv_dialect.sniff_dialect(lines, self._options)
+        self._dialect = csv_dialect.sniff_dialect(lines, self.options)
         self._parse_from(itertools.chain([first[bom_length:]], source), bom_length)
         self._text.skip_lines(self._dialect.skip, ())
         self._reset_parser()
 
-    def _parse_from(self, source: Iterable[bytes], start: int) -> None:
+    def _parse_from(self, source: Iterator[bytes], start: int) -> None:
         preprocess = None if self._dialect.is_plain else self._dialect.insert_sentinels
-        self._text = LineDecoder(iter(source), self._encoding, start, end=self.line_end, preprocess=preprocess)
+        self._text = LineDecoder(source, self._encoding, start, self.line_end, preprocess)
         self._reset_parser()
 
     def _reset_parser(self) -> None:
-        options = self._options
-        self._rows = csv.reader(
-            self._text.iter_lines(),
-            delimiter=self._dialect.delimiter,
-            quotechar=options.quotechar or None,
-            escapechar=options.escape or None,
-            quoting=csv.QUOTE_MINIMAL if options.quotechar else csv.QUOTE_NONE,
-            skipinitialspace=options.trim,
-            strict=True,  # otherwise an unclosed quote makes one field of the rest of the file
-        )
+        lines = self._text.iter_lines()
+        self._rows = csv_dialect.parse_csv(lines, self._dialect.delimiter, self.options, trim=self.options.trim)
 
     def _read_header(self) -> tuple[list[str], list[str]]:
         """Return the first record if it is a header, and the names of the columns."""
-        options = self._options
+        options = self.options
         if not options.header:
             return [], list(options.columns)
         rows: list[list[str]] = [[]]
-        error = ""
         self._line = self._dialect.skip
         while rows and (not rows[0] or self._is_comment(rows[0][0])):
             rows, error = self._parse_rows(1)
@@ -170,13 +146,9 @@ class CsvReader(SegmentReader):
             return header, list(options.columns)
         columns = [name or f"column_{index}" for index, name in enumerate(header, 1)]
         if any(map(_UNDECODED.search, columns)):
-            raise Permanent(
-                f"{self._name}: the header is not {self._encoding} text; set the option encoding",
-                code="encoding",
-            )
-        if len(set(columns)) < len(columns):
-            seen: set[str] = set()
-            duplicates = sorted({name for name in columns if name in seen or seen.add(name)})  # type: ignore[func-returns-value]
+            problem = f"{self._name}: the header is not {self._encoding} text; set the option encoding"
+            raise Permanent(problem, code="encoding")
+        if duplicates := sorted(name for name, count in collections.Counter(columns).items() if count > 1):
             raise Permanent(
                 f"{self._name}: the header names {', '.join(duplicates[:10])} twice; "
                 'set header = "skip" and list all columns in order in the option columns',
@@ -198,7 +170,7 @@ class CsvReader(SegmentReader):
         self._text.rewind()
         self._reset_parser()
         rows = self._clean_rows(rows)
-        if self._options.header:
+        if self.options.header:
             csv_dialect.check_header(len(self.columns), rows, self._line, self._name)
         return rows
 
@@ -206,48 +178,32 @@ class CsvReader(SegmentReader):
         """Return the values of a column in the sample. Raises Permanent if there is no such column."""
         check_field(field, self.columns, self._name)
         index = self.columns.index(field)
-        return [row[index] for row in sample if len(row) > index and row[index] not in self._options.null]
+        return [row[index] for row in sample if len(row) > index and row[index] not in self.options.null]
 
     def _build_cast(self, name: str, sample: Sequence[Sequence[str]]) -> Cast:
-        kind = self._options.types[name]
+        kind = self.options.types[name]
         values = self._get_column_values(name, sample)
         return build_cast(
-            kind, choose_layout(name, DOMAINS.get(kind, ordering.STRING), lambda _: values, self._options.formats)
+            kind, choose_layout(name, DOMAINS.get(kind, ordering.STRING), lambda _: values, self.options.formats)
         )
 
     def _seek_segment(self, segment: Segment) -> None:
-        """Go to the start of a segment of a plain file. Raises Permanent if the file has changed since the run was
-        planned.
-        """
+        """Go to the start of a segment of a plain file. Raises Permanent if the file has changed since the plan."""
         first = self._text.get_offset()
-        size = self._stream.seek(0, io.SEEK_END)
-        start = first if segment.start is None else segment.start
-        self.data_end = find_tail_offset(self._stream, self._input_file.size, self._options.skip_footer, self.line_end)
+        self.position = start = first if segment.start is None else segment.start
+        self.data_end = find_tail_offset(self._stream, self._input_file.size, self.options.skip_footer, self.line_end)
         end = self.data_end if segment.end is None else segment.end
-        self._stream.seek(max(start - 1, 0))
-        whole = start in (first, size) or self.line_end in self._stream.read(2)
-        if not whole or size < max(start, end):
-            raise Permanent(
-                f"{self._name}: the file has changed since the run was planned; submit the task again",
-                code="source-changed",
-            )
-        self._stream.seek(start)
-        self._parse_from(read_blocks(self._stream, self._name, max(end - start, 0), end=self.line_end), start)
-        self.position = start
+        self._parse_from(read_between(self._stream, self._name, start, end, self.line_end, first), start)
 
     def _skip_to_record(self, count: int) -> None:
         """Go to a record of a compressed file: count lines as long as there are no quotes, then parse."""
-        special = (self._options.quotechar.encode(), self._options.escape.encode())
+        special = (self.options.quotechar.encode(), self.options.escape.encode())
         left = self._text.skip_lines(count, special)
         self._reset_parser()
         while left > 0:
-            rows, error = self._parse_rows(min(left, 10_000))
-            if not rows and not error:
-                raise Permanent(
-                    f"{self._name}: has fewer records than before; submit the task again",
-                    code="source-changed",
-                )
-            left -= len(rows) + bool(error)
+            if not (skipped := self.skip_rows(min(left, 10_000))):
+                raise build_changed_error(self._name, "has fewer records than before")
+            left -= skipped
         self.position = count
 
     # ---- records
@@ -262,7 +218,7 @@ class CsvReader(SegmentReader):
         except csv.Error as raised:
             error = next((text for part, text in _PARSE_ERRORS.items() if part in str(raised)), str(raised))
         self._undecoded = self._text.undecodable
-        if self._options.comment:
+        if self.options.comment:
             error = self._cut_at_comment(rows) or error
         if error:
             self._text.rewind(sum(1 + sum(value.count("\n") for value in row) for row in rows))
@@ -280,7 +236,7 @@ class CsvReader(SegmentReader):
         return rows, error
 
     def _cut_at_comment(self, rows: list[list[str]]) -> str:
-        """A quote in a comment may swallow the lines below it. Cut the rows before such a comment."""
+        """Cut the rows before a comment with a quote that has swallowed the lines below it."""
         for index, row in enumerate(rows):
             if row and self._is_comment(row[0]) and any("\n" in value for value in row):
                 del rows[index:]
@@ -288,21 +244,19 @@ class CsvReader(SegmentReader):
         return ""
 
     def _is_comment(self, text: str) -> bool:
-        return bool(self._options.comment) and text.startswith(self._options.comment)
+        return bool(self.options.comment) and text.startswith(self.options.comment)
 
     def _reject_line(self, error: str, chunk: ReadResult) -> None:
         line = self._dialect.restore_row([self._bad_line.rstrip("\r\n")])[0]
         if self._is_comment(line):
             chunk.count_ignored("a comment")
         elif self._reports_rejects:
-            chunk.rejected.append(
-                Rejected(raw=_replace_undecoded(line), reason=f"{self._describe_position()}: {error}")
-            )
+            self._add_rejected(_replace_undecoded(line), error, "malformed", chunk)
 
     def _clean_rows(self, rows: list[list[str]]) -> list[list[str]]:
         if not self._dialect.is_plain:
             rows = list(map(self._dialect.restore_row, rows))
-        if self._options.trim:
+        if self.options.trim:
             rows = [[value.strip() for value in row] for row in rows]
         return rows
 
@@ -312,7 +266,7 @@ class CsvReader(SegmentReader):
         if self._undecoded:
             rows = [row for row in rows if self._check_decoded(row, chunk)]
         good: list[list[Any]] = [row for row in rows if len(row) == width]
-        if len(good) < len(rows) or self._options.comment:
+        if len(good) < len(rows) or self.options.comment:
             good = [row for row in map(self._fit_row, rows, itertools.repeat(chunk)) if row]
         if len(self._header) > 1 and self._header in good:  # one column may well hold its own name
             chunk.count_ignored("the header again", good.count(self._header))
@@ -323,7 +277,9 @@ class CsvReader(SegmentReader):
             if len(good) < len(before):
                 chunk.dropped += selection.count_dropped([row[index] for row in before if not keep(row[index])])
         if nulls := self._dialect.nulls:
-            good = [row if nulls.isdisjoint(row) else _replace_nulls(row, nulls) for row in good]
+            good = [
+                row if nulls.isdisjoint(row) else [None if value in nulls else value for value in row] for row in good
+            ]
         if self._casts:
             good = self._cast_rows(good, chunk)
         chunk.records += rows_to_records(columns, good, structs=self.structs)
@@ -338,14 +294,13 @@ class CsvReader(SegmentReader):
             return row
         if len(row) > width and not any(row[width:]):
             return row[:width]  # a delimiter at the end of each line
-        if len(row) < width and self._options.null_padding:
+        if len(row) < width and self.options.null_padding:
             return row + [None] * (width - len(row))
         if self._reports_rejects:
             raw: Record = dict(zip(self.columns, row, strict=False))
             if len(row) > width:
                 raw[EXTRA_FIELD] = row[width:]
-            reason = f"{self._describe_position()}: {len(row)} fields, but there are {width} columns"
-            chunk.rejected.append(Rejected(raw=raw, reason=reason, code="ragged"))
+            self._add_rejected(raw, f"{len(row)} fields, but there are {width} columns", "ragged", chunk)
         return None
 
     def _check_decoded(self, row: list[str], chunk: ReadResult) -> bool:
@@ -353,10 +308,8 @@ class CsvReader(SegmentReader):
             return True
         if self._reports_rejects:
             raw = dict(zip(self.columns, map(_replace_undecoded, row), strict=False))
-            reason = (
-                f"{self._describe_position()}: not {self._encoding} text; if the file comes from Windows, set encoding"
-            )
-            chunk.rejected.append(Rejected(raw=raw, reason=reason, code="encoding"))
+            reason = f"not {self._encoding} text; if the file comes from Windows, set encoding"
+            self._add_rejected(raw, reason, "encoding", chunk)
         return False
 
     def _cast_rows(self, rows: list[list[Any]], chunk: ReadResult) -> list[list[Any]]:
@@ -370,25 +323,20 @@ class CsvReader(SegmentReader):
             if isinstance(value, ValueError)
         }
         for number, reason in failed.items():
-            raw = dict(zip(self.columns, rows[number], strict=True))
-            chunk.rejected.append(Rejected(raw=raw, reason=f"{self._describe_position()}: {reason}", code="type"))
+            self._add_rejected(dict(zip(self.columns, rows[number], strict=True)), reason, "type", chunk)
         for index, values, _ in results:
             for row, value in zip(rows, values, strict=True):
                 row[index] = value
         return [row for number, row in enumerate(rows) if number not in failed] if failed else rows
 
-    def _describe_position(self) -> str:
+    def _add_rejected(self, raw: Any, reason: str, code: str, chunk: ReadResult) -> None:
         unit = "byte" if self._input_file.is_plain else "record"
-        return f"{self._name}, up to {unit} {self.position}"
+        chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}", code))
 
 
 def _replace_undecoded(text: str) -> str:
     """Return the text with a replacement character for bytes that did not decode."""
     return _UNDECODED.sub("\ufffd", text)
-
-
-def _replace_nulls(row: Sequence[Any], nulls: frozenset[str]) -> list[Any]:
-    return [None if value in nulls else value for value in row]
 
 
 def rows_to_records(columns: Sequence[str], rows: Iterable[Sequence[Any]], *, structs: bool) -> Iterable[Any]:

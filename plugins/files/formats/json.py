@@ -15,10 +15,10 @@ from typing import IO, Annotated, Any
 import msgspec
 
 from collect_node.plugin import Permanent, Rejected
-from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
+from collect_node.plugin.exact_json import from_json, has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from collect_node.plugin.ordering import get_column
-from plugins.files.reading.lines import BOM, MAX_LINE_BYTES, check_format, read_bytes
+from plugins.files.reading.lines import MAX_LINE_BYTES, open_text, read_bytes
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import (
     PARSE_ROWS,
@@ -29,15 +29,13 @@ from plugins.files.reading.source import (
     ReadResult,
     SegmentReader,
 )
-from plugins.files.stores.charset import UTF8, transcode_if_needed
+from plugins.files.stores.charset import UTF8
 
-_SPACE = re.compile(r"[ \t\r\n]*")
+_NOT_SPACE = re.compile(r"[^ \t\r\n]")
 _COMMA = re.compile(r"[ \t\r\n]*,[ \t\r\n]*")
 _decode = json.JSONDecoder().raw_decode
 _decode_exactly = json.JSONDecoder(parse_float=parse_exact_number).raw_decode
 _decode_as_text = json.JSONDecoder(parse_float=str, parse_int=str).raw_decode
-_decoder = msgspec.json.Decoder()
-_decoder_exactly = msgspec.json.Decoder(float_hook=parse_exact_number)
 MIN_READ_BYTES = 1 << 18
 """The minimum size of a read, in bytes."""
 
@@ -67,10 +65,10 @@ class JsonScanner:
     def peek_char(self) -> str:
         """Return the next character that is not whitespace; "" at the end."""
         while True:
-            match = _SPACE.match(self._text, self._index)
-            self._index = match.end() if match else self._index
-            if self._index < len(self._text):
-                return self._text[self._index]
+            if match := _NOT_SPACE.search(self._text, self._index):
+                self._index = match.start()
+                return match[0]
+            self._index = len(self._text)
             if not self._fill_window():
                 return ""
 
@@ -114,9 +112,9 @@ class JsonScanner:
         end = self._text.rfind("},") + 1 if self._flat else 0
         if end <= self._index:
             return []
-        decoder = _decoder_exactly if self._decode is _decode_exactly else _decoder
+        decode = from_json if self._decode is _decode_exactly else msgspec.json.decode
         try:
-            objects: list[Any] = decoder.decode(f"[{self._text[self._index : end]}]")
+            objects: list[Any] = decode(f"[{self._text[self._index : end]}]")
         except (msgspec.DecodeError, RecursionError):
             self._flat = False  # it would fail again, and take long each time
             return []
@@ -129,8 +127,7 @@ class JsonScanner:
         with contextlib.suppress(ValueError, RecursionError):
             while len(values) < limit:
                 value, end = decode(text, at)
-                separator = comma(text, end)
-                if separator is None:
+                if (separator := comma(text, end)) is None:
                     break
                 values.append(value)
                 at = separator.end()
@@ -212,21 +209,15 @@ def _read_member(document: JsonScanner, path: Sequence[str], name: str) -> Itera
 class JsonReader(SegmentReader):
     """Reads the records of one file. Positions count them."""
 
-    def __init__(self, segment: Segment, options: JsonOptions, make_filter: FilterFactory | None) -> None:
-        super().__init__(segment.input_file)
-        self._options, self._segment = options, segment
-        try:
-            if make_filter is not None:
-                self.selection = make_filter(self._sample_field)
-            self._document, self._source = self._open_document(self._exit_stack)
-            self._ready: list[Any] = []
-            while self.position < (segment.start or 0) and (
-                skipped := self._take_elements((segment.start or 0) - self.position)
-            ):
-                self.position += len(skipped)
-        except BaseException:
-            self.close()
-            raise
+    options: JsonOptions
+
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+        if make_filter is not None:
+            self.selection = make_filter(self._sample_field)
+        self._document, self._source = self._open_document(self._exit_stack)
+        self._ready: list[Any] = []
+        while (left := (segment.start or 0) - self.position) > 0 and (skipped := self._take_elements(left)):
+            self.position += len(skipped)
 
     def _read_into(self, count: int, chunk: ReadResult) -> None:
         before = self._document.offset
@@ -246,14 +237,9 @@ class JsonReader(SegmentReader):
         return ready[:limit]
 
     def _open_document(self, exit_stack: contextlib.ExitStack) -> tuple[JsonScanner, Iterator[list[Any]]]:
-        stream, encoding = transcode_if_needed(
-            exit_stack.enter_context(self._segment.input_file.open()), self._options.encoding
-        )
-        exit_stack.callback(stream.close)
-        head = read_bytes(stream, self._name, size=1 << 12)
-        check_format(head.removeprefix(BOM), self._name, "JSON")
+        stream, encoding, head = open_text(self._input_file, exit_stack, self.options.encoding, "JSON", 1 << 12)
         document = JsonScanner(stream, self._name, "utf-8-sig" if encoding == UTF8 else encoding, head)
-        path = list(filter(None, self._options.records.split(".")))
+        path = list(filter(None, self.options.records.split(".")))
         return document, _read_documents(document, path, self._name)
 
     def _sample_field(self, field: str) -> list[Any]:
@@ -276,16 +262,13 @@ def _read_documents(document: JsonScanner, path: Sequence[str], name: str) -> It
         yield from read_at_path(document, path, name)
 
 
-class JsonSource(FileSource):
+class JsonSource(FileSource[JsonOptions]):
     """Records of JSON documents: arrays, objects, or lists within them."""
 
-    Options = JsonOptions
+    Reader = JsonReader
     suffixes = (".json",)
     counts_records = True
     has_types = True
 
-    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None) -> JsonReader:
-        return JsonReader(segment, self.options, make_filter)
-
-    def _split_segment(self, segment: Segment, size: float) -> Iterator[Segment]:  # noqa: ARG002 -- a document has no borders
-        yield segment
+    def _split_segment(self, segment: Segment, size: float) -> list[Segment]:  # noqa: ARG002 -- it has no borders
+        return [segment]

@@ -31,8 +31,6 @@ class JsonlOptions(FileOptions, kw_only=True):
 
 
 class JsonlReader(LineReader):
-    """Reads JSON objects."""
-
     format_name = "JSON Lines"
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
@@ -54,26 +52,24 @@ class JsonlReader(LineReader):
             return None
 
 
-class JsonlSource(LineSource):
+class JsonlSource(LineSource[JsonlOptions]):
     """Records of JSON Lines files, plain or compressed."""
 
-    Options = JsonlOptions
     Reader = JsonlReader
     suffixes = (".jsonl", ".ndjson", ".json")
     has_types = True
 
     def _find_complete_end(self, input_file: InputFile) -> int:
-        """A last line without a line end is complete if it is a JSON object."""
+        """Count a last line without a line end as complete if it is a JSON object."""
         end, whole = input_file.size, super()._find_complete_end(input_file)
         if whole == end or end - whole > 1 << 20:
             return whole
         with input_file.open() as stream:
             stream.seek(whole)
-            try:
+            with contextlib.suppress(*DECODE_ERRORS):
                 _decoder.decode(stream.read(end - whole))
-            except DECODE_ERRORS:
-                return whole
-        return end
+                return end
+        return whole
 
 
 _encoder = msgspec.json.Encoder(decimal_format="number")
@@ -85,10 +81,9 @@ class JsonlSinkOptions(FileSinkOptions, kw_only=True):
     format = "jsonl"
 
 
-class JsonlSink(FileSink):
+class JsonlSink(FileSink[JsonlSinkOptions]):
     """A folder of JSON Lines files, or a single file."""
 
-    Options = JsonlSinkOptions
     format = "jsonl"
 
     @property

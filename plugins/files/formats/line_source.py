@@ -1,37 +1,36 @@
-"""Collects files in which each line is a record. Shared by the collectors for JSON Lines and for lines of text."""
+"""Collects files in which each line is a record. Shared by the sources for JSON Lines and for lines of text."""
 
+import contextlib
 import io
-from collections.abc import Iterator
-from typing import IO, Any
+from typing import Any
 
-from collect_node.plugin import Permanent, Record, Rejected
+from collect_node.plugin import Record, Rejected
 from collect_node.plugin.ordering import get_column
 from plugins.files.reading.lines import (
     BOM,
+    HEAD_BYTES,
     build_boundaries,
-    check_format,
     detect_line_end,
-    find_complete_end,
     find_line_starts,
+    open_text,
+    read_between,
     read_blocks,
-    read_bytes,
     split_evenly,
 )
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import (
     BATCH_RECORDS,
     SAMPLE_RECORDS,
+    FileOptionsT,
     FileSource,
     FilterFactory,
     ReadResult,
     SegmentReader,
 )
-from plugins.files.stores.charset import transcode_if_needed
-from plugins.files.stores.inputs import InputFile
+from plugins.files.stores.inputs import InputFile, build_changed_error
 
 MAX_RAW_CHARS = 4096
 """Characters of a line that a dead letter keeps."""
-_HEAD_BYTES = 1 << 16
 
 
 class LineReader(SegmentReader):
@@ -42,31 +41,23 @@ class LineReader(SegmentReader):
 
     format_name = "text"
     parse_rows = BATCH_RECORDS
+    options: Any
+    _block, _at = b"", 0
 
-    def __init__(self, segment: Segment, options: Any, make_filter: FilterFactory | None) -> None:
-        input_file = segment.input_file
-        super().__init__(input_file)
-        self.options, self._plain = options, input_file.is_plain
-        self._end = None if input_file.is_plain else segment.end
-        self._block, self._at = b"", 0
-        try:
-            stream = self._exit_stack.enter_context(input_file.open())
-            self.encoding = self.options.encoding
-            if not input_file.is_plain:
-                stream, self.encoding = transcode_if_needed(stream, self.encoding)
-                self._exit_stack.callback(stream.close)
-            head = read_bytes(stream, self._name, size=_HEAD_BYTES)
-            check_format(head.removeprefix(BOM), self._name, self.format_name)
-            self.line_end = detect_line_end(head)
-            if make_filter is not None:
-                self.selection = make_filter(lambda field: self._sample_field(head, field))
-            self._source = (
-                self._seek_segment(stream, segment) if input_file.is_plain else self._read_from_start(stream, head)
-            )
-            self._skip_to_line(0 if input_file.is_plain else segment.start or 0)
-        except BaseException:
-            self.close()
-            raise
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+        input_file, start = segment.input_file, segment.start or 0
+        stream, self.encoding, head = open_text(input_file, self._exit_stack, self.options.encoding, self.format_name)
+        self.line_end = detect_line_end(head)
+        if make_filter is not None:
+            self.selection = make_filter(lambda field: self._sample_field(head, field))
+        if input_file.is_plain:
+            end = input_file.size if segment.end is None else segment.end
+            self._source, self.position = read_between(stream, self._name, start, end, self.line_end), start
+        else:
+            self._source = read_blocks(stream, self._name, end=self.line_end, first=head)
+        while self.position < start:
+            if not self._take_lines(min(start - self.position, 10_000))[1]:
+                raise build_changed_error(self._name, "has fewer lines than before")
 
     def _read_into(self, count: int, chunk: ReadResult) -> None:
         text, lines = self._take_lines(count)
@@ -81,39 +72,13 @@ class LineReader(SegmentReader):
 
     def reject_line(self, line: bytes, reason: str, chunk: ReadResult) -> None:
         if self._reports_rejects:
-            unit = "byte" if self._plain else "line"
+            unit = "byte" if self._input_file.is_plain else "line"
             raw = line.decode(self.encoding, "replace").strip()[:MAX_RAW_CHARS]
             chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}"))
 
     def _sample_field(self, head: bytes, field: str) -> list[Any]:
         lines = head.removeprefix(BOM).split(self.line_end)[:SAMPLE_RECORDS]
         return get_column(self._parse_lines(self.line_end.join(lines), len(lines), ReadResult()), field)
-
-    def _seek_segment(self, stream: IO[bytes], segment: Segment) -> Iterator[bytes]:
-        """Go to a segment of a plain file. Raises Permanent if the file has changed since the run was planned."""
-        start = segment.start or 0
-        end = segment.input_file.size if segment.end is None else segment.end
-        size = stream.seek(0, io.SEEK_END)
-        stream.seek(max(start - 1, 0))
-        whole = start in (0, size) or self.line_end in stream.read(2)
-        if not whole or size < max(start, end):
-            raise Permanent(
-                f"{self._name}: the file has changed since the run was planned; submit the task again",
-                code="source-changed",
-            )
-        stream.seek(start)
-        self.position = start
-        return read_blocks(stream, self._name, max(end - start, 0), end=self.line_end)
-
-    def _read_from_start(self, stream: IO[bytes], head: bytes) -> Iterator[bytes]:
-        return read_blocks(stream, self._name, end=self.line_end, first=head)
-
-    def _skip_to_line(self, count: int) -> None:
-        while not self._plain and self.position < count:
-            if not self._take_lines(min(count - self.position, 10_000))[1]:
-                raise Permanent(
-                    f"{self._name}: has fewer lines than before; submit the task again", code="source-changed"
-                )
 
     def _take_lines(self, limit: int) -> tuple[bytes, int]:
         """Return up to `limit` whole lines, and their count. The count is 0 at the end."""
@@ -131,7 +96,7 @@ class LineReader(SegmentReader):
         while lines > limit:
             end, lines = block.rfind(line_end, at, end - 1) + 1, lines - 1
         self._at = end
-        self.position += end - at if self._plain else lines
+        self.position += end - at if self._input_file.is_plain else lines
         return text[: end - at], lines
 
 
@@ -143,17 +108,13 @@ def split_lines(block: bytes, end: bytes) -> list[bytes]:
     return lines[:-1] if lines[-1] == end else [*lines[:-1], lines[-1].removesuffix(end)]
 
 
-class LineSource(FileSource):
-    """A collector whose records are lines."""
+class LineSource(FileSource[FileOptionsT]):
+    """A source whose records are lines."""
 
     Reader: type[LineReader]
 
-    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None) -> LineReader:
-        return self.Reader(segment, self.options, make_filter)
-
     def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
-        reader = self._open_reader(segment, None)
-        try:
+        with contextlib.closing(self.Reader(segment, self.options)) as reader:
             if segment.input_file.is_plain:
                 first, last = reader.position, segment.input_file.size if segment.end is None else segment.end
                 inner = find_line_starts(segment.input_file, split_evenly(first, last, wanted), reader.line_end)
@@ -161,17 +122,12 @@ class LineSource(FileSource):
             while reader.read_chunk(10_000, 1 << 30).scanned:
                 pass
             return build_boundaries(0, split_evenly(0, reader.position, wanted), reader.position)
-        finally:
-            reader.close()
 
     def _offset_to_position(self, input_file: InputFile, size: int) -> int | None:
         with input_file.open() as stream:
-            line_end = detect_line_end(read_bytes(stream, input_file.name, size=_HEAD_BYTES))
+            line_end = detect_line_end(stream.read(HEAD_BYTES))
             stream.seek(0)
             count, last = 0, line_end
             for last in read_blocks(stream, input_file.name, size, end=line_end):
                 count += last.count(line_end)
             return count + (not last.endswith(line_end) and stream.read(1) in (b"", b"\r", b"\n"))
-
-    def _find_complete_end(self, input_file: InputFile) -> int:
-        return find_complete_end(input_file, self._find_data_end(input_file), self._clock())

@@ -1,8 +1,7 @@
 """Parquet files as source and sink. Needs the extra `parquet`.
 
-Source. `plugins.files.formats.parquet_values` converts the values. Positions count rows. The row groups say how many
-rows
-there are, because some writers leave the total in the footer at 0. Page checksums are verified if the file has them.
+Source. `parquet_values` converts the values. Positions count rows. The row groups say how many rows there are, because
+some writers leave the total in the footer at 0. Page checksums are verified if the file has them.
 
 Sink. The first batch with a field decides the type of its column, unless the option `types` does. The source may say
 which texts are times. Lists and objects become JSON text. A record with a value that does not fit is refused. If a
@@ -29,7 +28,7 @@ from collect_node.plugin import (
     ordering,
 )
 from collect_node.plugin.data import OutputFiles
-from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import about, require_package
 from plugins.files.reading.casts import ColumnType
 from plugins.files.reading.lines import build_boundaries, split_evenly
@@ -47,12 +46,12 @@ from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import FileSink, FileSinkOptions
+from plugins.selection import check_field
 
 if TYPE_CHECKING:
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-PACKAGE_EXTRA = "parquet"
 ROW_GROUP_BYTES = 8 << 20
 """Bytes of a row group in memory. Larger groups are read faster and need more memory here and in each reader."""
 BATCH_ROWS = 2000
@@ -65,7 +64,7 @@ MAX_COLUMNS = 5000
 class ParquetOptions(FileOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
-        require_package("path", "pyarrow", PACKAGE_EXTRA)
+        require_package("path", "pyarrow", "parquet")
 
 
 class ParquetReader(SegmentReader):
@@ -73,28 +72,21 @@ class ParquetReader(SegmentReader):
 
     parse_rows = BATCH_ROWS
 
-    def __init__(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         import pyarrow as pa
 
-        super().__init__(segment.input_file)
         self.position = segment.start or 0
-        try:
-            stream = pa.PythonFile(self._exit_stack.enter_context(segment.input_file.open()), mode="r")
-            with self._translate_errors():
-                self._open_file(stream)
-            total = sum(group.num_rows for group in self.groups)
-            if self._file.metadata.num_rows > total:
-                raise self._build_corrupt_error(
-                    f"its footer counts {self._file.metadata.num_rows} rows, but it has {total}"
-                )
-            self._end = total if segment.end is None else segment.end
-            if make_filter is not None:
-                self.selection = make_filter(self._sample_field)
-            self._batches = self._read_from_row(self.position)
-            self._rest: pa.RecordBatch | None = None
-        except BaseException:
-            self.close()
-            raise
+        stream = pa.PythonFile(self._exit_stack.enter_context(segment.input_file.open()), mode="r")
+        with self._translate_errors():
+            self._open_file(stream)
+        total, declared = sum(group.num_rows for group in self.groups), self._file.metadata.num_rows
+        if declared > total:
+            raise self._build_corrupt_error(f"its footer counts {declared} rows, but it has {total}")
+        self._end = total if segment.end is None else segment.end
+        if make_filter is not None:
+            self.selection = make_filter(self._sample_field)
+        self._batches = self._read_from_row(self.position)
+        self._rest: pa.RecordBatch | None = None
 
     def _open_file(self, stream: "pa.PythonFile") -> None:
         import pyarrow.parquet as pq
@@ -174,8 +166,6 @@ class ParquetReader(SegmentReader):
 
     def _sample_field(self, field: str) -> list[Any]:
         """Return the first values of a field. Raises Permanent if there is no such field."""
-        from plugins.selection import check_field
-
         check_field(field, self._names, self._name)
         with self._translate_errors():
             first = next(self._read_from_row(0), None)
@@ -201,23 +191,19 @@ class ParquetReader(SegmentReader):
         )
 
 
-class ParquetSource(FileSource):
+class ParquetSource(FileSource[ParquetOptions]):
     """Rows of Parquet files."""
 
-    Options = ParquetOptions
+    Reader = ParquetReader
     suffixes = (".parquet",)
     default_batch_records = BATCH_ROWS
     counts_records = True
     has_types = True
 
-    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None) -> ParquetReader:
-        return ParquetReader(segment, make_filter)
-
     def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
         """Cut between row groups, because a group is read as a whole."""
-        reader = ParquetReader(segment, None)
-        reader.close()
-        ends = list(itertools.accumulate(group.num_rows for group in reader.groups)) or [0]
+        with contextlib.closing(ParquetReader(segment, self.options)) as reader:
+            ends = list(itertools.accumulate(group.num_rows for group in reader.groups)) or [0]
         split_targets = split_evenly(0, ends[-1], wanted)
         return build_boundaries(0, (min(ends, key=lambda end: abs(end - target)) for target in split_targets), ends[-1])
 
@@ -238,7 +224,7 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        require_package("path", "pyarrow", PACKAGE_EXTRA)
+        require_package("path", "pyarrow", "parquet")
 
 
 _TYPE_BY_OPTION = {
@@ -310,7 +296,7 @@ def _coerce_value(value: Any, kind: str) -> Any:
     if value is None or type(value) in _LOSSLESS_TYPES.get(kind, ()):
         return value
     if kind == "string":
-        return value if isinstance(value, str) else to_json(value).decode()
+        return to_text(value)
     if kind.startswith("decimal"):
         return Decimal(str(value))
     key = ordering.to_sort_key(value)
@@ -342,11 +328,10 @@ class ParquetPart(PartWriter):
 
     def flush(self) -> None:
         import pyarrow as pa
-        import pyarrow.parquet as pq
 
         tables, self._tables, self.buffered_bytes = self._tables, [], 0
         if tables:
-            self._writer = self._writer or pq.ParquetWriter(_ArrowOutput(self), self.schema, compression="zstd")
+            self._writer = self._writer or _open_writer(self, self.schema)
             self._writer.write_table(pa.concat_tables(tables))
 
     def finish(self) -> PartFile:
@@ -379,10 +364,15 @@ class _ArrowOutput:
     def close(self) -> None: ...
 
 
-class ParquetSink(FileSink):
+def _open_writer(file: NewFile | PartWriter, schema: "pa.Schema") -> "pq.ParquetWriter":
+    import pyarrow.parquet as pq
+
+    return pq.ParquetWriter(_ArrowOutput(file), schema, compression="zstd")
+
+
+class ParquetSink(FileSink[ParquetSinkOptions]):
     """A folder of Parquet files, or a single file."""
 
-    Options = ParquetSinkOptions
     format = "parquet"
 
     def __init__(self) -> None:
@@ -407,14 +397,11 @@ class ParquetSink(FileSink):
         return checkpoint
 
     def _set_columns(self, columns: Sequence[str]) -> None:
-        """`columns`: the type and the name of each, with a tab in between."""
+        """Set the columns. Each is a type and a name, with a tab in between."""
         import pyarrow as pa
 
         self.columns = list(columns)
-        self._types: dict[str, str] = {}
-        for column in columns:
-            kind, _, name = column.partition("\t")
-            self._types[name] = kind
+        self._types = {name: kind for kind, _, name in (column.partition("\t") for column in columns)}
         self._schema = pa.schema([(name, to_arrow_type(kind)) for name, kind in self._types.items()])
 
     def _encode_records(self, records: Sequence[Record]) -> "pa.Table":
@@ -503,21 +490,21 @@ class ParquetSink(FileSink):
     def _new_part(self, visible: str) -> PartWriter:
         return ParquetPart(self._store, visible, self._schema)
 
-    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
+    def _open_part(self, name: str, exit_stack: contextlib.ExitStack) -> "pq.ParquetFile":
         import pyarrow as pa
         import pyarrow.parquet as pq
 
+        stream = exit_stack.enter_context(pa.PythonFile(self._store.open_file(name), "r"))
+        return exit_stack.enter_context(pq.ParquetFile(stream, buffer_size=READ_BUFFER_BYTES, pre_buffer=False))
+
+    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         matched = 0
         with contextlib.ExitStack() as exit_stack:
-            file = pq.ParquetFile(
-                exit_stack.enter_context(pa.PythonFile(self._store.open_file(name), "r")), pre_buffer=False
-            )
+            file = self._open_part(name, exit_stack)
             if erasure.field not in file.schema_arrow.names:
                 return 0
             if remainder is not None:
-                writer = exit_stack.enter_context(
-                    pq.ParquetWriter(_ArrowOutput(remainder), file.schema_arrow, compression="zstd")
-                )
+                writer = exit_stack.enter_context(_open_writer(remainder, file.schema_arrow))
             for number in range(file.num_row_groups):
                 table = file.read_row_group(number, columns=[erasure.field] if remainder is None else None)
                 kept = [not erasure.matches_value(value) for value in table[erasure.field].to_pylist()]
@@ -529,22 +516,10 @@ class ParquetSink(FileSink):
 
     def _join_parts(self, parts: Sequence[str], file: NewFile) -> None:
         """Write the rows of all parts with the columns of all parts."""
-        import pyarrow as pa
-        import pyarrow.parquet as pq
-
         with contextlib.ExitStack() as exit_stack:
-            opened = [
-                exit_stack.enter_context(
-                    pq.ParquetFile(
-                        exit_stack.enter_context(pa.PythonFile(self._store.open_file(name), "r")),
-                        buffer_size=READ_BUFFER_BYTES,
-                        pre_buffer=False,
-                    )
-                )
-                for name in parts
-            ]
+            opened = [self._open_part(name, exit_stack) for name in parts]
             schema = _merge_schemas(opened)
-            with pq.ParquetWriter(_ArrowOutput(file), schema, compression="zstd") as writer:
+            with _open_writer(file, schema) as writer:
                 for part_file in opened:
                     for number in range(part_file.num_row_groups):
                         writer.write_table(_conform_to_schema(part_file.read_row_group(number), schema))

@@ -30,11 +30,10 @@ _LISTS = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, 
 class ColumnConverter:
     """Converts Arrow arrays. `not_finite`: how many NaN and infinite values became null, because JSON has neither."""
 
-    def __init__(self) -> None:
-        self.not_finite = 0
+    not_finite = 0
 
     def convert_column(self, column: pa.Array, wrapped: pa.Array | None = None) -> list[Any]:
-        """The values of a column. Raises ValueError, OverflowError or an error of Arrow.
+        """Return the values of a column. Raises ValueError, OverflowError or an error of Arrow.
 
         `wrapped`: the same column with its INT96 values read as nanoseconds, if it has any.
         """
@@ -123,17 +122,13 @@ def _to_nanoseconds(column: pa.Array) -> list[int | None]:
 
 
 def _format_int96(column: pa.Array, wrapped: pa.Array) -> list[Any]:
-    if _fits_nanoseconds(column):
+    largest = pc.max(pc.abs(column.view(pa.int64()))).as_py() or 0
+    if (largest + 1) * _NANOSECONDS[column.type.unit] < 2**63:  # all fit into nanoseconds
         return _format_times(wrapped)
     return [
         None if rough is None or fine is None else _format_timestamp(_restore_int96(rough, fine))
         for rough, fine in zip(_to_nanoseconds(column), _to_nanoseconds(wrapped), strict=True)
     ]
-
-
-def _fits_nanoseconds(column: pa.Array) -> bool:
-    largest = pc.max(pc.abs(column.view(pa.int64()))).as_py() or 0
-    return bool((largest + 1) * _NANOSECONDS[column.type.unit] < 2**63)
 
 
 def _restore_int96(rough: int, wrapped: int) -> int:

@@ -45,7 +45,6 @@ class LinesOptions(FileOptions, kw_only=True):
 class TextReader(LineReader):
     """Reads lines. Blank lines are skipped."""
 
-    format_name = "text"
     options: LinesOptions
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:  # noqa: ARG002 -- for others
@@ -75,10 +74,9 @@ class TextReader(LineReader):
             return None
 
 
-class LinesSource(LineSource):
+class LinesSource(LineSource[LinesOptions]):
     """Lines of text files, such as logs, plain or compressed."""
 
-    Options = LinesOptions
     Reader = TextReader
     default_batch_records = 4 * BATCH_RECORDS  # a record is small, so the overhead per batch matters
     suffixes = (".log", ".txt")

@@ -43,10 +43,8 @@ class Cast(NamedTuple):
         An empty text is null.
         """
         if self.parse_all is not None:
-            try:
+            with contextlib.suppress(ValueError, TypeError):
                 return self.parse_all(texts), True  # type: ignore[arg-type]  # a null raises TypeError
-            except (ValueError, TypeError):
-                pass
         values = [None if text is None or not text.strip() else self._try_parse(text) for text in texts]
         return values, not any(isinstance(value, ValueError) for value in values)
 
@@ -68,21 +66,17 @@ _TYPE_DESCRIPTIONS = {
 
 
 def build_cast(kind: ColumnType, layout: formats.ValueLayout) -> Cast:
-    """`layout`: how numbers, dates and times are written."""
+    """Build the cast to a type. `layout`: how numbers, dates and times are written."""
     match kind:
-        case "integer":
-            parse_all = _parse_integers if layout is formats.STANDARD else None
-            return Cast(kind, functools.partial(_parse_number, layout, whole=True), parse_all)
-        case "number":
-            parse_all = _parse_numbers if layout is formats.STANDARD else None
-            return Cast(kind, functools.partial(_parse_number, layout, whole=False), parse_all)
+        case "integer" | "number":
+            parse_all = _parse_integers if kind == "integer" else _parse_numbers
+            parse: Callable[[str], Any] = functools.partial(_parse_number, layout, whole=kind == "integer")
+            return Cast(kind, parse, parse_all if layout is formats.STANDARD else None)
         case "boolean":
             return Cast(kind, _parse_boolean)
         case "date" | "timestamp":
-            return Cast(
-                kind,
-                functools.lru_cache(maxsize=1 << 16)(functools.partial(_parse_timestamp, layout, kind == "date")),
-            )
+            parse = functools.partial(_parse_timestamp, layout, date_only=kind == "date")
+            return Cast(kind, functools.lru_cache(maxsize=1 << 16)(parse))
         case "json":
             return Cast(kind, from_json)
         case _:
@@ -152,13 +146,12 @@ def _parse_number(layout: formats.ValueLayout, text: str, *, whole: bool) -> int
 
 
 def _parse_boolean(text: str) -> bool:
-    try:
-        return _BOOLEAN_WORDS[text.strip().lower()]
-    except KeyError:
-        raise ValueError from None
+    if (value := _BOOLEAN_WORDS.get(text.strip().lower())) is None:
+        raise ValueError
+    return value
 
 
-def _parse_timestamp(layout: formats.ValueLayout, date_only: bool, text: str) -> str:  # noqa: FBT001 -- bound by partial
+def _parse_timestamp(layout: formats.ValueLayout, text: str, *, date_only: bool) -> str:
     key = layout.read(text)
     if key is None or key[0] != ordering.INSTANT:
         raise ValueError

@@ -12,16 +12,20 @@ import io
 import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import IO
 
 from collect_node.plugin import Permanent
-from plugins.files.stores.inputs import CORRUPTION_ERRORS, InputFile, translate_read_error
+from plugins.files.stores.charset import transcode_if_needed
+from plugins.files.stores.inputs import InputFile, build_changed_error, translate_read_errors
 
 BLOCK_BYTES = 1 << 18
 """Bytes that are read at once. Blocks of 1 MiB are slower."""
 MAX_LINE_BYTES = 1 << 26
 """Bytes. A longer line means that the file has another format, or is a decompression bomb."""
 
+HEAD_BYTES = 1 << 16
+"""Bytes at the start of a file that show its format, its line ends and its dialect."""
 SETTLE_SECONDS = 60.0
 """Seconds without a change after which a last line without a line end counts as complete."""
 
@@ -38,6 +42,34 @@ _MAGIC_BYTES = {
     b"\xff\xd8\xff": "an image",
     b"\x7fELF": "a program",
 }
+
+
+def open_text(
+    input_file: InputFile, exit_stack: ExitStack, encoding: str, format_name: str, head_bytes: int = HEAD_BYTES
+) -> tuple[IO[bytes], str, bytes]:
+    """Open a text file, and check its format. Returns the stream, its encoding, and the head that was read from it."""
+    stream = exit_stack.enter_context(input_file.open())
+    if not input_file.is_plain:
+        stream, encoding = transcode_if_needed(stream, encoding)
+        exit_stack.callback(stream.close)
+    head = read_bytes(stream, input_file.name, size=head_bytes)
+    check_format(head.removeprefix(BOM), input_file.name, format_name)
+    return stream, encoding, head
+
+
+def read_between(
+    stream: IO[bytes], name: str, start: int, end: int, line_end: bytes, first: int = 0
+) -> Iterator[bytes]:
+    """Return the blocks between two offsets. Raises Permanent if the file has changed since the run was planned.
+
+    `first`: the offset of the first record.
+    """
+    size = stream.seek(0, io.SEEK_END)
+    stream.seek(max(start - 1, 0))
+    if not (start in (first, size) or line_end in stream.read(2)) or size < max(start, end):
+        raise build_changed_error(name, "the file has changed since the run was planned")
+    stream.seek(start)
+    return read_blocks(stream, name, max(end - start, 0), end=line_end)
 
 
 def detect_line_end(head: bytes) -> bytes:
@@ -57,8 +89,7 @@ def read_blocks(
     chunk = first if limit is None else first[:limit]
     while chunk := chunk or read_bytes(stream, name, limit):
         limit = None if limit is None else limit - len(chunk)
-        cut = chunk.rfind(end) + 1
-        if cut:
+        if cut := chunk.rfind(end) + 1:
             yield b"".join([*rest, memoryview(chunk)[:cut]])
             rest, pending_bytes = [], 0
         rest.append(chunk[cut:])
@@ -76,8 +107,7 @@ def drop_last_lines(source: Iterator[bytes], lines: int, end: bytes) -> Iterator
     pending = b""
     for block in source:
         pending += block
-        at = _find_tail_start(pending, lines, end)
-        if at:
+        if at := _find_tail_start(pending, lines, end):
             yield pending[:at]
         pending = pending[at:]
 
@@ -100,8 +130,7 @@ def find_tail_offset(stream: IO[bytes], size: int, lines: int, end: bytes) -> in
     while True:
         begin = max(size - length, 0)
         stream.seek(begin)
-        text = stream.read(size - begin)
-        at = _find_tail_start(text, lines, end)
+        at = _find_tail_start(stream.read(size - begin), lines, end)
         if at or not begin:
             return begin + at
         length *= 4
@@ -123,7 +152,7 @@ def find_complete_end(input_file: InputFile, end: int, now: float) -> int:
     if not end or now - input_file.file.modified_at > SETTLE_SECONDS:
         return end
     with input_file.open() as stream:
-        line_end = detect_line_end(read_bytes(stream, input_file.name, size=1 << 16))
+        line_end = detect_line_end(stream.read(HEAD_BYTES))
         stream.seek(end - 1)
         return end if stream.read(1) == line_end else find_tail_offset(stream, end, 1, line_end)
 
@@ -134,44 +163,34 @@ def find_resume_offset(input_file: InputFile, at: int) -> int:
     If the last line has grown since, reading restarts at its beginning, so that the whole line is collected.
     """
     with input_file.open() as stream:
-        line_end = detect_line_end(read_bytes(stream, input_file.name, size=1 << 16))
+        line_end = detect_line_end(stream.read(HEAD_BYTES))
         stream.seek(max(at - 1, 0))
         return at if line_end in stream.read(2) else find_tail_offset(stream, at, 1, line_end)
 
 
-def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes = b"\n") -> list[int]:
+def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes) -> list[int]:
     """Find the first line start at or after each byte offset of a plain file. Raises CollectError."""
     starts = []
-    try:
-        with input_file.open() as stream:
-            for target in targets:
-                at = max(target - 1, 0)
-                stream.seek(at)
-                while target > 0 and (chunk := stream.read(1 << 16)):
-                    if (index := chunk.find(end)) >= 0:
-                        at += index + 1
-                        break
-                    at += len(chunk)
-                starts.append(at)
-    except OSError as error:
-        raise translate_read_error(input_file.name, error) from error
+    with input_file.open() as stream:
+        for target in targets:
+            at = stream.seek(max(target - 1, 0))
+            while target > 0 and (chunk := stream.read(1 << 16)):
+                if (index := chunk.find(end)) >= 0:
+                    at += index + 1
+                    break
+                at += len(chunk)
+            starts.append(at)
     return starts
 
 
 def read_bytes(stream: IO[bytes], name: str, limit: int | None = None, size: int = BLOCK_BYTES) -> bytes:
-    """Read up to `size` bytes, and not more than `limit`. Raises CollectError, also if the stream ends
-    before `limit`.
-    """
+    """Read up to `size` bytes, and at most `limit`. Raises CollectError, also if the stream ends before `limit`."""
     if limit == 0:
         return b""
-    try:
+    with translate_read_errors(name):
         chunk = stream.read(size if limit is None else min(size, limit))
-    except (OSError, *CORRUPTION_ERRORS) as error:
-        raise translate_read_error(name, error) from error
     if not chunk and limit is not None:
-        raise Permanent(
-            f"{name}: the file became shorter while it was read; submit the task again", code="source-changed"
-        )
+        raise build_changed_error(name, "the file became shorter while it was read")
     return chunk
 
 
@@ -199,21 +218,14 @@ class LineDecoder:
     """
 
     def __init__(
-        self,
-        source: Iterator[bytes],
-        encoding: str,
-        start: int,
-        *,
-        end: bytes = b"\n",
-        preprocess: Callable[[str], str] | None = None,
+        self, source: Iterator[bytes], encoding: str, start: int, end: bytes, preprocess: Callable[[str], str] | None
     ) -> None:
         self._source, self._encoding, self._end, self._preprocess = source, encoding, end, preprocess
         self._exact = preprocess is None and _preserves_length(encoding)
         self._bytes_read = start
         self._rewound: collections.deque[DecodedBlock] = collections.deque()
         self._piece = DecodedBlock(b"", "", start)
-        self._since_mark = [self._piece]
-        self._marked = 0
+        self.set_mark()
         self.reread = 0
         """Characters that will be read again because of `rewind`."""
 
@@ -297,27 +309,24 @@ class LineDecoder:
         return True
 
     def _decode_block(self, block: bytes) -> DecodedBlock:
-        broken = False
         try:
-            text = block.decode(self._encoding)
+            text, broken = block.decode(self._encoding), False
         except UnicodeDecodeError:
             text, broken = block.decode(self._encoding, "surrogateescape"), True
         if self._end == b"\r":
             text = text.replace("\r", "\n")
         behind, self._bytes_read = self._bytes_read, self._bytes_read + len(block)
-        direct = self._preprocess is None and block.isascii()
-        return DecodedBlock(
-            block, text if self._preprocess is None else self._preprocess(text), behind, broken=broken, direct=direct
-        )
+        if self._preprocess is not None:
+            text = self._preprocess(text)
+        return DecodedBlock(block, text, behind, broken=broken, direct=self._preprocess is None and block.isascii())
 
 
 def _preserves_length(encoding: str) -> bool:
     """Check whether encoding a decoded text gives as many bytes as it had. East Asian encodings may have two byte
     sequences for one character.
     """
-    if codecs.lookup(encoding).name in ("utf-8", "ascii"):
-        return True
-    return len(bytes(range(256)).decode(encoding, "surrogateescape")) == 256
+    is_utf8 = codecs.lookup(encoding).name == "utf-8"
+    return is_utf8 or len(bytes(range(256)).decode(encoding, "surrogateescape")) == 256
 
 
 def check_format(head: bytes, name: str, wanted: str) -> None:

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from plugins.files.reading.lines import find_resume_offset
-from plugins.files.reading.shards import Segment, identify_content
+from plugins.files.reading.shards import Segment, pin_segment
 from plugins.files.stores.inputs import InputFile, compute_fingerprint, hash_content, hash_text
 
-_COMPRESSED_NAME = re.compile(r"(?P<name>.*?)(?P<packed>\.(?:gz|bz2|xz)|)")
+_COMPRESSED_NAME = re.compile(r"(?P<name>.*?)(?P<compression>\.(?:gz|bz2|xz)|)")
 _ROTATED_NAME = re.compile(r"(?P<name>.+?)(?P<sign>[._-])(?P<number>\d[\d._-]*)(?P<suffix>(?:\.[A-Za-z]\w*)?)")
 
 OffsetToPosition = Callable[[InputFile, int], int | None]
@@ -39,7 +39,7 @@ def find_unread(
     """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file."""
     result = UnreadSegments([], [], {})
     entry_ids = {input_file.id: name for input_file in inputs if (name := _find_entry_id(input_file, seen_files))}
-    moved = {name for input_file, name in entry_ids.items() if input_file != name}
+    moved = {entry_id for file_id, entry_id in entry_ids.items() if file_id != entry_id}
     for input_file in inputs:
         end = find_end(input_file) if input_file.is_plain else None
         start: int | None = None
@@ -52,23 +52,19 @@ def find_unread(
                 continue
             start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
             is_new = start is not None
-        (result.new if is_new else result.replaced).append(
-            Segment(input_file, start, end, identify_content(input_file, end))
-        )
+        (result.new if is_new else result.replaced).append(pin_segment(input_file, start, end))
         result.seen_files[input_file.id] = _make_entry(input_file, end)
     return result
 
 
 def _make_entry(input_file: InputFile, end: int | None) -> list[Any]:
-    return [
-        end,
-        compute_fingerprint(input_file, end) if end is not None else _identify_whole_file(input_file),
-        input_file.file.inode,
-    ]
+    return [end, _identify_read_part(input_file, end), input_file.file.inode]
 
 
-def _identify_whole_file(input_file: InputFile) -> str:
-    """Identify a file that this run reads to its end."""
+def _identify_read_part(input_file: InputFile, end: int | None) -> str:
+    """Identify the content up to `end`. None: the whole file."""
+    if end is not None:
+        return compute_fingerprint(input_file, end)
     if input_file.content_id or not input_file.file.unsplittable:
         return input_file.content_id
     return hash_text(input_file.file.version) if input_file.file.version else hash_content(input_file)
@@ -78,7 +74,9 @@ def _find_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) -> str:
     """Return the id of the entry that matches the file, or "" if there is none."""
     for name, renamed in _list_earlier_names(input_file.name):
         entry = seen_files.get(hash_text(name))
-        if entry and (not renamed or entry[2] == input_file.file.inode) and _matches_content(input_file, *entry[:2]):
+        if not entry or (renamed and entry[2] != input_file.file.inode):
+            continue
+        if entry[1] == _identify_read_part(input_file, entry[0]):
             return hash_text(name)
     return ""
 
@@ -90,7 +88,7 @@ def _list_earlier_names(name: str) -> Iterator[tuple[str, bool]]:
     """
     yield name, False
     match = _COMPRESSED_NAME.fullmatch(name)
-    plain, compression_suffix = (match["name"], match["packed"]) if match else (name, "")
+    plain, compression_suffix = (match["name"], match["compression"]) if match else (name, "")
     if compression_suffix:
         yield plain, False
     if match := _ROTATED_NAME.fullmatch(plain):
@@ -101,8 +99,3 @@ def _list_earlier_names(name: str) -> Iterator[tuple[str, bool]]:
             yield earlier + compression_suffix, True
             if compression_suffix:
                 yield earlier, False
-
-
-def _matches_content(input_file: InputFile, end: int | None, content: str) -> bool:
-    """Check whether the file begins with what was read."""
-    return content == (_identify_whole_file(input_file) if end is None else compute_fingerprint(input_file, end))

@@ -1,13 +1,13 @@
-"""The shards of file collectors: how a plan names what a shard reads, and how a shard finds it again.
+"""The shards of file sources: how a plan names what a shard reads, and how a shard finds it again.
 
-A *segment* is a part of a unit. A shard reads one segment, or a bundle of segments of small files. The key of a shard
-identifies the content of its segments, so a file that was replaced is noticed. The flags in a key:
+A *segment* is a part of an input file. A shard reads one segment, or a bundle of segments of small files. The key of a
+shard identifies the content of its segments, so a file that was replaced is noticed. The flags in a key:
 
     n   no earlier run has read the records, so all are above the cursor
     r   this shard reports the records that no shard can use, since several shards read the same records
     a-m the first, second, ... partition column holds integers; see `plugins.files.writing.partitions`
 
-Positions. In a plain file a position is the byte offset after the last record. In a packed unit it is the number of
+Positions. In a plain file a position is the byte offset after the last record. In any other it is the number of
 records since the beginning. In a bundle it is `[number of the segment, position in it]`.
 """
 
@@ -46,11 +46,9 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 def identify_content(input_file: InputFile, end: int | None) -> str:
-    return (
-        f"{input_file.version_id}-{compute_fingerprint(input_file, end)}"
-        if input_file.is_plain and end is not None
-        else input_file.version_id
-    )
+    if input_file.is_plain and end is not None:
+        return f"{input_file.version_id}-{compute_fingerprint(input_file, end)}"
+    return input_file.version_id
 
 
 def pin_segment(input_file: InputFile, start: int | None, end: int | None) -> Segment:
@@ -59,29 +57,20 @@ def pin_segment(input_file: InputFile, start: int | None, end: int | None) -> Se
 
 
 def make_empty_segment(input_file: InputFile) -> Segment:
-    return (
-        pin_segment(input_file, input_file.size, input_file.size)
-        if input_file.is_plain
-        else pin_segment(input_file, 0, 0)
-    )
+    end = input_file.size if input_file.is_plain else 0
+    return pin_segment(input_file, end, end)
 
 
 def build_shard_plan(
-    index: int,
-    segments: Sequence[Segment],
-    *,
-    flags: str = "",
-    covers: tuple[Any, Any] | None = None,
-    mean_bytes: float = 1,
+    index: int, segments: Sequence[Segment], flags: str, covers: tuple[Any, Any] | None, mean_bytes: float
 ) -> ShardPlan:
     """Plan a shard that reads these segments. `mean_bytes`: the size of an average shard."""
     weight = max(sum(segment.size for segment in segments) / mean_bytes, 0.01) if mean_bytes else 1.0
-    start: int | None = None
     end: Any
     if len(segments) == 1:
         key, start, end = segments[0].content, segments[0].start, segments[0].end
     else:
-        end = [[part.content, part.start, part.end] for part in segments]
+        start, end = None, [[part.content, part.start, part.end] for part in segments]
         key = hashlib.blake2b(msgspec.json.encode(end), digest_size=8).hexdigest()
     return ShardPlan(key=f"{index:04d}{flags}-{key}", start=start, end=end, covers=covers, weight=weight)
 

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -40,18 +40,11 @@ from collect_node.plugin import (
     Stream,
     ordering,
 )
-from collect_node.plugin.options import (
-    InvalidOption,
-    MaybeSecret,
-    OptionProblem,
-    PluginUsage,
-    about,
-    check_headers,
-    report_ignored,
-)
+from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node.plugin.tree import is_pattern
 from plugins.files.reading.casts import infer_type
-from plugins.files.reading.seen_files import UnreadSegments, find_unread
+from plugins.files.reading.lines import find_complete_end
+from plugins.files.reading.seen_files import find_unread
 from plugins.files.reading.shards import (
     Segment,
     build_shard_plan,
@@ -62,16 +55,17 @@ from plugins.files.reading.shards import (
     parse_segments,
     pin_segment,
 )
-from plugins.files.stores.address import check_address, is_url, list_hosts, open_location
+from plugins.files.stores.address import check_address, is_url, list_hosts, list_paths, open_location
 from plugins.files.stores.bucket import S3
-from plugins.files.stores.compression import (
-    SUPPORTED_FORMATS,
-    Compression,
-    UnsupportedCompression,
-    detect_codec,
-    detect_codec_by_suffix,
+from plugins.files.stores.compression import Compression, detect_codec, detect_codec_by_suffix
+from plugins.files.stores.inputs import (
+    InputFile,
+    InputOptions,
+    build_changed_error,
+    find_input,
+    has_partial_line,
+    list_inputs,
 )
-from plugins.files.stores.inputs import FileLocation, InputFile, InputOptions, find_input, has_partial_line, list_inputs
 from plugins.files.writing.partitions import (
     add_partition_values,
     convert_integer_columns,
@@ -85,7 +79,7 @@ DEFAULT_SHARD_BYTES = 32 << 20
 """Bytes of a shard if the run asks for no number of shards: a few seconds of work."""
 MAX_SHARDS = 1024
 MIN_SLICES_TO_SCAN = 3
-"""With at least this many slices, it pays to scan each whole unit during planning."""
+"""With at least this many slices, it pays to scan each whole file during planning."""
 SCAN_BYTES = (1 << 13, 1 << 22)
 """Bytes between two marks of that scan: the minimum, and the total for all slices. A slice may read one such interval
 too much at each end.
@@ -144,12 +138,8 @@ class FileOptions(PluginOptions, kw_only=True):
         check_address(self.path, ("s3", "https", "http"))
         check_headers(self.headers)
         check_layouts(self.formats)
-        if self.compression != "auto":
-            return
-        try:
+        if self.compression == "auto":
             detect_codec_by_suffix(self.path.partition("?")[0] if is_url(self.path) else self.path)
-        except UnsupportedCompression as error:
-            raise InvalidOption("path", str(error), allowed=SUPPORTED_FORMATS, remedy=error.remedy) from None
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.headers and not self.path.startswith(("http://", "https://")):
@@ -175,6 +165,9 @@ class FileOptions(PluginOptions, kw_only=True):
     def _list_parsed_fields(self) -> set[str]:
         """Return the fields that the source itself converts to dates or numbers."""
         return set()
+
+
+FileOptionsT = TypeVar("FileOptionsT", bound=FileOptions)
 
 
 class ReadResult(msgspec.Struct):
@@ -205,14 +198,20 @@ class SegmentReader:
     structs = False
     """Whether records may be structs."""
     position = 0
-    _end: int | None = None
+    _end: int | None
     """Where the segment ends, if positions count records."""
     _mean_record_bytes = 200.0
-    """Bytes of a record."""
 
-    def __init__(self, input_file: InputFile) -> None:
-        self._name = input_file.name
+    def __init__(self, segment: Segment, options: FileOptions, make_filter: FilterFactory | None = None) -> None:
+        """Open the segment. Raises CollectError. `make_filter`: decides which records to keep; None: all."""
+        self.options, self._input_file, self._name = options, segment.input_file, segment.input_file.name
+        self._end = None if segment.input_file.is_plain else segment.end
         self._exit_stack = contextlib.ExitStack()
+        try:
+            self._open_segment(segment, make_filter)
+        except BaseException:
+            self.close()
+            raise
 
     def close(self) -> None:
         self._exit_stack.close()
@@ -233,6 +232,10 @@ class SegmentReader:
                 1.0, (self._mean_record_bytes + (chunk.size - size_before) / (chunk.scanned - scanned)) / 2
             )
         return chunk
+
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+        """Open the file with `_exit_stack`, set `selection`, and go to the start of the segment."""
+        raise NotImplementedError
 
     def _read_into(self, count: int, chunk: ReadResult) -> None:
         """Add up to `count` records to the chunk, and move the position. Adds nothing at the end."""
@@ -295,60 +298,42 @@ class PartitionReader(SegmentReader):
         return ordering.get_column(records, field)
 
 
-class FileSource(Source):
-    """Everything a file collector needs except the format. Subclasses implement `_open_reader` and
-    `_find_split_points`.
-    """
+class FileSource(Source[FileOptionsT]):
+    """Everything a file source needs except the format. Subclasses set `Reader` and implement `_find_split_points`."""
 
     modes = frozenset({"full", "incremental", "range"})
     counted_positions = True
-    Options: ClassVar[type[Any]] = FileOptions
+    tracks_changes = True
+    default_batch_records = BATCH_RECORDS
+    list_paths = staticmethod(list_paths)
+    list_hosts = staticmethod(list_hosts)
+    Reader: type[SegmentReader]
     suffixes: tuple[str, ...] = ()
     """The file suffixes that identify this format."""
-    default_batch_records = BATCH_RECORDS
-    """Records of a batch."""
     counts_records = False
     """Whether positions are numbers of records in plain files too, because the format has no lines."""
     has_types = False
     """Whether the format has numbers. Partition columns are then integers if all their values are."""
-    tracks_changes = True
-    """How far the plan reads each file; see `plugins.files.reading.seen_files`."""
 
     def __init__(self) -> None:
-        self._open_locations: list[FileLocation] = []
+        self._exit_stack = contextlib.ExitStack()
         self._column_flags = ""
 
     @staticmethod
-    def list_paths(options: FileOptions) -> tuple[str, ...]:
-        return () if is_url(options.path) else (options.path,)
-
-    @staticmethod
-    def list_hosts(options: FileOptions) -> list[str]:
-        return list_hosts(options.path, options.s3)
-
-    @staticmethod
     def check_file(options: FileOptions, file: Path) -> None:
-        """Raise InvalidOption if the file is packed in an unsupported way; OSError if it cannot be read."""
-        if options.compression != "auto":
-            return
-        with file.open("rb", buffering=0) as stream:
-            first = stream.read(16)
-        try:
-            detect_codec(file.name, first)
-        except UnsupportedCompression as error:
-            raise InvalidOption("path", str(error), allowed=SUPPORTED_FORMATS, remedy=error.remedy) from None
+        """Raise InvalidOption if the file's compression is not supported; OSError if it cannot be read."""
+        if options.compression == "auto":
+            with file.open("rb", buffering=0) as stream:
+                detect_codec(file.name, stream.read(16))
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._clock = context.clock
-        self._location = await open_location(context)
-        self._open_locations.append(self._location)
-        self._is_remote = is_url(context.options.path)
+        self._location = self._exit_stack.enter_context(contextlib.closing(await open_location(context)))
         self._input_options = InputOptions(
-            compression=context.options.compression,
-            member=context.options.member,
+            compression=self.options.compression,
+            member=self.options.member,
             suffixes=self.suffixes,
-            encoding=getattr(context.options, "encoding", "utf-8"),
+            encoding=getattr(self.options, "encoding", "utf-8"),
             counts_records=self.counts_records,
         )
 
@@ -357,7 +342,7 @@ class FileSource(Source):
         await asyncio.to_thread(self._sample_records)
 
     async def discover(self) -> list[Stream]:
-        """All files together, with the types that the values of the first records fit in."""
+        """List all files as one stream, with the types that the values of the first records fit in."""
         records = await asyncio.to_thread(self._sample_records)
         names = dict.fromkeys(itertools.chain.from_iterable(records))
         fields = {name: infer_type(record.get(name) for record in records) for name in names}
@@ -368,39 +353,33 @@ class FileSource(Source):
         inputs = list_inputs(self._location, self._input_options)
         flags = self._flag_columns(inputs)
         for input_file in inputs:
-            reader = self._open_segment(Segment(input_file), None, "", flags)
-            try:
+            with contextlib.closing(self._open_segment(Segment(input_file), None, "", flags)) as reader:
                 if records := reader.read_chunk(SAMPLE_RECORDS, 1 << 20).records:
                     return records
-            finally:
-                reader.close()
         return []
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         return await asyncio.to_thread(self._plan_run, request)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """The batches of the shard. If the shard selects rows, a batch may hold none and only move the position."""
+        """Yield the batches of the shard. If it selects rows, a batch may hold none and only move the position."""
         position = context.resume
         is_bundle, max_records = isinstance(context.shard.end, list), context.batch_records
         segments, flags = self._list_remaining_segments(context), parse_flags(context.shard)
         bound = context.request.range or context.request.since
         field = bound.field if bound else ""
+        make_filter = self._build_filter_factory(context, flags) if bound else None
         while numbered := await self._call_blocking(next, segments, None):
             number, segment = numbered
-            reader = await self._call_blocking(
-                self._open_segment, segment, self._build_filter_factory(context), field, flags
-            )
+            reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
             reader.structs = context.accepts_structs and reader.selection is None and not self.options.file_field
-            try:
+            with contextlib.closing(reader):
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
                     end = [number, reader.position] if is_bundle else reader.position
                     yield self._build_batch(chunk, position, end, segment.input_file.label, reader.selection)
                     position = end
                     del chunk  # the next one takes its place in the cache
                     await asyncio.sleep(0)
-            finally:
-                reader.close()
             await self._call_blocking(self._check_unchanged, segment)
             if (
                 context.request.mode == "incremental"
@@ -411,19 +390,18 @@ class FileSource(Source):
                 yield Batch(self.options.stream, [], position, position, dropped=[unfinished_line])
 
     async def shutdown(self) -> None:
-        for location in self._open_locations:
-            location.close()
+        self._exit_stack.close()
 
     async def _call_blocking(self, function: Callable[..., Result], *arguments: Any) -> Result:
         """Call a function that reads. For remote files it runs in a thread, because it blocks."""
-        return await asyncio.to_thread(function, *arguments) if self._is_remote else function(*arguments)
+        return await asyncio.to_thread(function, *arguments) if is_url(self.options.path) else function(*arguments)
 
     def _open_segment(
         self, segment: Segment, make_filter: FilterFactory | None, field: str, flags: str
     ) -> SegmentReader:
         """Open a reader that adds the partition columns. `field`: the field by which `make_filter` selects."""
         values = self._parse_partition_values(segment.input_file, flags) if self.options.hive_partitioning else {}
-        open_reader = functools.partial(self._open_reader, segment)
+        open_reader = functools.partial(self.Reader, segment, self.options)
         return PartitionReader(open_reader, values, make_filter, field) if values else open_reader(make_filter)
 
     def _parse_partition_values(self, input_file: InputFile, flags: str) -> Record:
@@ -431,10 +409,6 @@ class FileSource(Source):
 
     def _flag_columns(self, inputs: Sequence[InputFile]) -> str:
         return flag_integer_columns(inputs) if self.has_types and self.options.hive_partitioning else ""
-
-    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None) -> SegmentReader:
-        """Open the segment. Raises CollectError."""
-        raise NotImplementedError
 
     def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
         """Return positions between records: the start of the first record, about `wanted - 1` cuts, the end."""
@@ -444,14 +418,9 @@ class FileSource(Source):
         """Return where the records of a plain file end."""
         return input_file.size
 
-    def _build_filter_factory(self, context: CollectContext) -> FilterFactory | None:
-        request, flags = context.request, parse_flags(context.shard)
-        if request.range is None and request.since is None:
-            return None
-        reports = request.range is None or "r" in flags
-        return lambda sample: build_record_filter(
-            context, sample, self.options.formats, reports=reports, new="n" in flags
-        )
+    def _build_filter_factory(self, context: CollectContext, flags: str) -> FilterFactory:
+        reports, new = context.request.range is None or "r" in flags, "n" in flags
+        return lambda sample: build_record_filter(context, sample, self.options.formats, reports=reports, new=new)
 
     def _build_batch(
         self, chunk: ReadResult, start: Any, end: Any, label: str, selection: RecordFilter | None
@@ -481,31 +450,27 @@ class FileSource(Source):
         size = sum(input_file.size for input_file in inputs) / wanted if wanted else DEFAULT_SHARD_BYTES
         if request.mode == "full":
             return self._plan_shards([self._pin_whole_file(input_file) for input_file in inputs], size)
-        new, replaced, _ = self._find_unread(inputs, request.source_state)
+        seen_files = request.source_state
+        new, replaced, self.source_state = find_unread(
+            inputs, seen_files, self._find_complete_end, self._offset_to_position
+        )
+        if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
+            raise Permanent(
+                f"path {self.options.path!r}: more than {MAX_SEEN_FILES:,} files were read; collect the next ones with "
+                "a new task, from another folder or with a longer name in the path",
+                code="too-many-files",
+            )
         if request.range is None:
             plans = self._plan_shards(replaced, size)
             return plans + self._plan_shards(new, size, first=len(plans), flags="n")
         plans = []
-        if request.ranges or not request.source_state:
+        if request.ranges or not seen_files:
             plans = self._plan_slices(request.range.field, slice_range(request), inputs, size)
-        late = self._plan_shards(new, size, first=len(plans), flags="nr") if request.source_state else []
+        late = self._plan_shards(new, size, first=len(plans), flags="nr") if seen_files else []
         return plans + late
 
     def _pin_whole_file(self, input_file: InputFile) -> Segment:
         return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)
-
-    def _find_unread(self, inputs: list[InputFile], seen_files: Mapping[str, Any]) -> UnreadSegments:
-        """Find what no earlier run has read, and what was replaced since, or may have been."""
-        result = find_unread(inputs, seen_files, self._find_complete_end, self._offset_to_position)
-        self.source_state = result.seen_files
-        if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
-            raise Permanent(
-                f"path {self.options.path!r}: more than {MAX_SEEN_FILES:,} files were read; "
-                "collect the next ones with a "
-                "new task, from another folder or with a longer name in the path",
-                code="too-many-files",
-            )
-        return result
 
     def _offset_to_position(self, input_file: InputFile, size: int) -> int | None:  # noqa: ARG002 -- for subclasses
         """Return the position after `size` decompressed bytes of a file, or None if the format cannot tell."""
@@ -513,7 +478,7 @@ class FileSource(Source):
 
     def _find_complete_end(self, input_file: InputFile) -> int:
         """Return where the records of a plain file end, without a last line that somebody may still be writing."""
-        return self._find_data_end(input_file)
+        return find_complete_end(input_file, self._find_data_end(input_file), self.context.clock())
 
     def _plan_shards(
         self,
@@ -527,28 +492,22 @@ class FileSource(Source):
         """Plan shards of about `size` bytes. `first`: the number of the first one."""
         groups: list[list[Segment]] = []
         for large, neighbours in itertools.groupby(segments, lambda segment: 2 * segment.size > size):
-            alike = list(neighbours)
-            groups += (
-                ([part] for whole in alike for part in self._split_segment(whole, size))
-                if large
-                else bundle_segments(alike, size)
-            )
+            if large:
+                groups += ([part] for whole in neighbours for part in self._split_segment(whole, size))
+            else:
+                groups += bundle_segments(neighbours, size)
         return [
-            build_shard_plan(number, group, flags=flags + self._column_flags, covers=covers, mean_bytes=size)
+            build_shard_plan(number, group, flags + self._column_flags, covers, size)
             for number, group in enumerate(groups, first)
         ]
 
-    def _split_segment(self, segment: Segment, size: float) -> Iterator[Segment]:
+    def _split_segment(self, segment: Segment, size: float) -> list[Segment]:
         input_file = segment.input_file
-        if input_file.file.unsplittable:
-            yield segment
-            return
         wanted = min(max(round(segment.size / size), 1), MAX_SHARDS) if size else 1
-        if not input_file.is_plain and (wanted == 1 or segment.start is not None):
-            yield segment
-            return
-        for start, end in itertools.pairwise(self._find_split_points(segment, wanted)):
-            yield pin_segment(input_file, start, end)
+        if input_file.file.unsplittable or (not input_file.is_plain and (wanted == 1 or segment.start is not None)):
+            return [segment]
+        points = self._find_split_points(segment, wanted)
+        return [pin_segment(input_file, start, end) for start, end in itertools.pairwise(points)]
 
     def _plan_slices(
         self, field: str, slices: list[tuple[Any, Any]], inputs: list[InputFile], size: float
@@ -558,8 +517,8 @@ class FileSource(Source):
         if len(slices) >= MIN_SLICES_TO_SCAN:
             parts = [[] for _ in slices]
             for segment in whole:
-                for inner, (start, end) in self._find_slice_spans(segment, field, slices):
-                    parts[inner].append(pin_segment(segment.input_file, start, end))
+                for index, spans in self._find_slice_spans(segment, field, slices).items():
+                    parts[index] += [pin_segment(segment.input_file, start, end) for start, end in spans]
         plans: list[ShardPlan] = []
         for number, covers in enumerate(slices):
             slice_segments = parts[number] or [make_empty_segment(inputs[0])]  # a part without rows is covered too
@@ -570,8 +529,8 @@ class FileSource(Source):
 
     def _find_slice_spans(
         self, segment: Segment, field: str, slices: list[tuple[Any, Any]]
-    ) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield the positions between which the rows of each slice lie, in up to `MAX_SPANS_PER_FILE` spans.
+    ) -> dict[int, list[tuple[int, int]]]:
+        """Map each slice to the positions between which its rows lie, in up to `MAX_SPANS_PER_FILE` spans.
 
         A compressed file gets only one span, because each would decompress it from its beginning.
         """
@@ -581,7 +540,7 @@ class FileSource(Source):
         size = max(SCAN_BYTES[0], SCAN_BYTES[1] // max(16, len(slices)))
         first = reader.position
         spans: dict[int, list[tuple[int, int]]] = {}
-        try:
+        with contextlib.closing(reader):
             while (chunk := reader.read_chunk(PARSE_ROWS, size)).scanned:
                 touched = finder.take_seen_slices()
                 if chunk.rejected:
@@ -591,10 +550,7 @@ class FileSource(Source):
                     joined = known and (known[-1][1] == first or len(known) == max_spans)
                     known.append((known.pop()[0] if joined else first, reader.position))
                 first = reader.position
-        finally:
-            reader.close()
-        for index in sorted(spans):
-            yield from ((index, span) for span in spans[index])
+        return spans
 
     # ---- shards
 
@@ -629,11 +585,8 @@ class FileSource(Source):
             raise self._build_changed_error()
 
     def _build_changed_error(self) -> Permanent:
-        return Permanent(
-            f"path {self.options.path!r}: the file is gone, or may have changed since the run was planned; submit the "
-            "task again",
-            code="source-changed",
-        )
+        change = "the file is gone, or may have changed since the run was planned"
+        return build_changed_error(f"path {self.options.path!r}", change)
 
 
 class SliceFinder:
@@ -643,7 +596,7 @@ class SliceFinder:
         self._field, self._layouts = field, layouts
         self._slices = sorted((*ordering.parse_bounds(*ends), index) for index, ends in enumerate(slices))
         self._seen: set[Any] = set()
-        self._cache: dict[Any, int | None] = {}
+        self._find_slice = functools.lru_cache(ordering.MAX_CACHED_VALUES, typed=True)(self._bisect_slices)
 
     def build_filter(self, sample: Sample) -> RecordFilter:
         """Build a filter that keeps nothing and records all values."""
@@ -657,23 +610,15 @@ class SliceFinder:
 
         The first slice reports the values that cannot be compared.
         """
-        if len(self._cache) > ordering.MAX_CACHED_VALUES:
-            self._cache.clear()
-        indexes = {self._find_slice(value) for value in self._seen}
-        self._seen.clear()
-        return {index for index in indexes if index is not None}
+        values, self._seen = self._seen, set()
+        return {index for index in map(self._find_slice, values) if index is not None}
 
     def _record_value(self, value: Any) -> bool:
         self._seen.add(value if isinstance(value, str | int | float | Decimal) else None)
         return False
 
-    def _find_slice(self, value: Any) -> int | None:
-        key = (type(value), value)
-        if key not in self._cache:
-            self._cache[key] = self._bisect_slices(self._read(value))
-        return self._cache[key]
-
-    def _bisect_slices(self, key: ordering.SortKey | None) -> int | None:
+    def _bisect_slices(self, value: Any) -> int | None:
+        key = self._read(value)
         if key is None or key[0] != self._domain:
             return 0
         at = bisect.bisect_right(self._slices, key, key=itemgetter(0)) - 1

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from typing import Protocol
 
 from collect_node.plugin import PluginContext
 from collect_node.plugin.options import InvalidOption, check_url, require_package
@@ -12,6 +13,13 @@ from plugins.files.stores.store import FileStore, FolderStore
 
 _BUCKET = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
 """The name becomes a part of each request's URL. Ceph writes `tenant:bucket`."""
+
+
+class PathOptions(Protocol):
+    """The options that file sources and file sinks have in common."""
+
+    path: str
+    s3: S3 | None
 
 
 def is_url(path: str) -> bool:
@@ -39,23 +47,27 @@ def check_address(path: str, schemes: Sequence[str]) -> None:
     require_package("path", "obstore", "s3")
 
 
-def list_hosts(path: str, s3: S3 | None) -> list[str]:
+def list_paths(options: PathOptions) -> tuple[str, ...]:
+    return () if is_url(options.path) else (options.path,)
+
+
+def list_hosts(options: PathOptions) -> list[str]:
     """Return the host that secrets go to."""
-    if path.startswith("s3://"):
-        return [(s3 or S3()).url]
-    return [path] if is_url(path) else []
+    if options.path.startswith("s3://"):
+        return [(options.s3 or S3()).url]
+    return [options.path] if is_url(options.path) else []
 
 
-async def open_store(context: PluginContext, path: str, kept: str) -> FileStore:
-    """Open the store of a sink. `kept`: see `BucketStore`. Raises CollectError if the node may not connect to it."""
+async def open_store(context: PluginContext, path: str, immutable_prefix: str) -> FileStore:
+    """Open the store of a sink; see `BucketStore`. Raises CollectError if the node may not connect to it."""
     if not is_url(path):
         return FolderStore(context.roots, path)
     s3 = context.options.s3 or S3()
-    return BucketStore(Bucket(path, s3, await check_network(context, s3)), kept)
+    return BucketStore(Bucket(path, s3, await check_network(context, s3)), immutable_prefix)
 
 
 async def open_location(context: PluginContext) -> FileLocation:
-    """Raise CollectError if the node may not connect to it."""
+    """Open the place where a source has its files. Raises CollectError if the node may not connect to it."""
     options = context.options
     if options.path.startswith("s3://"):
         s3 = options.s3 or S3()

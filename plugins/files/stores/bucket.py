@@ -13,7 +13,7 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, Retryabl
 from collect_node.plugin.hosts import parse_hosts
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
-from plugins.files.stores.inputs import StoredFile, suggest_similar
+from plugins.files.stores.inputs import FileLocation, StoredFile, build_changed_error, suggest_similar
 from plugins.files.stores.ranged import open_ranged
 from plugins.net import explain_certificate_error, resolve_host
 
@@ -98,7 +98,7 @@ class Bucket:
         from obstore.store import S3Store
 
         self.name, _, self.path = path.removeprefix(SCHEME).partition("/")
-        self._options = options
+        self._region, self._where = options.region, f"bucket {self.name!r} at {options.url}"
         keys: dict[str, Any] = {"skip_signature": True}
         if options.access_key:
             # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
@@ -144,37 +144,34 @@ class Bucket:
             raise
         except (BaseError, FileNotFoundError) as error:
             text, _, details = str(error).partition("Debug source")
-            problem = explain_certificate_error(
-                f"bucket {self.name!r} at {self._options.url}", details
-            ) or self._parse_error(text)
-            if problem is None:
-                raise
-            raise problem from None
+            if problem := explain_certificate_error(self._where, details) or self._parse_error(text):
+                raise problem from None
+            raise
 
     def _parse_error(self, text: str) -> CollectError | None:
         """Parse an error of obstore, which quotes the server's response. Returns None if there is no such object."""
-        where = f"bucket {self.name!r} at {self._options.url}"
         match, body = _STATUS.search(text), _ERROR_BODY.search(text)
         status = match["status"] if match else ""
         code, message = (body["code"], body["message"].strip()) if body else ("", "")
         if code == "NoSuchBucket":
-            return Permanent(f"{where}: there is no such bucket; check its name and the endpoint", code="bucket")
+            return Permanent(f"{self._where}: there is no such bucket; check its name and the endpoint", code="bucket")
         if code in _WRONG_REGION_CODES or "configured region" in text:
-            region = f"the bucket is not in the region {self._options.region!r}"
-            return Permanent(f"{where}: {region}; set the region in the table s3", code="bucket")
+            region = f"the bucket is not in the region {self._region!r}"
+            return Permanent(f"{self._where}: {region}; set the region in the table s3", code="bucket")
         if status == "412":
-            return Permanent(f"{where}: a file has changed; submit the task again", code="source-changed")
+            return build_changed_error(self._where, "a file has changed")
         if status in ("401", "403"):
             remedy = "check access_key and secret_key in the table s3, and what that key may do"
             detail = f" ({message})" if message else ""
-            return Permanent(f"{where}: access is refused{detail}; {remedy}", code="access")
+            return Permanent(f"{self._where}: access is refused{detail}; {remedy}", code="access")
         if status and status != "404":
-            detail = f"{where}: the store answers {status} {message}".rstrip()
-            return (Retryable if status >= "500" else Permanent)(detail, code="store")
-        return None if status else Retryable(f"{where}: cannot be reached; check the endpoint", code="unreachable")
+            error_type = Retryable if status >= "500" else Permanent
+            return error_type(f"{self._where}: the store answers {status} {message}".rstrip(), code="store")
+        unreachable = f"{self._where}: cannot be reached; check the endpoint"
+        return None if status else Retryable(unreachable, code="unreachable")
 
 
-class BucketFiles:
+class BucketFiles(FileLocation):
     """The objects of a path such as `s3://bucket/sales/*.csv`."""
 
     def __init__(self, path: str, options: S3, address: str = "") -> None:
@@ -184,38 +181,27 @@ class BucketFiles:
 
     def list_files(self) -> list[StoredFile]:
         if is_pattern(self._pattern):
-            files = self._list_matching()
-        else:
-            only = self.find_file(self._path) if self._pattern else None
-            files = [] if only is None else [only]
-        if not files:
-            with self._bucket.translate_errors():
-                siblings = next(iter(self._bucket.store.list(self._prefix, chunk_size=1000)), [])
-            hint = suggest_similar(self._pattern, (meta["path"] for meta in siblings))
-            raise Permanent(f"path {self._path!r}: no such file{hint}", code="source-missing")
-        return files
+            if files := self._list_matching():
+                return files
+        elif self._pattern and (file := self.find_file(self._path)):
+            return [file]
+        with self._bucket.translate_errors():
+            siblings = next(iter(self._bucket.store.list(self._prefix, chunk_size=1000)), [])
+        hint = suggest_similar(self._pattern, (meta["path"] for meta in siblings))
+        raise Permanent(f"path {self._path!r}: no such file{hint}", code="source-missing")
 
     def _list_matching(self) -> list[StoredFile]:
         with self._bucket.translate_errors():
-            pages = self._bucket.store.list(self._prefix, chunk_size=1000)
-            metas = [meta for page in pages for meta in page]
+            metas = [meta for page in self._bucket.store.list(self._prefix, chunk_size=1000) for meta in page]
         exact = [meta for meta in metas if meta["path"] == self._pattern]
-        return [
-            self._describe_object(meta)
-            for meta in exact or metas
-            if exact or matches_pattern(meta["path"], self._pattern)
-        ]
+        matching = exact or [meta for meta in metas if matches_pattern(meta["path"], self._pattern)]
+        return [self._describe_object(meta) for meta in matching]
 
     def find_file(self, name: str) -> StoredFile | None:
         path = name.removeprefix(f"{SCHEME}{self._bucket.name}/")
-        try:
-            with self._bucket.translate_errors():
-                return self._describe_object(self._bucket.store.head(path))
-        except FileNotFoundError:
-            return None
-
-    def close(self) -> None:
-        """Nothing is open."""
+        with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
+            return self._describe_object(self._bucket.store.head(path))
+        return None
 
     def _describe_object(self, meta: "ObjectMeta") -> StoredFile:
         changed = meta["last_modified"].timestamp()

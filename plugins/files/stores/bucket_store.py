@@ -1,7 +1,7 @@
 """Where file sinks write in a bucket. Objects appear atomically. If writers race to create a name, exactly one wins.
 
 Requests are slow, so `refresh_listing` lists everything at once, and commit records are read once and then kept in
-memory. A folder exists if it has an object; `make_folder` creates one with the name MARK.
+memory. A folder exists if it has an object; `make_folder` creates one with the name FOLDER_MARKER.
 """
 
 import contextlib
@@ -13,6 +13,7 @@ from typing import IO
 
 from plugins.files.stores.bucket import Bucket
 from plugins.files.stores.inputs import MAX_PARALLEL_REQUESTS
+from plugins.files.stores.store import FileStore
 
 FOLDER_MARKER = ".folder"
 UPLOAD_PART_BYTES = 8 << 20
@@ -54,7 +55,7 @@ class BucketListing:
             self.folders[folder].discard(last)
 
 
-class BucketStore:
+class BucketStore(FileStore):
     def __init__(self, bucket: Bucket, immutable_prefix: str | None = None) -> None:
         """`immutable_prefix`: files in this folder never change, so they are read only once."""
         self._bucket = bucket
@@ -74,14 +75,12 @@ class BucketStore:
     def read_file(self, name: str) -> bytes | None:
         if (known := self._cache.get(name)) is not None:
             return known
-        try:
-            with self._bucket.translate_errors():
-                data = bytes(self._bucket.store.get(self._prefix + name).bytes())
-        except FileNotFoundError:
-            return None
-        if self._immutable_prefix and name.startswith(self._immutable_prefix):
-            self._cache[name] = data
-        return data
+        with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
+            data = bytes(self._bucket.store.get(self._prefix + name).bytes())
+            if self._immutable_prefix and name.startswith(self._immutable_prefix):
+                self._cache[name] = data
+            return data
+        return None
 
     def create_exclusive(self, name: str, data: bytes) -> bool:
         if not self.put_if_absent(name, data):
@@ -128,9 +127,6 @@ class BucketStore:
     def get_size(self, name: str) -> int | None:
         return self._fetch_size(name) if self._listing is None else self._listing.sizes.get(name)
 
-    def has_file(self, name: str) -> bool:
-        return self.get_size(name) is not None
-
     def list_files(self, folder: str = "") -> list[str]:
         listing = self._listing
         names = self._list_children(folder)[0] if listing is None else listing.files.get(folder, set())
@@ -155,8 +151,7 @@ class BucketStore:
         return True
 
     def remove_files(self, names: Iterable[str]) -> None:
-        removed = list(filter(None, names))
-        if removed:
+        if removed := list(filter(None, names)):
             with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
                 self._bucket.store.delete([self._prefix + name for name in removed])
         for name in removed:

@@ -50,9 +50,8 @@ def detect_wide_encoding(encoding: str, first: bytes) -> str:
 def _is_ascii_compatible(encoding: str) -> bool:
     """Check whether an ASCII byte always means that character. In ISO 2022 an escape character changes its meaning."""
     try:
-        return _ASCII.decode(encoding) == _ASCII.decode("ascii") and b"\x1b" not in "\u65e5\uac00".encode(
-            encoding, "ignore"
-        )
+        has_escapes = b"\x1b" in "\u65e5\uac00".encode(encoding, "ignore")
+        return _ASCII.decode(encoding) == _ASCII.decode("ascii") and not has_escapes
     except UnicodeError:
         return False
 
@@ -61,11 +60,9 @@ def transcode_if_needed(stream: IO[bytes], encoding: str) -> tuple[IO[bytes], st
     """Return the stream, transcoded to UTF-8 if necessary, and its resulting encoding."""
     wide_encoding = detect_wide_encoding(encoding, stream.read(4))
     stream.seek(0)
-    return (
-        (io.BufferedReader(Utf8Transcoder(stream, wide_encoding), 1 << 16), UTF8)
-        if wide_encoding
-        else (stream, encoding)
-    )
+    if not wide_encoding:
+        return stream, encoding
+    return io.BufferedReader(Utf8Transcoder(stream, wide_encoding), 1 << 16), UTF8
 
 
 class Utf8Transcoder(io.RawIOBase):
@@ -85,10 +82,9 @@ class Utf8Transcoder(io.RawIOBase):
             self._ready = self._decoder.decode(chunk, final=not chunk).encode(UTF8, "surrogateescape")
             if not chunk:
                 break
-        size = min(len(buffer), len(self._ready))
-        buffer[:size] = self._ready[:size]
-        self._ready = self._ready[size:]
-        return size
+        data, self._ready = self._ready[: len(buffer)], self._ready[len(buffer) :]
+        buffer[: len(data)] = data
+        return len(data)
 
     def close(self) -> None:
         self._stream.close()

@@ -1,21 +1,17 @@
 """Detects how a file is compressed: by its suffix, else by its first bytes.
 
-Formats that no collector reads (Zstandard, tar and others) are refused by name, so that they are never read as text.
+Formats that no source reads (Zstandard, tar and others) are refused by name, so that they are never read as text.
 """
 
 import re
 from pathlib import PurePath
 from typing import Literal
 
+from collect_node.plugin.options import InvalidOption
+
 Compression = Literal["auto", "none", "gzip", "bz2", "xz", "zip"]
 
-SUFFIXES: dict[str, Compression] = {
-    ".gz": "gzip",
-    ".bz2": "bz2",
-    ".xz": "xz",
-    ".lzma": "xz",
-    ".zip": "zip",
-}
+SUFFIXES: dict[str, Compression] = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".lzma": "xz", ".zip": "zip"}
 UNSUPPORTED = {
     ".zst": "Zstandard",
     ".zstd": "Zstandard",
@@ -27,11 +23,7 @@ UNSUPPORTED = {
     ".z": "compress",
     ".7z": "7-Zip",
     ".rar": "RAR",
-    ".tar": "tar",
-    ".tgz": "tar",
-    ".tbz": "tar",
-    ".tbz2": "tar",
-    ".txz": "tar",
+    **dict.fromkeys((".tar", ".tgz", ".tbz", ".tbz2", ".txz"), "tar"),
 }
 MAGIC_BYTES: tuple[tuple[Compression, re.Pattern[bytes]], ...] = (
     ("gzip", re.compile(rb"\x1f\x8b\x08")),
@@ -50,38 +42,34 @@ UNSUPPORTED_BYTES = (
     (b"Rar!\x1a\x07", "RAR"),
 )
 SUPPORTED_FORMATS = "plain text, .gz, .bz2, .xz, .lzma, .zip"
-REMEDY = 'unpack it, or compress it with gzip, bzip2 or xz; to read its raw bytes, set compression = "none"'
-ZIP_REMEDY = 'to read its members, set compression = "zip"'
 
 
-class UnsupportedCompression(ValueError):
-    """No collector reads this format, or only on request. `remedy`: what the user can do."""
-
-    def __init__(self, message: str, remedy: str = REMEDY) -> None:
-        super().__init__(message)
-        self.remedy = remedy
+def _build_unsupported_error(format_name: str) -> InvalidOption:
+    remedy = 'unpack it, or compress it with gzip, bzip2 or xz; to read its raw bytes, set compression = "none"'
+    message = f"is packed with {format_name}, which is not supported"
+    return InvalidOption("path", message, allowed=SUPPORTED_FORMATS, remedy=remedy)
 
 
 def detect_codec_by_suffix(name: str) -> Compression | None:
-    """Return the compression that the suffix names; None if it names none. Raises Unsupported."""
+    """Return the compression that the suffix names; None if it names none. Raises InvalidOption."""
     suffixes = [suffix.lower() for suffix in PurePath(name).suffixes]
     last = suffixes[-1] if suffixes else ""
     format_name = "tar" if suffixes[-2:-1] == [".tar"] and last in SUFFIXES else UNSUPPORTED.get(last)
     if format_name is not None:
-        raise UnsupportedCompression(f"is packed with {format_name}, which is not supported")
+        raise _build_unsupported_error(format_name)
     return SUFFIXES.get(last)
 
 
 def detect_codec(name: str, first: bytes) -> Compression:
-    """Detect the compression of a file that begins with these bytes; "none" for a plain file. Raises Unsupported."""
+    """Detect the compression of a file that begins with these bytes; "none" for a plain file. Raises InvalidOption."""
     if (named := detect_codec_by_suffix(name)) is not None:
         return named
     for magic, format_name in UNSUPPORTED_BYTES:
         if first.startswith(magic):
-            raise UnsupportedCompression(f"is packed with {format_name}, which is not supported")
+            raise _build_unsupported_error(format_name)
     if first.startswith(ZIP_MAGIC):
-        raise UnsupportedCompression("is a zip archive without the suffix .zip", ZIP_REMEDY)
-    for codec, pattern in MAGIC_BYTES:
-        if pattern.match(first):
-            return codec
-    return "none"
+        remedy = 'to read its members, set compression = "zip"'
+        raise InvalidOption(
+            "path", "is a zip archive without the suffix .zip", allowed=SUPPORTED_FORMATS, remedy=remedy
+        )
+    return next((codec for codec, pattern in MAGIC_BYTES if pattern.match(first)), "none")

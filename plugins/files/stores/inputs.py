@@ -20,20 +20,20 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import PurePosixPath
-from typing import IO, Protocol, cast
+from typing import IO, Any, Protocol
 
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.context import Roots
+from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.tree import OutsideRoot, get_fixed_prefix
 from plugins.files.stores.charset import detect_wide_encoding
-from plugins.files.stores.compression import Compression, UnsupportedCompression, detect_codec
+from plugins.files.stores.compression import Compression, detect_codec
 
 CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError)
 """What the standard library raises for damaged or encrypted content. For bz2 it raises OSError."""
-
-
+_DECOMPRESSORS: dict[Compression, Callable[[IO[bytes]], Any]] = {"gzip": gzip.open, "bz2": bz2.open, "xz": lzma.open}
 MAX_PARALLEL_REQUESTS = 16
 """The number of remote files that are examined in parallel."""
 
@@ -62,13 +62,13 @@ class FileLocation(Protocol):
 
     def list_files(self) -> list[StoredFile]:
         """List the files that the source's path names. Raises Permanent if there are none."""
-        ...
 
     def find_file(self, name: str) -> StoredFile | None:
         """Find one file by name. Returns None if it no longer exists."""
-        ...
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        """Release what the location holds. By default it holds nothing."""
+        return
 
 
 def suggest_similar(name: str, others: Iterable[str]) -> str:
@@ -78,7 +78,7 @@ def suggest_similar(name: str, others: Iterable[str]) -> str:
     return f"; did you mean {by_lowercase[matches[0]]!r}?" if matches else "; check the path"
 
 
-class LocalFiles:
+class LocalFiles(FileLocation):
     """The files of a path below a root."""
 
     def __init__(self, roots: Roots, path: str) -> None:
@@ -88,14 +88,12 @@ class LocalFiles:
         self._prefix = get_fixed_prefix(self._pattern)
 
     def list_files(self) -> list[StoredFile]:
-        try:
-            names = [self._pattern] if self._is_file(self._pattern) else self._tree.find_files(self._pattern)
-        except TimeoutError as error:
-            raise Permanent(
-                f"path {self._path!r}: {error.strerror}; name the folders instead of `**`", code="path"
-            ) from None
-        except OSError as error:
-            raise translate_read_error(self._path, error) from error
+        with translate_read_errors(self._path):
+            try:
+                names = [self._pattern] if self._is_file(self._pattern) else self._tree.find_files(self._pattern)
+            except TimeoutError as error:
+                problem = f"path {self._path!r}: {error.strerror}; name the folders instead of `**`"
+                raise Permanent(problem, code="path") from None
         if not names:
             raise Permanent(f"path {self._path!r}: no such file{self._suggest_path()}", code="source-missing")
         return [file for name in names if (file := self.find_file(f"{self._root}{name}")) is not None]
@@ -109,28 +107,21 @@ class LocalFiles:
             return None
         except OSError as error:
             raise translate_read_error(name, error) from error
-        label = relative.removeprefix(self._prefix)
-        changed = max(status.st_mtime, status.st_ctime)  # a copy may keep the time of the original
         return StoredFile(
             name=name,
-            label=label,
+            label=relative.removeprefix(self._prefix),
             size=status.st_size,
             open=lambda: self._tree.open(relative),
-            modified_at=changed,
+            modified_at=max(status.st_mtime, status.st_ctime),  # a copy may keep the time of the original
             inode=status.st_ino,
         )
-
-    def close(self) -> None:
-        """Nothing is open."""
 
     def _is_file(self, path: str) -> bool:
         try:
             self._tree.open(path).close()
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-            return False
         except OSError as error:
-            if error.errno == errno.EINVAL:
-                return False  # a folder
+            if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EINVAL):  # missing, or a folder
+                return False
             raise
         return True
 
@@ -141,7 +132,7 @@ class LocalFiles:
         return "; check the path and the root"
 
 
-class InputFile(msgspec.Struct, frozen=True, kw_only=True):
+class InputFile(msgspec.Struct, frozen=True):
     """One stream of records. `size`: in bytes; for a zip member, the uncompressed size.
 
     `is_plain`: positions are byte offsets. In all other files they are numbers of records.
@@ -152,7 +143,7 @@ class InputFile(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     member: str | None = None
     checksum: int = 0
-    is_plain: bool = True
+    is_plain: bool = False
 
     @property
     def name(self) -> str:
@@ -182,33 +173,22 @@ class InputFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @contextlib.contextmanager
     def open(self) -> Iterator[IO[bytes]]:
-        """Open the decompressed bytes for reading. Raises CollectError."""
-        with contextlib.ExitStack() as exit_stack:
-            try:
-                stream = self._open_decompressed(exit_stack)
-            except KeyError:
-                raise Permanent(
-                    f"{self.name}: the archive no longer has this member; submit the task again",
-                    code="source-changed",
-                ) from None
-            except (OSError, RuntimeError, *CORRUPTION_ERRORS) as error:  # RuntimeError: an encrypted member
-                raise translate_read_error(self.name, error) from error
+        """Open the decompressed bytes. Raises CollectError, also for the read errors within the block."""
+        with translate_read_errors(self.name), contextlib.ExitStack() as exit_stack:
+            stream = exit_stack.enter_context(self.file.open())
+            if self.codec == "zip":
+                stream = exit_stack.enter_context(self._open_member(exit_stack.enter_context(zipfile.ZipFile(stream))))
+            elif self.codec in _DECOMPRESSORS:
+                stream = exit_stack.enter_context(_DECOMPRESSORS[self.codec](stream))
             yield stream
 
-    def _open_decompressed(self, exit_stack: contextlib.ExitStack) -> IO[bytes]:
-        file = exit_stack.enter_context(self.file.open())
-        match self.codec:
-            case "gzip":
-                return cast("IO[bytes]", exit_stack.enter_context(gzip.open(file, "rb")))
-            case "bz2":
-                return cast("IO[bytes]", exit_stack.enter_context(bz2.open(file, "rb")))
-            case "xz":
-                return cast("IO[bytes]", exit_stack.enter_context(lzma.open(file, "rb")))
-            case "zip":
-                archive = exit_stack.enter_context(zipfile.ZipFile(file))
-                return exit_stack.enter_context(archive.open(self.member or ""))
-            case _:
-                return file
+    def _open_member(self, archive: zipfile.ZipFile) -> IO[bytes]:
+        try:
+            return archive.open(self.member or "")
+        except KeyError:
+            raise build_changed_error(self.name, "the archive no longer has this member") from None
+        except RuntimeError as error:  # it is encrypted
+            raise translate_read_error(self.name, error) from error
 
 
 def hash_text(text: str) -> str:
@@ -241,37 +221,22 @@ def list_inputs(location: FileLocation, options: InputOptions) -> list[InputFile
 
 
 def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
-    try:
+    with translate_read_errors(file.name):
         first = file.head or _read_range(file, 0, 16)
-        codec = detect_codec(file.name, first) if options.compression == "auto" else options.compression
+        try:
+            codec = detect_codec(file.name, first) if options.compression == "auto" else options.compression
+        except InvalidOption as error:
+            raise Permanent(f"{file.name}: {error.message}; {error.remedy}", code="compression") from None
         if codec == "zip":
             with file.open() as stream, zipfile.ZipFile(stream) as archive:
                 members = _choose_members(archive.infolist(), options, file.name)
-            return [
-                InputFile(
-                    file=file,
-                    codec="zip",
-                    size=member.file_size,
-                    member=member.filename,
-                    checksum=member.CRC,
-                    is_plain=False,
-                )
-                for member in members
-            ]
+            return [InputFile(file, codec, member.file_size, member.filename, member.CRC) for member in members]
         plain = codec == "none" and not (
             options.counts_records or file.unsplittable or detect_wide_encoding(options.encoding, first)
         )
         # compressed files end with a checksum of their content
-        checksum = (
-            0
-            if plain or file.version or file.unsplittable
-            else zlib.crc32(_read_range(file, max(file.size - 64, 0), 64))
-        )
-    except UnsupportedCompression as error:
-        raise Permanent(f"{file.name}: {error}; {error.remedy}", code="compression") from None
-    except (OSError, *CORRUPTION_ERRORS) as error:
-        raise translate_read_error(file.name, error) from error
-    return [InputFile(file=file, codec=codec, size=file.size, checksum=checksum, is_plain=plain)]
+        tail = b"" if plain or file.version or file.unsplittable else _read_range(file, max(file.size - 64, 0), 64)
+    return [InputFile(file, codec, file.size, checksum=zlib.crc32(tail), is_plain=plain)]
 
 
 def _read_range(file: StoredFile, start: int, count: int) -> bytes:
@@ -289,19 +254,13 @@ def _choose_members(members: Sequence[zipfile.ZipInfo], options: InputOptions, n
     ]
     names = [member.filename for member in candidates]
     if options.member:
-        candidates = [member for member in candidates if fnmatch.fnmatchcase(member.filename, options.member)]
-        if not candidates:
-            raise Permanent(
-                f"{name}: no member matches {options.member!r}; it has {', '.join(names[:10])}",
-                code="source-missing",
-            )
-        return candidates
-    by_suffix = (
-        [member for member in candidates if member.filename.lower().endswith(options.suffixes)]
-        if options.suffixes
-        else []
-    )
-    if len(candidates) > 1 and not by_suffix and len({PurePosixPath(member_name).suffix for member_name in names}) > 1:
+        if matching := [member for member in candidates if fnmatch.fnmatchcase(member.filename, options.member)]:
+            return matching
+        raise Permanent(
+            f"{name}: no member matches {options.member!r}; it has {', '.join(names[:10])}", code="source-missing"
+        )
+    by_suffix = [member for member in candidates if member.filename.lower().endswith(options.suffixes)]
+    if not by_suffix and len({PurePosixPath(member_name).suffix for member_name in names}) > 1:
         raise Permanent(
             f"{name}: it is not clear which members are meant; it has {', '.join(names[:10])}; name them in the "
             'option member, for example member = "*.dat"',
@@ -347,7 +306,7 @@ def compute_fingerprint(input_file: InputFile, end: int) -> str:
     """Identify the content up to `end`: by its version, else by a hash of its first and last bytes."""
     if input_file.file.version:
         return input_file.content_id
-    with _open_for_reading(input_file) as stream:
+    with input_file.open() as stream:
         first = stream.read(min(end, 4096))
         stream.seek(max(end - 512, 0))
         last = stream.read(min(end, 512))
@@ -356,25 +315,26 @@ def compute_fingerprint(input_file: InputFile, end: int) -> str:
 
 def hash_content(input_file: InputFile) -> str:
     hasher = hashlib.blake2b(digest_size=5)
-    with _open_for_reading(input_file) as stream:
+    with input_file.open() as stream:
         while block := stream.read(1 << 20):
             hasher.update(block)
     return hasher.hexdigest()
 
 
+def build_changed_error(name: str, change: str) -> Permanent:
+    return Permanent(f"{name}: {change}; submit the task again", code="source-changed")
+
+
 @contextlib.contextmanager
-def _open_for_reading(input_file: InputFile) -> Iterator[IO[bytes]]:
+def translate_read_errors(name: str) -> Iterator[None]:
     try:
-        with input_file.open() as stream:
-            yield stream
+        yield
     except (OSError, *CORRUPTION_ERRORS) as error:
-        raise translate_read_error(input_file.name, error) from error
+        raise translate_read_error(name, error) from error
 
 
 def translate_read_error(name: str, error: BaseException) -> CollectError:
     """Return the CollectError for an error of the system or a codec while reading `name`."""
-    if isinstance(error, CollectError):
-        return error
     if isinstance(error, OutsideRoot):
         return Permanent(
             f"{name}: {error.strerror}; use a path inside it, or declare the other folder as a root in node.toml",

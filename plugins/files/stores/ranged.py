@@ -31,15 +31,12 @@ class RangeReader(io.RawIOBase):
     def seekable(self) -> bool:
         return True
 
-    def tell(self) -> int:
-        return self._offset
-
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         self._offset = max({io.SEEK_SET: 0, io.SEEK_CUR: self._offset, io.SEEK_END: self._size}[whence] + offset, 0)
         return self._offset
 
     def read(self, size: int | None = -1) -> bytes:
-        """Returns all requested bytes, unless the file ends first."""
+        """Return all requested bytes, unless the file ends first."""
         rest = max(self._size - self._offset, 0)
         wanted = rest if size is None or size < 0 else min(size, rest)
         pieces = []
@@ -51,7 +48,7 @@ class RangeReader(io.RawIOBase):
             pieces.append(piece)
             self._offset += len(piece)
             wanted -= len(piece)
-        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        return b"".join(pieces)
 
     def readinto(self, buffer: "memoryview | bytearray") -> int:  # type: ignore[override]
         data = self.read(len(buffer))

@@ -14,7 +14,6 @@ from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Roots
 from collect_node.plugin.tree import OpenFolder, Tree
 
-_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 _UNWRITABLE_ERRNOS = (
     errno.EACCES,
     errno.EPERM,
@@ -33,7 +32,7 @@ def translate_disk_errors(where: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno in _DISK_FULL_ERRNOS:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise Retryable(f"{where}: the disk is full; free some space", code="disk-full") from error
         if error.errno in _UNWRITABLE_ERRNOS:
             raise Permanent(f"{where}: cannot be written ({error.strerror})", code="sink-unwritable") from error
@@ -46,7 +45,6 @@ class NewFile(Protocol):
     def write(self, data: bytes | bytearray, /) -> object: ...
     def finish(self) -> None:
         """Complete the file and make it durable."""
-        ...
 
     def discard(self) -> None: ...
 
@@ -56,58 +54,49 @@ class FileStore(Protocol):
 
     def refresh_listing(self) -> None:
         """Refresh the view. `has_file`, `get_size` and the listings may miss others' changes until the next call."""
-        ...
 
     def prefetch_folders(self, folders: Iterable[str]) -> None:
-        """A hint that the files of these folders will be read soon."""
-        ...
+        """Announce that the files of these folders will be read soon."""
 
     def read_file(self, name: str) -> bytes | None:
         """Return the content of a file; None if it is missing."""
-        ...
 
     def create_exclusive(self, name: str, data: bytes) -> bool:
         """Create a durable file. Returns False if the name exists. If callers race, on any number of hosts, exactly one
         creates it. Raises FileNotFoundError if its folder was removed.
         """
-        ...
 
     def replace_file(self, name: str, data: bytes) -> None:
         """Create or replace a file. Readers see either the old or the new one."""
-        ...
 
     def write_temp(self, data: bytes) -> str:
         """Write a file under a hidden name, for `move_file`, and return the name."""
-        ...
 
     def start_file(self, name: str) -> NewFile: ...
     def open_file(self, name: str) -> IO[bytes]: ...
     def get_size(self, name: str) -> int | None:
         """Return the size of a file in bytes, or None if it is missing."""
-        ...
 
-    def has_file(self, name: str) -> bool: ...
+    def has_file(self, name: str) -> bool:
+        return self.get_size(name) is not None
+
     def list_files(self, folder: str = "") -> list[str]:
         """List the names of the files in a folder, sorted; none if it is missing."""
-        ...
 
     def list_folders(self, folder: str = "") -> list[str]: ...
     def make_folder(self, folder: str) -> None: ...
     def move_file(self, name: str, to: str) -> bool:
         """Rename a file, replacing any file of the new name. Returns False if the file is gone."""
-        ...
 
     def remove_files(self, names: Iterable[str]) -> None:
         """Remove files. Missing files are ignored."""
-        ...
 
     def remove_folder(self, folder: str) -> None: ...
     def close(self) -> None:
         """Release the folder and forget the view of `refresh_listing`. The store may be used again."""
-        ...
 
 
-class FolderStore:
+class FolderStore(FileStore):
     """A folder below a root. It is created when something is written. `mode`: the permissions of new files."""
 
     def __init__(self, roots: Roots | Tree, path: str, mode: int = 0o666) -> None:
@@ -116,17 +105,15 @@ class FolderStore:
         self._top: OpenFolder | None = None
 
     def refresh_listing(self) -> None:
-        """Nothing to refresh: all methods read the folder directly."""
+        """Do nothing: all methods read the folder directly."""
 
     def prefetch_folders(self, folders: Iterable[str]) -> None:
-        """Nothing to preload: local reads are fast."""
+        """Do nothing: local reads are fast."""
 
     def read_file(self, name: str) -> bytes | None:
-        try:
-            with self.open_file(name) as file:
-                return file.read()
-        except (FileNotFoundError, NotADirectoryError):
-            return None
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError), self.open_file(name) as file:
+            return file.read()
+        return None
 
     def create_exclusive(self, name: str, data: bytes) -> bool:
         folder, base_name = self._open_parent(name)
@@ -151,7 +138,7 @@ class FolderStore:
         os.fsync(folder.descriptor)
 
     def write_temp(self, data: bytes) -> str:
-        return _write_temp(self._open_top(), data, self._mode)
+        return _write_temp(self._open_subfolder(""), data, self._mode)
 
     def start_file(self, name: str) -> "NewLocalFile":
         return NewLocalFile(*self._open_parent(name, make=True), self._mode)
@@ -161,14 +148,10 @@ class FolderStore:
         return folder.open(base_name)
 
     def get_size(self, name: str) -> int | None:
-        try:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             folder, base_name = self._open_parent(name)
             return os.stat(base_name, dir_fd=folder.descriptor, follow_symlinks=False).st_size
-        except (FileNotFoundError, NotADirectoryError):
-            return None
-
-    def has_file(self, name: str) -> bool:
-        return self.get_size(name) is not None
+        return None
 
     def list_files(self, folder: str = "") -> list[str]:
         return sorted(entry.name for entry in self._scan_folder(folder) if entry.is_file(follow_symlinks=False))
@@ -216,18 +199,11 @@ class FolderStore:
             os.rmdir(base_name, dir_fd=parent.descriptor)
 
     def close(self) -> None:
-        """The folder closes itself after its last use. A cancelled publish may still use it in a thread."""
+        """Let the folder close itself after its last use. A cancelled publish may still use it in a thread."""
         self._top = None
 
-    def _open_top(self) -> OpenFolder:
-        if self._top is None:
-            self._top = self._tree.open_folder(self._path)
-        return self._top
-
     def _open_subfolder(self, path: str, *, make: bool = False) -> OpenFolder:
-        if make and self._top is None:
-            self._top = self._tree.open_folder(self._path, make=True)
-        folder = self._open_top()
+        folder = self._top = self._top or self._tree.open_folder(self._path, make=make)
         for name in filter(None, path.split("/")):
             folder = folder.open_folder(_check_name(name), make=make)
         return folder
@@ -269,7 +245,7 @@ class NewLocalFile:
 
 
 def _check_name(name: str) -> str:
-    """Names may come from a manifest that somebody has changed."""
+    """Refuse a name that is no file name. It may come from a manifest that somebody has changed."""
     if name in (".", "..") or "\0" in name:
         raise PermissionError(errno.EACCES, "is not a valid file name", name)
     return name

@@ -15,24 +15,22 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Coroutine, Mapping
 from email.utils import parsedate_to_datetime
-from typing import IO, TYPE_CHECKING, Any, TypeVar
+from typing import IO, Any, TypeVar
 
+import aiohttp
 from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
-from plugins.files.stores.inputs import StoredFile
+from plugins.files.stores.inputs import StoredFile, build_changed_error
 from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_ranged
 from plugins.http.echo import EchoFilter
-from plugins.http.fetch import resolve_redirect
+from plugins.http.fetch import REDIRECT_STATUSES, resolve_redirect
+from plugins.http.session import MAX_REDIRECTS
 from plugins.masking import mask_text, may_contain
 from plugins.net import explain_connection_error
 
-if TYPE_CHECKING:
-    import aiohttp
-
 Result = TypeVar("Result")
 
-MAX_REDIRECTS = 5
 READ_TIMEOUT = 60.0
 """Seconds without a byte after which a request fails. A file that changed within this time has no version."""
 BLOCK_BYTES = 1 << 20
@@ -40,6 +38,7 @@ OVERLAP = 1 << 14
 """Bytes of the previous block in which a secret may begin. Servers accept no longer headers."""
 DISK_RESERVE = 1 << 30
 """Bytes of the disk that a copy leaves free for the node's own data. A smaller copy leaves as much as its own size."""
+_SAFE_HEADERS = ("Accept-Encoding", "Range")
 _CONTENT_RANGE = re.compile(r"bytes 0-\d+/(\d+)")
 
 
@@ -91,10 +90,9 @@ class WebFile:
     async def _fetch_range(self, start: int, end: int, version: str) -> bytes:
         async with self._open_response({"Range": f"bytes={start}-{end - 1}"}) as response:
             if response.status != 206 or _get_version(response) != version:
-                raise Permanent(f"{self._name}: the file has changed; submit the task again", code="source-changed")
-            return b"".join(
-                [block async for block in self._read_blocks(response, end - start, "more than was asked for")]
-            )
+                raise build_changed_error(self._name, "the file has changed")
+            blocks = self._read_blocks(response, end - start, "more than was asked for")
+            return b"".join([block async for block in blocks])
 
     def _open_copy(self) -> IO[bytes]:
         if self._copy is None:
@@ -122,7 +120,7 @@ class WebFile:
                 file.write(block)
         file.flush()
 
-    async def _read_blocks(self, response: "aiohttp.ClientResponse", limit: int, excess: str) -> AsyncIterator[bytes]:
+    async def _read_blocks(self, response: aiohttp.ClientResponse, limit: int, excess: str) -> AsyncIterator[bytes]:
         """Yield the body, counted after decompression. `excess`: what the server sends beyond `limit`."""
         size, previous = 0, b""
         async for block in response.content.iter_chunked(BLOCK_BYTES):
@@ -135,7 +133,7 @@ class WebFile:
             yield block
 
     def _refuse_secrets(self, data: bytes) -> None:
-        """Positions in a file count bytes, so a secret cannot be masked as in the response of an API."""
+        """Raise Permanent for a secret. Positions count bytes, so it cannot be masked as in an API's response."""
         text = data.decode("utf-8", "replace") if may_contain(data, self._bound_secrets) else ""
         if mask_text(text, self._bound_secrets) != text:
             raise Permanent(
@@ -144,9 +142,7 @@ class WebFile:
             )
 
     @contextlib.asynccontextmanager
-    async def _open_response(self, headers: Mapping[str, str]) -> "AsyncIterator[aiohttp.ClientResponse]":
-        import aiohttp
-
+    async def _open_response(self, headers: Mapping[str, str]) -> AsyncIterator[aiohttp.ClientResponse]:
         try:
             async with await self._follow_redirects({**self._headers, **headers}) as response:
                 if response.status >= 400:
@@ -157,17 +153,16 @@ class WebFile:
         except (aiohttp.ClientError, OSError) as error:
             raise explain_connection_error(self._name, error) from None
 
-    async def _follow_redirects(self, headers: Mapping[str, str]) -> "aiohttp.ClientResponse":
+    async def _follow_redirects(self, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
         """Send a GET and follow redirects. Another host gets no headers, because they may contain a secret."""
-        import aiohttp
-
         url, limits = self._url, aiohttp.ClientTimeout(total=None, sock_connect=READ_TIMEOUT, sock_read=READ_TIMEOUT)
         for _ in range(MAX_REDIRECTS):
             same_origin = url.origin() == self._url.origin()
             sent = {name: value for name, value in headers.items() if same_origin or name in _SAFE_HEADERS}
-            request = self._http().get(url, headers=sent, timeout=limits, allow_redirects=False)
-            response: aiohttp.ClientResponse = await request
-            if response.status not in (301, 302, 303, 307, 308) or "Location" not in response.headers:
+            response: aiohttp.ClientResponse = await self._http().get(
+                url, headers=sent, timeout=limits, allow_redirects=False
+            )
+            if response.status not in REDIRECT_STATUSES or "Location" not in response.headers:
                 return response
             response.release()
             url = resolve_redirect(url, response.headers["Location"])
@@ -182,15 +177,12 @@ class WebFile:
         return Permanent(f"{message}; check the URL", code="source-missing")
 
 
-_SAFE_HEADERS = ("Accept-Encoding", "Range")
-
-
-def _get_version(response: "aiohttp.ClientResponse") -> str:
+def _get_version(response: aiohttp.ClientResponse) -> str:
     """Return the ETag or Last-Modified, else "". Some servers mark every response as just modified."""
     if tag := response.headers.get("ETag"):
         return tag
+    changed = response.headers.get("Last-Modified", "")
     with contextlib.suppress(ValueError):
-        changed = response.headers.get("Last-Modified", "")
         if changed and time.time() - parsedate_to_datetime(changed).timestamp() > READ_TIMEOUT:
             return changed
     return ""

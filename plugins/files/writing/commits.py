@@ -8,8 +8,7 @@ A commit record is created once, under the name of the position it starts from. 
 position, exactly one commits. The chain of a shard starts at null. Each record's `to` names the next record, and the
 last `to` is the shard's position.
 
-A *seal* is a record without `to`. Publishing a run puts a seal at the end of each chain. A sealed chain never
-grows.
+A *seal* is a record without `to`. Publishing a run puts a seal at the end of each chain. A sealed chain never grows.
 """
 
 import hashlib
@@ -134,7 +133,6 @@ class CommitChain:
             self._store.create_exclusive(opened, msgspec.json.encode(OpenedRun(run=run, generation=generation)))
 
     def has_records(self) -> bool:
-        """Tell whether the chain has its first record."""
         return self._store.has_file(self._get_record_path(None))
 
     def read(self) -> list[CommitRecord]:
@@ -165,28 +163,29 @@ class CommitChain:
 
     def seal_chain(self, task: str, run: str, generation: int) -> list[CommitRecord]:
         """Seal the chain, so that it never changes again. Returns its commits without the seal."""
-        while True:
-            commits = self.read()
-            if commits and commits[-1].sealed:
-                return commits[:-1]
-            last = CommitRecord(
-                task=task,
-                run=run,
-                shard=self._shard,
-                generation=generation,
-                from_=get_end_position(commits),
-                to=None,
-                sealed=True,
+        while not (commits := self.read()) or not commits[-1].sealed:
+            end = get_end_position(commits)
+            self.add(
+                CommitRecord(
+                    task=task, run=run, shard=self._shard, generation=generation, from_=end, to=None, sealed=True
+                )
             )
-            self.add(last)
+        return commits[:-1]
 
     def _get_record_path(self, position: Position) -> str:
         return f"{self.folder}/{format_position(position)}"
 
 
 def get_end_position(commits: list[CommitRecord]) -> Position:
-    ends = [commit.to for commit in commits if not commit.sealed]
-    return ends[-1] if ends else None
+    return next((commit.to for commit in reversed(commits) if not commit.sealed), None)
+
+
+def read_owner(store: FileStore) -> FolderOwner:
+    """Read who owns the folder. The task is "unknown" if the file is missing or damaged."""
+    try:
+        return msgspec.json.decode(store.read_file(OWNER_FILE) or b"", type=FolderOwner)
+    except msgspec.DecodeError:
+        return FolderOwner(task="unknown")
 
 
 def mark_published(store: FileStore, marker: PublishMarker) -> None:
@@ -206,8 +205,9 @@ def list_markers(store: FileStore) -> list[PublishMarker]:
 def read_marker(store: FileStore, folder: str) -> PublishMarker | None:
     """Read the combined marker of the run in this folder of `COMMITS_FOLDER`. None: the run is not published."""
     names = [name for name in store.list_files(f"{COMMITS_FOLDER}/{folder}") if name.startswith(PUBLISHED_PREFIX)]
-    parts = [_load_record(store, f"{COMMITS_FOLDER}/{folder}/{name}", PublishMarker) for name in names]
-    marks = [mark for mark in parts if mark is not None]
+    marks = [
+        mark for name in names if (mark := _load_record(store, f"{COMMITS_FOLDER}/{folder}/{name}", PublishMarker))
+    ]
     return _combine_markers(marks) if marks else None
 
 
@@ -233,7 +233,7 @@ def list_runs(store: FileStore) -> list[OpenedRun]:
 
 
 def read_run_records(store: FileStore) -> list[OpenedRun | None]:
-    """Like `list_runs`, but with None for each run that has no chain, such as a published run without shards."""
+    """List the runs, with None for each that has no chain, such as a published run without shards."""
     return [
         _load_record(store, f"{COMMITS_FOLDER}/{run}/{OPENED_FILE}", OpenedRun)
         for run in store.list_folders(COMMITS_FOLDER)
@@ -253,10 +253,8 @@ def remove_run(store: FileStore, run: str) -> None:
 
 def _load_record(store: FileStore, name: str, kind: type[StoredRecord]) -> StoredRecord | None:
     data = store.read_file(name)
-    if data is None:
-        return None
     try:
-        return msgspec.json.decode(data, type=kind)
+        return None if data is None else msgspec.json.decode(data, type=kind)
     except msgspec.DecodeError as error:
         raise Permanent(f"{name}: the record is damaged ({error})", code="sink-damaged") from error
 

@@ -40,11 +40,11 @@ def read_piece(
     at: tuple[int, int],
     seen: str,
     *,
-    has_header: bool,
+    is_csv: bool,
 ) -> ExportPiece:
     """Read from `at`, which is the index of a part and an offset in it. Raises Permanent.
 
-    `joined`: the folder and name of the sink's single file, if it has one. `has_header`: each part has a CSV header.
+    `joined`: the folder and name of the sink's single file, if it has one. `is_csv`: each part has a header.
     """
     try:
         store: FileStore = FolderStore(roots, folder)
@@ -58,7 +58,7 @@ def read_piece(
             return ExportPiece(b"", None)
         if at == (0, 0) and (lost := next((name for name in files if not store.has_file(name)), None)):
             raise _CannotExport(f"{path}/{lost} is missing; `collect verify` says what to do about it", code="missing")
-        if has_header and not offset:
+        if is_csv and not offset:
             offset = _skip_header(store, files, index)
         with store.open_file(files[index]) as file:
             file.seek(offset)
@@ -101,8 +101,8 @@ def _parse_manifest(manifest: bytes) -> _PartList:
 def _skip_header(store: FileStore, files: list[str], index: int) -> int:
     """Return the offset at which to read a CSV part, so that the export has one header. All headers must be equal."""
     if index:
-        return len(_read_header(store, files[index]))
-    if len({_read_header(store, name) for name in files}) > 1:
+        return len(read_csv_header(store, files[index]))
+    if len({read_csv_header(store, name) for name in files}) > 1:
         raise _CannotExport(
             "the parts have different columns and cannot be joined; list all in the sink's option columns",
             code="columns-differ",
@@ -110,7 +110,7 @@ def _skip_header(store: FileStore, files: list[str], index: int) -> int:
     return 0
 
 
-def _read_header(store: FileStore, name: str) -> bytes:
+def read_csv_header(store: FileStore, name: str) -> bytes:
     """Read the first record of a CSV file. Column names may contain line breaks."""
     with store.open_file(name) as file:
         header = file.readline()

@@ -12,7 +12,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from collect_node.plugin import Dropped, Permanent, Record, RecordError, ordering
-from collect_node.plugin.exact_json import to_json, to_text
+from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption
 from plugins.files.stores.inputs import InputFile
 
@@ -74,9 +74,8 @@ def add_partition_values(records: Sequence[Record], values: Mapping[str, Any]) -
 
 
 def check_partition(partition_by: Sequence[str]) -> None:
-    """Raise InvalidOption."""
     for text in partition_by:
-        field, _, unit = text.rpartition(":") if text.rpartition(":")[2] in TIME_UNITS else (text, "", "")
+        field, unit = _split_time_unit(text)
         if not field or (":" in text and not unit):
             raise InvalidOption(
                 "partition",
@@ -102,7 +101,7 @@ class Partitioner:
         return groups
 
     def choose_folder(self, record: Record) -> str:
-        """Raise RecordError if the record fits into none."""
+        """Return the partition folder of a record. Raises RecordError if it fits into none."""
         try:
             values = tuple(record.get(field) for field, _ in self._fields)
             key = (*values, *map(type, values))
@@ -111,9 +110,7 @@ class Partitioner:
         except TypeError:
             raise RecordError(record, "a list or an object cannot name a folder", code="partition") from None
         folder = "/".join(
-            f"{field}_{unit}={_format_partition_value(value, unit, record)}"
-            if unit
-            else f"{field}={_format_partition_value(value, unit, record)}"
+            f"{field}{'_' if unit else ''}{unit}={_format_partition_value(value, unit, record)}"
             for (field, unit), value in zip(self._fields, values, strict=True)
         )
         if len(self._cache) >= ordering.MAX_CACHED_VALUES:
@@ -121,9 +118,8 @@ class Partitioner:
         self._folders.add(folder)
         if len(self._folders) > MAX_PARTITIONS:
             raise Permanent(
-                f"partition {', '.join(self._partition_by)} makes more than {MAX_PARTITIONS:,} folders; "
-                "choose fields with "
-                "fewer values, or a part of the time, such as :month",
+                f"partition {', '.join(self._partition_by)} makes more than {MAX_PARTITIONS:,} folders; choose fields "
+                "with fewer values, or a part of the time, such as :month",
                 code="partition",
             )
         self._cache[key] = folder
@@ -143,7 +139,7 @@ def _format_partition_value(value: Any, unit: str, record: Record) -> str:
         if not isinstance(instant, str) or ordering.to_sort_key(value) is None or ordering.is_text(value):
             raise RecordError(record, f"{value!r} is not a time, so it has no {unit}", code="partition")
         return instant[: TIME_UNITS[unit]].replace("T", "-")
-    text = value if isinstance(value, str) else to_json(value).decode()
+    text = to_text(value)
     name = _SPECIAL.sub(lambda match: f"%{ord(match[0]):02X}", text)
     if len(name.encode()) > MAX_VALUE_BYTES:
         raise RecordError(record, f"{text[:50]!r}… is too long for the name of a folder", code="partition")

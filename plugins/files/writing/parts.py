@@ -24,25 +24,23 @@ class PartWriter:
     """Writes a file with records of one commit. `visible`: its name when it is published."""
 
     max_buffer_bytes = 1 << 18
-    """The most bytes to buffer."""
 
     def __init__(self, store: FileStore, visible: str, header: bytes = b"") -> None:
         self.visible = visible
         self.temp = f".{visible.rpartition('/')[2]}.{secrets.token_hex(8)}.tmp"
         self.records = self.bytes = 0
         self._hash = hashlib.sha256()
-        self._store, self._file = store, None
+        self._store = store
+        self._file: NewFile | None = None
         self._buffer = bytearray(header)
         self.buffered_bytes = len(header)
-
-    _file: NewFile | None
 
     @property
     def is_open(self) -> bool:
         return self._file is not None
 
     def add(self, encoded: Any, records: int) -> None:
-        """`encoded`: records as the sink's `_encode` returns them."""
+        """Add records, as the sink's `_encode_records` returns them."""
         self._buffer_records(encoded)
         self.records += records
         if self.buffered_bytes > self.max_buffer_bytes:
@@ -65,13 +63,8 @@ class PartWriter:
         self.flush()
         assert self._file is not None
         self._file.finish()
-        return PartFile(
-            file=self.visible,
-            temp=self.temp,
-            records=self.records,
-            bytes=self.bytes,
-            sha256=self._hash.hexdigest(),
-        )
+        sha256 = self._hash.hexdigest()
+        return PartFile(file=self.visible, temp=self.temp, records=self.records, bytes=self.bytes, sha256=sha256)
 
     def discard(self) -> None:
         if self._file is not None:
@@ -116,7 +109,7 @@ def erase_from_chain(store: FileStore, chain: CommitChain, erase_filter: EraseFi
 
 
 def has_remains(store: FileStore, erasure: Erasure) -> bool:
-    """Tell whether a commit record has one of the values as a position or a cursor. The manifest repeats positions."""
+    """Check whether a commit record has one of the values as a position or a cursor. The manifest repeats positions."""
     store.refresh_listing()
     commits = (commit for run in list_runs(store) for chain in list_chains(store, run.run) for commit in chain.read())
     return any(

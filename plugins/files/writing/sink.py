@@ -4,9 +4,8 @@
     <folder>/<run>~<shard>~<from>.ext             published parts
     <folder>/country=DE/<run>~<shard>~<from>.ext  published parts of a partition
     <folder>/.….tmp                               parts that are being written or wait to be published
-    <folder>/_commits/…                           the commit chains (`plugins.files.writing.commits`), the source of
-    truth
-    <folder>/_manifest.json                       the list of published parts (`plugins.files.writing.commits`)
+    <folder>/_commits/…                           the commit chains (see `commits`), the source of truth
+    <folder>/_manifest.json                       the list of published parts
 
 Commit: finish the parts under their hidden names, then create their commit record. The record is the commit. A crash
 before it loses only records that will be read again. If two writers commit from the same position, the second finds
@@ -30,9 +29,10 @@ import asyncio
 import functools
 import re
 import secrets
+import shutil
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, ClassVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -56,7 +56,7 @@ from collect_node.plugin import (
 from collect_node.plugin.context import Roots
 from collect_node.plugin.data import ExportPiece, OutputFiles
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
-from plugins.files.stores.address import check_address, is_url, list_hosts, open_store
+from plugins.files.stores.address import check_address, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import NewFile, translate_disk_errors
 from plugins.files.writing.commits import (
@@ -77,6 +77,7 @@ from plugins.files.writing.commits import (
     list_runs,
     mark_published,
     merge_marker,
+    read_owner,
     read_run_records,
     remove_run,
     to_file_name,
@@ -138,11 +139,18 @@ class FileSinkOptions(PluginOptions, kw_only=True):
             yield report_ignored("partition", "if path names a single file", "name a folder in path")
 
 
-class FileSink(Sink):
+Chains = list[list[CommitRecord]]
+Result = TypeVar("Result")
+FileSinkOptionsT = TypeVar("FileSinkOptionsT", bound=FileSinkOptions)
+
+
+class FileSink(Sink[FileSinkOptionsT]):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
-    Options: ClassVar[type[Any]] = FileSinkOptions
+    list_paths = staticmethod(list_paths)
+    list_hosts = staticmethod(list_hosts)
+    verify = staticmethod(verify_folder)
     format = ""
 
     def __init__(self) -> None:
@@ -153,14 +161,6 @@ class FileSink(Sink):
         self._closed = False
         self._mutex = threading.Lock()  # a cancelled commit continues in its thread; shutdown waits for it
 
-    @staticmethod
-    def list_paths(options: FileSinkOptions) -> tuple[str, ...]:
-        return () if is_url(options.path) else (options.path,)
-
-    @staticmethod
-    def list_hosts(options: FileSinkOptions) -> list[str]:
-        return list_hosts(options.path, options.s3)
-
     @classmethod
     def locate_output(cls, path: str) -> OutputFiles:
         folder, file = split_sink_path(path, cls.format)
@@ -170,23 +170,21 @@ class FileSink(Sink):
     def export(cls, roots: Roots, path: str, at: tuple[int, int], seen: str) -> ExportPiece:
         folder, file = split_sink_path(path, cls.format)
         joined = (get_parent_path(folder), file) if file else None
-        return read_piece(roots, path, folder, joined, at, seen, has_header=cls.format == "csv")
-
-    verify = staticmethod(verify_folder)
+        return read_piece(roots, path, folder, joined, at, seen, is_csv=cls.format == "csv")
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._path = context.options.path
+        self._path = self.options.path
         folder, self._single_file = split_sink_path(self._path, self.format)
         self._store = await open_store(context, folder, COMMITS_FOLDER)
         self._parent_store = (
             await open_store(context, get_parent_path(folder), COMMITS_FOLDER) if self._single_file else self._store
         )
-        self._partitions = Partitioner(context.options.partition) if context.options.partition else None
+        self._partitions = Partitioner(self.options.partition) if self.options.partition else None
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        """Raise Permanent if the folder belongs to another task, or if a newer run has replaced this one."""
-        return await asyncio.to_thread(self._open_shard, context)
+        """Open a shard. Raises Permanent if the folder is another task's, or if a newer run has replaced this one."""
+        return await self._call_store(self._open_shard, context)
 
     async def write(self, batch: Batch) -> None:
         if not batch.records:
@@ -202,42 +200,42 @@ class FileSink(Sink):
             self._encode_batch(batch)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        """Raise PositionMoved; Permanent if the run is already published or replaced."""
+        """Commit the parts. Raises PositionMoved; Permanent if the run is already published or replaced."""
         await asyncio.to_thread(self._commit_locked, expected, to)
 
     async def publish(self, run: RunSummary) -> None:
-        await asyncio.to_thread(self._publish_run, run)
+        await self._call_store(self._publish_run, run)
 
     async def read_history(self, task: str) -> SinkHistory:
-        with translate_disk_errors(self._path):
-            return await asyncio.to_thread(self._read_history, task)
+        return await self._call_store(self._read_history, task)
 
     async def write_identity(self, task: str, identity: str) -> None:
-        with translate_disk_errors(self._path):
-            await asyncio.to_thread(self._claim_folder, task, identity)
+        await self._call_store(self._claim_folder, task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- one task per folder
-        with translate_disk_errors(self._path):
-            content = await asyncio.to_thread(self._store.read_file, MANIFEST_FILE)
-            return await asyncio.to_thread(verify_published, self._store, content, accept=accept)
+        return await self._call_store(verify_published, self._store, accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        with translate_disk_errors(self._path):
-            return await asyncio.to_thread(self._verify_shards, context, shards, discard=discard)
+        if (await self._call_store(read_owner, self._store)).task != context.task:
+            return {}
+        return await self._call_store(verify_shards, self._store, context.run, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
-        with translate_disk_errors(self._path):
-            return await asyncio.to_thread(self._erase_records, erasure)
+        return await self._call_store(self._erase_records, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        with translate_disk_errors(self._path):
-            remains = await asyncio.to_thread(has_remains, self._store, erasure)
+        remains = await self._call_store(has_remains, self._store, erasure)
         return [f"{MANIFEST_FILE} and the commit records of {self._path}"] if remains else []
 
     async def shutdown(self) -> None:
         await asyncio.to_thread(self._close_stores)
+
+    async def _call_store(self, function: Callable[..., Result], *arguments: Any, **keywords: Any) -> Result:
+        """Call a function that uses the store in a thread, and translate its disk errors."""
+        with translate_disk_errors(self._path):
+            return await asyncio.to_thread(function, *arguments, **keywords)
 
     # ---- what subclasses may change
 
@@ -246,7 +244,7 @@ class FileSink(Sink):
         raise NotImplementedError
 
     def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
-        """See `plugins.files.writing.parts.EraseFilter`."""
+        """Count the records to erase; see `plugins.files.writing.parts.EraseFilter`."""
         raise NotImplementedError
 
     def _new_part(self, visible: str) -> PartWriter:
@@ -256,8 +254,7 @@ class FileSink(Sink):
         """Write the records of several parts into one file."""
         for name in parts:
             with self._store.open_file(name) as part:
-                while block := part.read(COPY_BYTES):
-                    file.write(block)
+                shutil.copyfileobj(part, file, COPY_BYTES)
 
     # ---- records
 
@@ -279,13 +276,11 @@ class FileSink(Sink):
     def _ensure_part(self, folder: str) -> PartWriter:
         """Return the part that takes the records of a partition."""
         if folder not in self._parts:
-            self._parts[folder] = self._new_part(self._name_part(folder))
+            run, shard = to_file_name(self._context.run), to_file_name(self._context.shard)
+            number = f"~{len(self._finished)}" if self._finished else ""
+            name = f"{run}~{shard}~{format_position(self._position)}{number}{SUFFIXES[self.format][0]}"
+            self._parts[folder] = self._new_part(f"{folder}/{name}".lstrip("/"))
         return self._parts[folder]
-
-    def _name_part(self, folder: str) -> str:
-        context, number = self._context, len(self._finished)
-        name = f"{to_file_name(context.run)}~{to_file_name(context.shard)}~{format_position(self._position)}"
-        return f"{folder}/{name}{f'~{number}' if number else ''}{SUFFIXES[self.format][0]}".lstrip("/")
 
     def _finish_part(self, folder: str) -> None:
         self._finished.append(self._parts[folder].finish())
@@ -303,13 +298,12 @@ class FileSink(Sink):
     def _open_shard(self, context: SinkContext) -> Checkpoint:
         self._context = context
         self._chain = CommitChain.for_shard(self._store, context.run, context.shard)
-        with translate_disk_errors(self._path):
-            self._claim_folder(context.task)
-            self._chain.create_folder(context.run, context.generation)
-            # check the markers after making the chain: a run that replaces this one later then finds the chain
-            if not self._is_newest(context) and self._is_superseded(context.generation, context.run):
-                raise self._abort_as_superseded()
-            commits = self._chain.read()
+        self._claim_folder(context.task)
+        self._chain.create_folder(context.run, context.generation)
+        # check the markers after making the chain: a run that replaces this one later then finds the chain
+        if not self._is_newest(context) and self._is_superseded(context.generation, context.run):
+            raise self._abort_as_superseded()
+        commits = self._chain.read()
         max_cursor = next((commit.high for commit in reversed(commits) if not commit.sealed), None)
         self.columns = next((commit.columns for commit in reversed(commits) if commit.columns), [])
         self._position = get_end_position(commits)
@@ -331,7 +325,7 @@ class FileSink(Sink):
                     "lost; use a store that supports If-None-Match",
                     code="store",
                 )
-        owner = self._read_owner()
+        owner = read_owner(self._store)
         if owner.task != task:
             raise Permanent(
                 f"folder {self._path!r} belongs to task {owner.task}, so task {task} cannot write there; "
@@ -341,23 +335,12 @@ class FileSink(Sink):
         if identity and identity != owner.identity:
             self._store.replace_file(OWNER_FILE, owned)
 
-    def _read_owner(self) -> FolderOwner:
-        try:
-            return msgspec.json.decode(self._store.read_file(OWNER_FILE) or b"", type=FolderOwner)
-        except msgspec.DecodeError:
-            return FolderOwner(task="unknown")
-
     def _read_history(self, task: str) -> SinkHistory:
-        owner = self._read_owner()
+        owner = read_owner(self._store)
         if owner.task not in (task, "unknown"):
             self._claim_folder(task)  # raises the error that names the owner
-        generation, run = find_last_run(self._store, self._store.read_file(MANIFEST_FILE))
+        generation, run = find_last_run(self._store)
         return SinkHistory(identity=owner.identity, generation=generation, run=run)
-
-    def _verify_shards(self, context: SinkContext, shards: Sequence[str], *, discard: bool) -> Mapping[str, Position]:
-        if self._read_owner().task != context.task:
-            return {}
-        return verify_shards(self._store, context.run, shards, discard=discard)
 
     def _commit_locked(self, expected: Position, to: Checkpoint) -> None:
         with self._mutex:
@@ -386,7 +369,18 @@ class FileSink(Sink):
         with translate_disk_errors(self._path):
             for folder in list(self._parts):
                 self._finish_part(folder)
-            commit = self._build_commit(to)
+            commit = CommitRecord(
+                task=self._context.task,
+                run=self._context.run,
+                shard=self._context.shard,
+                generation=self._context.generation,
+                from_=self._position,
+                to=to.position,
+                parts=self._finished,
+                columns=self.columns,
+                high=to.max_cursor,
+                token=self._context.token,
+            )
             try:
                 won = self._chain.add(commit)
             except FileNotFoundError:
@@ -401,21 +395,6 @@ class FileSink(Sink):
                 raise self._abort_as_moved()
             self._finished = []  # the parts now belong to the chain
             self._position = to.position
-
-    def _build_commit(self, to: Checkpoint) -> CommitRecord:
-        context = self._context
-        return CommitRecord(
-            task=context.task,
-            run=context.run,
-            shard=context.shard,
-            generation=context.generation,
-            from_=self._position,
-            to=to.position,
-            parts=self._finished,
-            columns=self.columns,
-            high=to.max_cursor,
-            token=context.token,
-        )
 
     def _abort_as_moved(self) -> Exception:
         """Discard what was written; return the error for a position that is not the expected one."""
@@ -437,9 +416,8 @@ class FileSink(Sink):
 
     def _erase_records(self, erasure: Erasure) -> int:
         store, erase_filter = self._store, functools.partial(self._filter_erased, erasure)
-        if (owner := store.read_file(OWNER_FILE)) is None or msgspec.json.decode(
-            owner, type=FolderOwner
-        ).task != erasure.task:
+        owner = store.read_file(OWNER_FILE)
+        if owner is None or msgspec.json.decode(owner, type=FolderOwner).task != erasure.task:
             return 0
         store.refresh_listing()
         chains = [chain for run in list_runs(store) for chain in list_chains(store, run.run)]
@@ -454,7 +432,7 @@ class FileSink(Sink):
             ):
                 while not self._parent_store.move_file(self._write_joined_file(published), self._single_file):
                     pass  # another node has tidied up
-            self._reveal_parts(part for chain in published for commit in chain for part in commit.parts)
+            self._reveal_parts(published)
             temp_manifest, applied = store.write_temp(content), run_markers
             self._write_manifest(erasure.task, result, published, content, temp_manifest)
             store.remove_files([temp_manifest])
@@ -464,42 +442,41 @@ class FileSink(Sink):
 
     def _publish_run(self, run: RunSummary) -> None:
         store = self._store
-        with translate_disk_errors(self._path):
-            self._claim_folder(run.task)
-            if not self._is_superseded(run.generation, run.run):
-                self._seal_shards(run)
-            mark = PublishMarker(
-                run=run.run,
-                generation=run.generation,
-                complete=run.complete,
-                replaces=run.replaces,
-                shards=sorted(run.shards),
-            )
-            # Write the result before the marker, to reserve its disk space. If the disk were full later, this
-            # run would fail and yet be published by the next one, which collects the same records again.
-            _, published, content = self._compute_result(run.task, merge_marker(list_markers(store), mark))
-            temp_manifest = store.write_temp(content)
-            joined = self._write_joined_file(published) if self._needs_single_file(content) else ""
-            try:
-                mark_published(store, mark)
-                while True:
-                    run_markers = list_markers(store)
-                    result, published, current = self._compute_result(run.task, run_markers)
-                    self._reveal_parts(part for chain in published for commit in chain for part in commit.parts)
-                    if current != content:  # another run was published meanwhile
-                        self._parent_store.remove_files([joined])
-                        joined, content = self._write_joined_file(published) if self._single_file else "", current
-                    while joined and not self._parent_store.move_file(joined, self._single_file):
-                        joined = self._write_joined_file(published)  # another node has tidied up
-                    joined = ""
-                    # the manifest comes last: `_needs_single_file` trusts it
-                    self._write_manifest(run.task, result, published, content, temp_manifest)
-                    if list_markers(store) == run_markers:  # otherwise our result may have replaced a newer one
-                        self._remove_leftovers()
-                        return
-            finally:
-                store.remove_files([temp_manifest])
-                self._parent_store.remove_files([joined])
+        self._claim_folder(run.task)
+        if not self._is_superseded(run.generation, run.run):
+            self._seal_shards(run)
+        mark = PublishMarker(
+            run=run.run,
+            generation=run.generation,
+            complete=run.complete,
+            replaces=run.replaces,
+            shards=sorted(run.shards),
+        )
+        # Write the result before the marker, to reserve its disk space. If the disk were full later, this
+        # run would fail and yet be published by the next one, which collects the same records again.
+        _, published, content = self._compute_result(run.task, merge_marker(list_markers(store), mark))
+        temp_manifest = store.write_temp(content)
+        joined = self._write_joined_file(published) if self._needs_single_file(content) else ""
+        try:
+            mark_published(store, mark)
+            while True:
+                run_markers = list_markers(store)
+                result, published, current = self._compute_result(run.task, run_markers)
+                self._reveal_parts(published)
+                if current != content:  # another run was published meanwhile
+                    self._parent_store.remove_files([joined])
+                    joined, content = self._write_joined_file(published) if self._single_file else "", current
+                while joined and not self._parent_store.move_file(joined, self._single_file):
+                    joined = self._write_joined_file(published)  # another node has tidied up
+                joined = ""
+                # the manifest comes last: `_needs_single_file` trusts it
+                self._write_manifest(run.task, result, published, content, temp_manifest)
+                if list_markers(store) == run_markers:  # otherwise our result may have replaced a newer one
+                    self._remove_leftovers()
+                    return
+        finally:
+            store.remove_files([temp_manifest])
+            self._parent_store.remove_files([joined])
 
     def _needs_single_file(self, manifest: bytes) -> bool:
         """Check whether the single output file is missing, or is not what the manifest says."""
@@ -513,7 +490,7 @@ class FileSink(Sink):
             left = re.compile(rf"\.{re.escape(self._single_file)}\.[0-9a-f]{{16}}\.tmp")
             self._parent_store.remove_files([name for name in self._parent_store.list_files() if left.fullmatch(name)])
 
-    def _write_joined_file(self, published: Iterable[Iterable[CommitRecord]]) -> str:
+    def _write_joined_file(self, published: Chains) -> str:
         """Join the parts of published chains into a hidden file. Returns its name."""
         parts = [part for chain in published for commit in chain for part in commit.parts]
         name = f".{self._single_file}.{secrets.token_hex(8)}.tmp"
@@ -560,9 +537,7 @@ class FileSink(Sink):
     def _is_superseded(self, generation: int, run: str) -> bool:
         return select_result(list_markers(self._store)).is_superseded(generation, run)
 
-    def _compute_result(
-        self, task: str, run_markers: list[PublishMarker]
-    ) -> tuple[PublishedResult, list[list[CommitRecord]], bytes]:
+    def _compute_result(self, task: str, run_markers: list[PublishMarker]) -> tuple[PublishedResult, Chains, bytes]:
         """Return the runs that these markers publish, their chains, and the content of the manifest."""
         result = select_result(run_markers)
         listed = {mark.run: mark.shards for mark in run_markers if mark.run in result.runs}
@@ -572,12 +547,7 @@ class FileSink(Sink):
         return result, published, encode_manifest(task, result, published)
 
     def _write_manifest(
-        self,
-        task: str,
-        result: PublishedResult,
-        published: list[list[CommitRecord]],
-        content: bytes,
-        temp_manifest: str,
+        self, task: str, result: PublishedResult, published: Chains, content: bytes, temp_manifest: str
     ) -> None:
         """Write the manifest and remove what it supersedes. `temp_manifest`: a finished file that may serve as it."""
         store = self._store
@@ -593,15 +563,13 @@ class FileSink(Sink):
             self._remove_superseded(task, run)
         self._remove_temp_parts(hidden, published, superseded)
 
-    def _reveal_parts(self, parts: Iterable[PartFile]) -> None:
-        """Give parts their visible names if they do not have them yet."""
-        for part in parts:
+    def _reveal_parts(self, published: Chains) -> None:
+        """Give the parts of published chains their visible names if they do not have them yet."""
+        for part in (part for chain in published for commit in chain for part in commit.parts):
             if not self._store.has_file(part.file):
                 self._store.move_file(part.temp, part.file)  # if it is gone, another node was faster
 
-    def _remove_temp_parts(
-        self, hidden: list[str], published: list[list[CommitRecord]], superseded: list[OpenedRun]
-    ) -> None:
+    def _remove_temp_parts(self, hidden: list[str], published: Chains, superseded: list[OpenedRun]) -> None:
         """Remove the hidden files of sealed chains and superseded runs. They can no longer be committed."""
         ended = {to_file_name(run.run) for run in superseded}
         sealed = {(to_file_name(commit.run), to_file_name(commit.shard)) for chain in published for commit in chain}

@@ -6,8 +6,9 @@ runs. The commit records are the source of truth, and are read only where the ma
 
 import contextlib
 import hashlib
+import io
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -20,15 +21,14 @@ from plugins.files.stores.store import FileStore, FolderStore
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
     MANIFEST_FILE,
-    OWNER_FILE,
     CommitChain,
     CommitRecord,
-    FolderOwner,
     PartFile,
     encode_manifest,
     get_end_position,
     list_markers,
     read_marker,
+    read_owner,
     to_file_name,
 )
 from plugins.runs import PublishedResult, select_result
@@ -52,16 +52,16 @@ class Manifest(msgspec.Struct):
 
 
 def _decode_manifest(manifest: bytes | None) -> Manifest:
-    """A manifest that is missing or damaged lists nothing. The next publish writes it again."""
+    """Decode a manifest. One that is missing or damaged lists nothing; the next publish writes it again."""
     try:
         return msgspec.json.decode(manifest or b"{}", type=Manifest)
     except msgspec.DecodeError:
         return Manifest()
 
 
-def find_last_run(store: FileStore, manifest: bytes | None) -> tuple[int, str]:
+def find_last_run(store: FileStore) -> tuple[int, str]:
     """Return the generation and id of the newest published run; (0, "") if there is none."""
-    listed = _decode_manifest(manifest)
+    listed = _decode_manifest(store.read_file(MANIFEST_FILE))
     folders = set(store.list_folders(COMMITS_FOLDER))
     runs = [(listed.generation, run) for run in listed.runs if to_file_name(run) in folders]
     newest = max(runs, default=(0, ""))
@@ -70,11 +70,12 @@ def find_last_run(store: FileStore, manifest: bytes | None) -> tuple[int, str]:
     return max([newest, *((marker.generation, marker.run) for marker in later if marker)])
 
 
-def verify_published(store: FileStore, manifest: bytes | None, *, accept: bool) -> str:
+def verify_published(store: FileStore, *, accept: bool) -> str:
     """Describe the published parts that are gone. `accept`: remove them from their commit records instead."""
     missing: list[str] = []
+    manifest = _decode_manifest(store.read_file(MANIFEST_FILE))
     with _cache_listing(store):
-        for (run, shard), listed in sorted(_find_suspects(store, _decode_manifest(manifest)).items()):
+        for (run, shard), listed in sorted(_find_suspects(store, manifest).items()):
             chain = CommitChain.for_shard(store, run, shard)
             commits = chain.read()
             if listed and not (commits and commits[-1].sealed):
@@ -130,7 +131,7 @@ def verify_shards(store: FileStore, run: str, shards: Sequence[str], *, discard:
 
 
 def _find_lost_parts(store: FileStore, commit: CommitRecord) -> list[PartFile]:
-    """A publish may rename a part between two checks, so look for the hidden name first."""
+    """List the parts that are gone. A publish may rename one between two checks, so try the hidden name first."""
     return [
         part for part in commit.parts if part.records and not (store.has_file(part.temp) or store.has_file(part.file))
     ]
@@ -151,13 +152,13 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     store, repaired = FolderStore(roots, folder), False
     manifest, problems = _check_manifest(store, task)
     if problems and repair:
-        repaired = _repair_manifest(store, task)
+        written = _repair_manifest(store, task)
         manifest, left = _check_manifest(store, task)
-        problems = left or problems
-        repaired = repaired and not left
+        problems, repaired = left or problems, written and not left
     parts = manifest.get("parts", [])
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
-    problems += _find_unlisted(store, {part["file"] for part in parts})
+    unlisted = set(_list_visible(store, "")) - {part["file"] for part in parts} if parts else ()
+    problems += [("part", name, "is in the folder and not in the manifest") for name in sorted(unlisted)]
     runs: dict[str, int] = dict.fromkeys(manifest.get("runs", []), 0) | manifest.get("erased", {})
     for part in parts:
         runs[part["run"]] = runs.get(part["run"], 0) + part["records"]
@@ -168,8 +169,7 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
 def _check_manifest(store: FileStore, task: str) -> tuple[dict[str, Any], list[_Problem]]:
     """Return the manifest, empty if it cannot be read, and its differences from the commit records."""
     try:
-        content = store.read_file(MANIFEST_FILE)
-        if content is None:
+        if (content := store.read_file(MANIFEST_FILE)) is None:
             return {}, [("manifest", MANIFEST_FILE, "is missing")]
         manifest = msgspec.json.decode(content, type=dict[str, Any])
     except OutsideRoot:  # nobody can tell what is there
@@ -179,19 +179,18 @@ def _check_manifest(store: FileStore, task: str) -> tuple[dict[str, Any], list[_
     if manifest.get("task") != task:
         return {}, [("manifest", MANIFEST_FILE, f"belongs to task {manifest.get('task')}")]
     try:
-        wanted = _rebuild_manifest(store, task)
+        if content != _rebuild_manifest(store, task):
+            return manifest, [("manifest", MANIFEST_FILE, "is not what the commit records say")]
     except Permanent as error:
-        return manifest, [("manifest", "_commits", str(error))]
-    if content != wanted:
-        return manifest, [("manifest", MANIFEST_FILE, "is not what the commit records say")]
+        return manifest, [("manifest", COMMITS_FOLDER, str(error))]
     return manifest, []
 
 
 def _rebuild_manifest(store: FileStore, task: str) -> bytes:
     """Compute the manifest, which is a pure function of the commit records and markers. Raises Permanent."""
-    done = list_markers(store)
-    result = select_result(done)
-    listed = {mark.run: mark.shards for mark in done if mark.run in result.runs}
+    markers = list_markers(store)
+    result = select_result(markers)
+    listed = {mark.run: mark.shards for mark in markers if mark.run in result.runs}
     chains = []
     for run in result.runs:
         for shard in listed[run]:
@@ -205,14 +204,13 @@ def _rebuild_manifest(store: FileStore, task: str) -> bytes:
 def _repair_manifest(store: FileStore, task: str) -> bool:
     """Write the manifest from the commit records, unless there are none."""
     try:
-        owner = msgspec.json.decode(store.read_file(OWNER_FILE) or b"", type=FolderOwner)
-        if owner.task != task or not list_markers(store):
+        if read_owner(store).task != task or not list_markers(store):
             return False
         before, content = b"", _rebuild_manifest(store, task)
         while before != content:  # a run may be published meanwhile
             store.replace_file(MANIFEST_FILE, content)
             before, content = content, _rebuild_manifest(store, task)
-    except (Permanent, OSError, msgspec.DecodeError):
+    except (Permanent, OSError):
         return False
     return True
 
@@ -220,29 +218,17 @@ def _repair_manifest(store: FileStore, task: str) -> bool:
 def _check_part(store: FileStore, part: dict[str, Any], *, deep: bool) -> _Problem | None:
     name = part["file"]
     try:
-        size = store.get_size(name)
-        if size is None:
+        if (size := store.get_size(name)) is None:
             return ("part", name, f"is missing, with {part['records']} records")
         if size != part["bytes"]:
             return ("part", name, f"has {size} bytes; the manifest says {part['bytes']}")
-        if deep and _hash_file(store, name) != part["sha256"]:
-            return ("part", name, "its content is not what was written: the sha256 differs")
+        if deep:
+            with store.open_file(name) as file:
+                if hashlib.file_digest(cast("io.RawIOBase", file), "sha256").hexdigest() != part["sha256"]:
+                    return ("part", name, "its content is not what was written: the sha256 differs")
     except OSError as error:
         return ("part", name, f"cannot be read: {error.strerror}")
     return None
-
-
-def _hash_file(store: FileStore, name: str) -> str:
-    digest = hashlib.sha256()
-    with store.open_file(name) as file:
-        while block := file.read(1 << 20):
-            digest.update(block)
-    return digest.hexdigest()
-
-
-def _find_unlisted(store: FileStore, named: set[str]) -> list[_Problem]:
-    unlisted = sorted(set(_list_visible(store, "")) - named) if named else []
-    return [("part", name, "is in the folder and not in the manifest") for name in unlisted]
 
 
 def _list_visible(store: FileStore, folder: str) -> Iterator[str]:

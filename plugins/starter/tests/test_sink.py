@@ -12,18 +12,18 @@ from plugins.starter.sink import SinkOptions, StarterSink
 
 
 def test_sink(tmp_path: Path) -> None:
-    def target(name: str) -> SinkTarget:
-        """An empty file for each check."""
+    def make_target(name: str) -> SinkTarget:
+        """Make an empty file for each check."""
         path = f"{name}.db"
         return SinkTarget(
             options=SinkOptions(path=path),
-            stored=lambda: stored(tmp_path / path),
+            stored=lambda: read_stored(tmp_path / path),
             roots=FolderRoots(tmp_path),
         )
 
-    asyncio.run(check_sink(StarterSink, target))
+    asyncio.run(check_sink(StarterSink, make_target))
 
 
-def stored(file: Path) -> list[dict[str, Any]]:
+def read_stored(file: Path) -> list[dict[str, Any]]:
     with closing(sqlite3.connect(file)) as db:
         return [json.loads(record) for (record,) in db.execute("SELECT record FROM records")]

@@ -91,7 +91,15 @@ async def test_a_node_may_die_at_any_step_of_publishing(
         await write_runs(base, JsonlSink, [{"n": 1}], **options)
         await commit_run(base, JsonlSink, R2, [{"n": 2}, {"n": 3}], path="all.jsonl")
         with monkeypatch.context() as patch:
-            for name in ("create", "replace", "aside", "new", "move", "remove", "remove_folder"):
+            for name in (
+                "create_exclusive",
+                "replace_file",
+                "write_temp",
+                "start_file",
+                "move_file",
+                "remove_files",
+                "remove_folder",
+            ):
                 patch.setattr(FolderStore, name, dying(getattr(FolderStore, name)))
             with contextlib.suppress(Killed):
                 await publish_run(base, JsonlSink, R2, 2, **options)
@@ -169,6 +177,11 @@ async def test_a_partition_with_too_many_values_is_refused(tmp_path: Path, monke
 async def test_a_record_that_fits_into_no_folder_is_refused(tmp_path: Path, field: str, value: Any, told: str) -> None:
     with pytest.raises(RecordError, match=told):
         await write_runs(tmp_path, JsonlSink, [{"a": value}], path="out", partition=[field])
+
+
+async def test_a_partition_field_may_be_named_like_a_part_of_a_time(tmp_path: Path) -> None:
+    await write_runs(tmp_path, JsonlSink, [{"year": 2024}], path="out", partition=["year"])
+    assert (tmp_path / "out" / "year=2024").is_dir()
 
 
 def test_a_partition_is_a_field_or_a_part_of_a_time() -> None:
