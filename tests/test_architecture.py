@@ -312,6 +312,7 @@ def test_variables_and_constants_say_what_they_hold() -> None:
         f"{format_path(path)}:{node.lineno}"
         for path, node in walk_product()
         if isinstance(node, ast.arg | ast.Name) and vague.fullmatch(node.arg if isinstance(node, ast.arg) else node.id)
+        if path.parent.name != "schema"  # its fields are names of the HTTP API
     ]
     assert not wrong, "\n".join(wrong)
 
