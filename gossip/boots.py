@@ -77,7 +77,7 @@ class BootVerifier:
         return rumour if new else None
 
     def on_own_boot_reported(self, boot: Boot, sender: NodeId, now: float) -> None:
-        """Notes the latest boot of this node that another member knows. A timer gives the others time to report
+        """Record the latest boot of this node that another member knows. A timer gives the others time to report
         theirs.
         """
         core = self._core

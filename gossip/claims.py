@@ -9,6 +9,8 @@ One malicious member cannot remove another that answers:
 - Nobody can start suspicions without limit (`SuspicionLimiter`).
 """
 
+from operator import attrgetter
+
 import msgspec
 
 from gossip.boots import BootVerifier
@@ -20,6 +22,8 @@ from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, MAX_INCARNATION_JUMP, Member, MemberState, decode_meta, is_newer_claim
 from gossip.messages import Alive, Dead, Departed, MemberRecord, Suspect
 from gossip.suspicion import Suspicion
+
+_visible_fields = attrgetter("state", "boot", "address", "meta")
 
 MIN_BURST = 8
 REFILL_PER_INTERVAL = 4.0
@@ -162,8 +166,7 @@ class ClaimHandler:
         if dead_or_left and (known is None or known.state not in LIVE):
             self._store_inactive(record, known, sender, now)
             return
-        claim = Alive(record.id, record.boot, record.incarnation, record.address, record.meta)
-        self.apply_alive(claim, sender, now)
+        self.apply_alive(Alive(record.id, record.boot, record.incarnation, record.address, record.meta), sender, now)
         if record.state is MemberState.LEFT:
             self.apply_departed(Departed(record.id, record.boot, record.incarnation), sender, now)
         elif record.state is MemberState.DEAD:
@@ -205,8 +208,7 @@ class ClaimHandler:
     def _confirm_suspicion(self, claim: Suspect, now: float) -> None:
         suspicion = self._suspicions[claim.id]
         if suspicion.add_accuser(claim.accuser):
-            due = max(now, suspicion.due)
-            self._core.timers.set(("suspicion", claim.id), due, span=suspicion.duration)
+            self._core.timers.set(("suspicion", claim.id), max(now, suspicion.due), span=suspicion.duration)
             self._core.broadcast(claim.id, claim, now)
 
     def correct_boot(self, member: Member) -> None:
@@ -232,7 +234,7 @@ class ClaimHandler:
             self._core.emit_change(member, known.state)
 
     def _store_member(self, member: Member, encoded_meta: bytes | None) -> None:
-        """Stores the member and sets the timers that belong to its state."""
+        """Store the member and set the timers that belong to its state."""
         core = self._core
         core.table.put(member, encoded_meta)
         self._departing.pop(member.id, None)
@@ -255,9 +257,4 @@ def _validate_jump(boot: Boot, incarnation: int, known: Member) -> None:
 
 
 def _is_unchanged(known: Member, member: Member) -> bool:
-    return (
-        known.state is member.state
-        and known.boot == member.boot
-        and known.address == member.address
-        and known.meta == member.meta
-    )
+    return _visible_fields(known) == _visible_fields(member)

@@ -19,12 +19,11 @@ HEAL_FANOUT = 8
 
 
 class Contacts:
-    """`_unreached`: address and expiry of contacts that never answered. Members' addresses are in the table."""
+    """`_unreached`: address, expiry and attempts of contacts that never answered. Members are in the table."""
 
     def __init__(self, core: SwimContext) -> None:
         self._core = core
-        self._unreached: dict[NodeId, tuple[str, float]] = {}
-        self._attempts: dict[NodeId, int] = {}
+        self._unreached: dict[NodeId, tuple[str, float, int]] = {}
         self._returns = (-math.inf, -math.inf)
         """The last two times at which a member that was declared dead came back."""
 
@@ -36,21 +35,18 @@ class Contacts:
                 continue
             if contact not in self._unreached and len(self._unreached) >= MAX_UNREACHED:
                 continue
-            self._unreached[contact] = (address, now + core.config.retention)
-            self._attempts[contact] = 0
+            self._unreached[contact] = (address, now + core.config.retention, 0)
             core.timers.set(("seek", contact), now)
 
     def start_attempt(self, contact: NodeId, now: float) -> str | None:
-        """Returns the address to try now and schedules the next attempt. The pause doubles up to the reconnect
-        interval.
-        """
-        address, expiry = self._unreached[contact]
+        """Return the address to try now and schedule the next attempt. Pauses double up to the reconnect interval."""
+        address, expiry, attempts = self._unreached[contact]
         if now >= expiry or self._is_live(contact):
             self.discard(contact)
             return None
-        config, attempts = self._core.config, self._attempts[contact]
+        config = self._core.config
         pause = min(config.reconnect_interval, config.probe_interval * 2 ** min(attempts, 16))
-        self._attempts[contact] = attempts + 1
+        self._unreached[contact] = (address, expiry, attempts + 1)
         self._core.timers.set(("seek", contact), now + pause * (0.75 + 0.5 * self._core.rng.random()))
         return address
 
@@ -60,16 +56,13 @@ class Contacts:
 
     def discard(self, contact: NodeId) -> None:
         self._unreached.pop(contact, None)
-        self._attempts.pop(contact, None)
         self._core.timers.cancel(("seek", contact))
 
     def get_reconnect_delay(self) -> float:
         """Return the seconds between two attempts to reach a dead member. Smaller meshes try sooner."""
         config = self._core.config
-        return min(
-            config.reconnect_interval,
-            config.probe_interval * max(MIN_RECONNECT_INTERVALS, INTERVALS_PER_MEMBER * self._core.table.live_count),
-        )
+        intervals = max(MIN_RECONNECT_INTERVALS, INTERVALS_PER_MEMBER * self._core.table.live_count)
+        return min(config.reconnect_interval, config.probe_interval * intervals)
 
     def pick_dead(self) -> tuple[NodeId, str] | None:
         """Pick one dead member, with probability dead/alive (Serf, reconnect).
@@ -84,7 +77,7 @@ class Contacts:
         return chosen.id, chosen.address
 
     def on_member_returned(self, now: float) -> None:
-        """A member that was declared dead is alive.
+        """Record that a member that was declared dead is alive.
 
         If two come back within a reconnect interval, a partition has healed and the other dead members may be
         alive too. They are told that they are considered dead, so that they can refute. Otherwise they would learn it
@@ -114,7 +107,7 @@ class Contacts:
         contacts that never answered.
         """
         core = self._core
-        addresses = {contact: address for contact, (address, _) in self._unreached.items()}
+        addresses = {contact: address for contact, (address, _, _) in self._unreached.items()}
         addresses.update((member.id, member.address) for member in core.table.members.values())
         del addresses[core.me]
         return sorted((contact, addresses[contact]) for contact in addresses if contact not in core.forgotten)

@@ -77,7 +77,7 @@ class SwimContext:
         return self.table.members[self.me]
 
     def send(self, to: NodeId, address: str, *parts: bytes) -> None:
-        """Sends one packet and fills the room that is left with queued gossip.
+        """Send one packet and fill the room that is left with queued gossip.
 
         A member that is dead here gets no accusations against others. It may be cut off together with healthy
         members, and would believe what it is told about them.
@@ -87,9 +87,8 @@ class SwimContext:
             free_bytes = PACKET_BYTES - len(self.header) - 3 - sum(map(len, parts))
             member = self.table.members.get(to)
             dead = to if member is not None and member.state not in LIVE else None
-            content += self.broadcasts.take_messages(
-                free_bytes, self.config.count_retransmits(self.table.live_count), dead
-            )
+            max_sends = self.config.count_retransmits(self.table.live_count)
+            content += self.broadcasts.take_messages(free_bytes, max_sends, dead)
         self.effects.append(Send(to, address, encode_packet(self.header, content)))
 
     def broadcast(self, subject: NodeId, message: Message, now: float) -> None:

@@ -7,7 +7,7 @@ from gossip.member import Member, MemberState, Meta
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """The time that `due()` returned has come. Pass in all received packets first."""
+    """The time that `next_deadline()` returned has come. Pass in all received packets first."""
 
 
 class Received(msgspec.Struct, frozen=True):

@@ -1,17 +1,13 @@
-"""The errors of this folder, named by who must act."""
+"""The errors of this folder, named by who must act. No state has changed when one is raised."""
 
 
-class GossipError(Exception):
-    """Base of this folder's errors. No state has changed when one is raised."""
-
-
-class MetaTooLarge(GossipError):
+class MetaTooLarge(Exception):
     """The operator must shorten a field of this node's own metadata."""
 
 
-class BadConfig(GossipError, ValueError):
+class BadConfig(ValueError):
     """The operator must correct a timing value."""
 
 
-class Malformed(GossipError):
+class Malformed(Exception):
     """A peer sent bytes or claims that no correct node sends. They are counted and dropped."""

@@ -3,7 +3,7 @@
 import msgspec
 
 from gossip.boots import BootVerifier
-from gossip.codec import encode, encode_header
+from gossip.codec import encode_header
 from gossip.core import SwimContext
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
@@ -27,11 +27,8 @@ class LocalMember:
         own = self._core.own
         return Alive(own.id, own.boot, own.incarnation, own.address, self._core.table.metas[own.id])
 
-    def encode_alive(self) -> bytes:
-        return encode(self.build_alive())
-
     def set_meta(self, meta: Meta, now: float) -> None:
-        """Raise MetaTooLarge."""
+        """Announce the metadata if it has changed. Raises MetaTooLarge."""
         encoded, own = encode_meta(meta), self._core.own
         if meta != own.meta:
             self._announce_change(msgspec.structs.replace(own, meta=meta), encoded, now)

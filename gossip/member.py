@@ -1,14 +1,15 @@
-"""Describes one member, and decides which of two claims about it is newer."""
+"""Describes one member, and decides which of two claims about it is newer, and which protocol members speak."""
 
 import enum
 import math
 import re
+from collections.abc import Iterable
 
 import msgspec
 
 from gossip.errors import Malformed, MetaTooLarge
 from gossip.identity import Boot, NodeId
-from gossip.versions import OLDEST_PROTOCOL
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 
 META_BYTES = 512
 """memberlist's limit for metadata: two Alive messages fit one packet of 1400 bytes."""
@@ -80,7 +81,7 @@ _decoder = msgspec.msgpack.Decoder(Meta)
 
 
 def encode_meta(meta: Meta) -> bytes:
-    """Raise MetaTooLarge, which names the longest field, if the result exceeds META_BYTES."""
+    """Encode the metadata. Raises MetaTooLarge, which names the longest field, if the result exceeds META_BYTES."""
     encoded = _encoder.encode(meta)
     if len(encoded) <= META_BYTES:
         return encoded
@@ -93,7 +94,7 @@ def encode_meta(meta: Meta) -> bytes:
 
 
 def decode_meta(encoded: bytes) -> Meta:
-    """Raise Malformed."""
+    """Decode and check the metadata of another node. Raises Malformed."""
     try:
         meta = _decoder.decode(encoded)
     except (ValueError, RecursionError) as error:
@@ -111,9 +112,19 @@ def first_incarnation(boot: Boot) -> int:
 
 
 def is_newer_claim(incarnation: int, state: MemberState, known: Member) -> bool:
-    """Return True if the claim is newer than what is known: incarnation first, then alive < suspect < dead <
-    left.
-    """
-    if incarnation != known.incarnation:
-        return incarnation > known.incarnation
-    return RANK[state] > RANK[known.state]
+    """Check whether the claim is newer than what is known: by incarnation, then alive < suspect < dead < left."""
+    return (incarnation, RANK[state]) > (known.incarnation, RANK[known.state])
+
+
+def negotiate_protocol(metas: Iterable[Meta], own: int = PROTOCOL) -> int:
+    """Return the protocol that a mesh of this node and these members speaks."""
+    return min([own, *(meta.protocol for meta in metas)])
+
+
+def describe_incompatible(metas: Iterable[Meta]) -> list[str]:
+    """Return one message for each member that shares no protocol with this node."""
+    return [
+        f"{meta.name} speaks protocols {meta.oldest} to {meta.protocol}, this version {OLDEST_PROTOCOL} to {PROTOCOL}"
+        for meta in metas
+        if meta.protocol < OLDEST_PROTOCOL or meta.oldest > PROTOCOL
+    ]

@@ -43,7 +43,7 @@ class Relay:
 
 
 class Prober:
-    """Its timers: `probe` starts a probe, `indirect` asks the helpers, `retry_ping` pings again, `verdict` judges.
+    """Its timers: `probe` starts a probe, `indirect` asks the helpers, `repeat` pings again, `verdict` judges.
     `relay` belongs to a probe on behalf of another member.
     """
 
@@ -68,8 +68,7 @@ class Prober:
     def probe_indirectly(self, now: float) -> None:
         """Ask helpers to ping the target, and ping it again. Called when the probe timeout passes without an Ack."""
         core, probe = self._core, self._probe
-        target = None if probe is None else core.table.members.get(probe.target)
-        if probe is None or target is None:
+        if probe is None or (target := core.table.members.get(probe.target)) is None:
             return
         helpers = core.table.sample_members(
             core.config.indirect_probes, lambda member: member.state is MemberState.ALIVE and member.id != target.id
@@ -83,8 +82,7 @@ class Prober:
     def retry_ping(self, now: float) -> None:
         """Ping again. The pings are spread evenly up to the verdict, even if local health has delayed it."""
         core, probe = self._core, self._probe
-        target = None if probe is None else core.table.members.get(probe.target)
-        if probe is None or target is None:
+        if probe is None or (target := core.table.members.get(probe.target)) is None:
             return
         self._send_ping(probe, target)
         probe.repeats += 1
@@ -151,10 +149,8 @@ class Prober:
         sequence = self._next_sequence()
         self._relays[sequence] = Relay(sender, address, request.sequence, request.target)
         core.timers.set(("relay", sequence), now + core.config.nack_share * core.config.probe_timeout)
-        known = core.table.members.get(request.target)
-        core.send(
-            request.target, request.address, encode(Ping(sequence, request.target)), *self.encode_accusation(known)
-        )
+        accusation = self.encode_accusation(core.table.members.get(request.target))
+        core.send(request.target, request.address, encode(Ping(sequence, request.target)), *accusation)
 
     def on_relay_timeout(self, sequence: int, now: float) -> None:
         """Send the Nack the first time the timer fires. An interval later it drops the relay, since an Ack would

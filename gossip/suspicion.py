@@ -1,7 +1,7 @@
 """Decides how long a suspicion lasts: the more members accuse, the shorter (Lifeguard, section IV-B)."""
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Self
 
 from gossip.config import SwimConfig
@@ -22,13 +22,12 @@ class Suspicion:
     shortest: float
     longest: float
     needed: int
-    accusers: list[NodeId] = field(default_factory=list)
+    accusers: list[NodeId]
     reported_dead: bool = False
 
     @classmethod
     def start(cls, config: SwimConfig, *, n: int, accuser: NodeId, now: float) -> Self:
-        shortest, longest = config.suspicion_bounds(n)
-        return cls(now, shortest, longest, config.count_confirmations(n), [accuser])
+        return cls(now, *config.suspicion_bounds(n), config.count_confirmations(n), [accuser])
 
     def add_accuser(self, accuser: NodeId) -> bool:
         """Return True if the accuser is new and still counts. Only then is its accusation passed on."""
@@ -42,8 +41,7 @@ class Suspicion:
         """Seconds from the start: longest - (longest - shortest) * ln(C + 1) / ln(K + 1) for C of K confirmations."""
         if self.needed == 0:
             return self.shortest
-        confirmations = len(self.accusers) - 1
-        share = math.log(confirmations + 1) / math.log(self.needed + 1)
+        share = math.log(len(self.accusers)) / math.log(self.needed + 1)
         return max(self.shortest, self.longest - (self.longest - self.shortest) * share)
 
     @property

@@ -117,16 +117,6 @@ class Swim:
                 self._fire_due_timers(now)
             case Lagged(seconds):
                 core.health.record_lag(seconds, now)
-            case _:
-                self._handle_command(event, now)
-        if self._local.leaving and core.me not in core.broadcasts:
-            self._finish_leave()
-        return core.effects
-
-    def _handle_command(
-        self, event: Contact | SetMeta | SetAddress | Leave | Forget | Retire | Readmit, now: float
-    ) -> None:
-        match event:
             case Contact(contact, address):
                 self._contacts.add([(contact, address)], now)
             case SetMeta(meta):
@@ -143,6 +133,9 @@ class Swim:
                 self._core.forgotten.discard(member)
             case _:
                 assert_never(event)
+        if self._local.leaving and core.me not in core.broadcasts:
+            self._finish_leave()
+        return core.effects
 
     def _start_timers(self, now: float) -> None:
         core, config = self._core, self._core.config
@@ -182,7 +175,7 @@ class Swim:
             except Malformed:
                 self.rejected += 1
         if accused:
-            core.send(sender, packet.address, self._local.encode_alive())
+            core.send(sender, packet.address, encode(self._local.build_alive()))
 
     def _update_boot(self, sender: NodeId, packet: Packet, now: float) -> None:
         """Update the sender's boot from the packet header, before its messages are read."""
@@ -255,14 +248,9 @@ class Swim:
         return accused
 
     def _fire_due_timers(self, now: float) -> None:
-        timers = self._core.timers
-        while (timer := timers.pop(now)) is not None:
-            late = now - timer.due
-            if (
-                timer.key[0] in FAILURE_TIMERS
-                and late > max(MIN_LATE_SECONDS, LATE_SHARE * timer.span)
-                and not timer.postponed
-            ):
+        while (timer := self._core.timers.pop(now)) is not None:
+            late, tolerated = now - timer.due, max(MIN_LATE_SECONDS, LATE_SHARE * timer.span)
+            if timer.key[0] in FAILURE_TIMERS and late > tolerated and not timer.postponed:
                 self._postpone_timer(timer, late, now)
             else:
                 self._fire_timer(timer, now)
@@ -288,26 +276,21 @@ class Swim:
                 self._prober.on_relay_timeout(sequence, now)
             case ("gossip", _):
                 self._run_gossip_round(now)
-            case (kind, str(member)):
-                self._fire_rare_timer(kind, NodeId(member), now)
-
-    def _fire_rare_timer(self, kind: str, member: NodeId, now: float) -> None:
-        match kind:
-            case "sync":
+            case ("sync", _):
                 self._run_push_pull(now)
-            case "reconnect":
+            case ("reconnect", _):
                 self._reconnect_dead(now)
-            case "heal":
+            case ("heal", _):
                 self._heal_partition(now)
-            case "suspicion":
-                self._claims.on_suspicion_expired(member, now)
-            case "seek":
-                self._try_contact(member, now)
-            case "reap":
-                self._claims.reap_member(member)
-            case "own boot":
+            case ("suspicion", str(member)):
+                self._claims.on_suspicion_expired(NodeId(member), now)
+            case ("seek", str(contact)):
+                self._try_contact(NodeId(contact), now)
+            case ("reap", str(member)):
+                self._claims.reap_member(NodeId(member))
+            case ("own boot", _):
                 self._boots.check_own_boot(now)
-            case "leave":
+            case ("leave", _):
                 self._core.broadcasts.discard(self._core.me)
 
     def _run_gossip_round(self, now: float) -> None:
@@ -336,8 +319,7 @@ class Swim:
     def _reconnect_dead(self, now: float) -> None:
         core, pause = self._core, self._contacts.get_reconnect_delay()
         core.timers.set(("reconnect", ""), now + pause * (0.75 + 0.5 * core.rng.random()))
-        target = self._contacts.pick_dead()
-        if target is not None:
+        if (target := self._contacts.pick_dead()) is not None:
             _send_member_list(core, *target, answer=True, now=now)
 
     def _heal_partition(self, now: float) -> None:
@@ -348,8 +330,7 @@ class Swim:
             core.timers.set(("heal", ""), now + core.config.probe_interval)
 
     def _try_contact(self, contact: NodeId, now: float) -> None:
-        address = self._contacts.start_attempt(contact, now)
-        if address is not None:
+        if (address := self._contacts.start_attempt(contact, now)) is not None:
             _send_member_list(self._core, contact, address, answer=True, now=now)
 
     def _begin_leave(self, now: float) -> None:
@@ -413,16 +394,14 @@ def _split_member_list(core: SwimContext, now: float) -> list[list[MemberRecord]
     for member in core.table.members.values():
         if member.id in core.forgotten:
             continue
-        record = _build_record(member, core.table.metas[member.id], now)
-        size = len(record.meta) + RECORD_BYTES
+        meta = core.table.metas[member.id]
+        age = 0 if member.state in LIVE else max(0, int(now - member.since))
+        size = len(meta) + RECORD_BYTES
         if size > room:
             parts.append([])
             room = PART_BYTES
         room -= size
-        parts[-1].append(record)
+        parts[-1].append(
+            MemberRecord(member.id, member.boot, member.incarnation, member.state, member.address, meta, age)
+        )
     return parts
-
-
-def _build_record(member: Member, encoded_meta: bytes, now: float) -> MemberRecord:
-    age = 0 if member.state in LIVE else max(0, int(now - member.since))
-    return MemberRecord(member.id, member.boot, member.incarnation, member.state, member.address, encoded_meta, age)

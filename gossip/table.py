@@ -20,7 +20,7 @@ class MemberTable:
         self._next = 0
 
     def put(self, member: Member, encoded_meta: bytes | None = None) -> None:
-        """Add or replaces a member. A new one is probed at a random point of the current round."""
+        """Add or replace a member. A new one is probed at a random point of the current round."""
         known = self.members.get(member.id)
         self.live_count += (member.state in LIVE) - (known is not None and known.state in LIVE)
         self.members[member.id] = member

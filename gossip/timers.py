@@ -51,7 +51,7 @@ class Timers:
         return None
 
     def pop(self, now: float) -> Timer | None:
-        """Removes and returns the next timer that is due."""
+        """Remove and return the next timer that is due."""
         due = self.next_deadline()
         if due is None or due > now:
             return None

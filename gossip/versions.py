@@ -1,4 +1,4 @@
-"""Decides which protocol version nodes speak with each other, and states the rules for changing a format.
+"""Names the protocol versions that this node speaks, and states the rules for changing a format.
 
 A node announces the newest and the oldest protocol that it speaks in its metadata (`protocol`, `oldest`). Two
 nodes speak the smaller of their newest versions. A mesh speaks the smallest among all members that have not left, so a
@@ -11,8 +11,7 @@ Rules for changing a format that is sent or stored:
     its type or meaning. Readers ignore fields that they do not know.
 2.  A new kind of message (bulk plane, gossip packet or roster) names the protocol that introduced it and is
     sent only to nodes that speak it (`state.replication.messages.ReplicaMessage.since`). Readers skip unknown kinds,
-    and
-    still read the rest of the packet.
+    and still read the rest of the packet.
 3.  A new kind of fact is written only when the mesh speaks its protocol (`Core.protocol`). A node that does not
     know the kind logs, relays and hashes its envelopes without reading them, and may lose the fact in a
     compaction.
@@ -27,33 +26,5 @@ Rules for changing a format that is sent or stored:
 Protocol 2 is that of version 1.0.0. Protocol 1 was never published, and is not supported.
 """
 
-from collections.abc import Iterable
-from typing import Protocol
-
 PROTOCOL = 2
 OLDEST_PROTOCOL = 2
-
-
-class ProtocolRange(Protocol):
-    """The fields of a node's metadata that matter here."""
-
-    @property
-    def name(self) -> str: ...
-    @property
-    def protocol(self) -> int: ...
-    @property
-    def oldest(self) -> int: ...
-
-
-def negotiate_protocol(metas: Iterable[ProtocolRange], own: int = PROTOCOL) -> int:
-    """Return the protocol that a mesh of this node and these members speaks."""
-    return min([own, *(meta.protocol for meta in metas)])
-
-
-def describe_incompatible(metas: Iterable[ProtocolRange]) -> list[str]:
-    """Return one message for each member that shares no protocol with this node."""
-    return [
-        f"{meta.name} speaks protocols {meta.oldest} to {meta.protocol}, this version {OLDEST_PROTOCOL} to {PROTOCOL}"
-        for meta in metas
-        if meta.protocol < OLDEST_PROTOCOL or meta.oldest > PROTOCOL
-    ]

@@ -15,13 +15,13 @@ _ID = re.compile(rf"^([a-z0-9]{{1,{MAX_REGION_LENGTH}}})-([0-9a-f]{{3}})-([a-z2-
 BATCH_LENGTH = 13
 
 _CACHED_INDICES = 500
-_INDEX_SUFFIXES = [f"{place:03x}" for place in range(_CACHED_INDICES)]
+_INDEX_SUFFIXES = [f"{index:03x}" for index in range(_CACHED_INDICES)]
 """The formatted indices of a bulk submit. Formatting them each time would be 2 % of the cost of a small task."""
 
 
 class TaskId(NamedTuple):
-    """slot: the slot number, which includes the region. batch: name of the task group. index: position in the
-    group, 0 to 4095. A task that was submitted alone is a group of one.
+    """slot: the slot number, which includes the region. batch: name of the task group. group_index: position in
+    the group, 0 to 4095. A task that was submitted alone is a group of one.
     """
 
     slot: int
@@ -30,7 +30,6 @@ class TaskId(NamedTuple):
 
     @property
     def region(self) -> str:
-        """The home region."""
         return get_region(self.slot)
 
     def __str__(self) -> str:

@@ -84,7 +84,7 @@ class Ownership:
         return self._live[1]
 
     def is_ready(self, node: str, boot: int | None = None) -> bool:
-        """Returns True if the node is alive or suspect and announces that it can work. If a boot is given, the
+        """Return True if the node is alive or suspect and announces that it can work. If a boot is given, the
         node must still run with that boot.
         """
         member = self.members.get(NodeId(node))
@@ -227,9 +227,7 @@ class RegionTracker:
 
     def __init__(self, own: str, takeover: float) -> None:
         self.own = own
-        self.alive: frozenset[str] = frozenset((own,))
-        self.answering: frozenset[str] = frozenset((own,))
-        self.known: frozenset[str] = frozenset((own,))
+        self.alive = self.answering = self.known = frozenset((own,))
         self._takeover = takeover
         self._began: float | None = None
         self._last_alive_at: dict[str, float] = {}
@@ -256,4 +254,4 @@ class RegionTracker:
 
 
 def _is_live(member: Member) -> bool:
-    return member.state in (MemberState.ALIVE, MemberState.SUSPECT)
+    return member.state in LIVE

@@ -50,18 +50,6 @@ def _compute_distances(node: NodeId, slots: int) -> Sequence[float]:
 class Placement:
     """The ranking of the candidates for every slot. Immutable; each slot is ranked when it is first asked for."""
 
-    __slots__ = (
-        "_by_region",
-        "_cache",
-        "_columns",
-        "_copies",
-        "_holders",
-        "_zones",
-        "candidates",
-        "replicas",
-        "slots",
-    )
-
     def __init__(self, candidates: Iterable[Candidate], *, replicas: int = 3, slots: int = SLOTS) -> None:
         self.candidates: tuple[Candidate, ...] = tuple(sorted(c for c in candidates if c.weight > 0))
         self.replicas = replicas
@@ -84,7 +72,6 @@ class Placement:
         return hash((self.candidates, self.replicas, self.slots))
 
     def is_valid_slot(self, slot: int) -> bool:
-        """Return True if the slot number can exist."""
         return is_valid_slot(slot, self.slots)
 
     def is_region_empty(self, slot: int) -> bool:

@@ -4,7 +4,7 @@ A slot is one number: the code of its home region times `SLOTS`, plus its number
 spells the region's name in base-37 digits, so any node can recover the name. The default region has
 code 0, so a mesh that names no region has the slots 0 to 4095.
 
-Invariant: `get_region(slot_in(region, number)) == region`, and every slot is below 2**59. Slots are stored and
+Invariant: `get_region(make_slot(region, number)) == region`, and every slot is below 2**59. Slots are stored and
 sent as signed 64-bit integers.
 
 Names that users choose are hashed with BLAKE2b, so that nobody can aim many names at one slot.
@@ -113,5 +113,4 @@ def hash_submit_group(tenant: str, key: str, group: int) -> bytes:
 
 
 def _hash_parts(*parts: str) -> bytes:
-    joined = "\x00".join(parts)
-    return hashlib.blake2b(joined.encode(), digest_size=16).digest()
+    return hashlib.blake2b("\x00".join(parts).encode(), digest_size=16).digest()

@@ -1,6 +1,7 @@
 """Stores what is known about tasks: one replicated ledger for each slot.
 
     facts        the facts of a ledger: keys, values and their encoding
+    commands     the commands that change a task: pause, retry, replace and others
     envelope     the unit that is logged, sent and applied; splits lists into messages of a limited size
     document     one segment of a ledger as a CRDT document. Only this file imports pycrdt
     ledger       one slot's ledger: writes, applies and compacts facts

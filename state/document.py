@@ -67,7 +67,7 @@ class Document:
         self._update = event.update
 
     def set(self, facts: Mapping[str, bytes], *, author: str) -> bytes:
-        """Writes all facts in one transaction and returns the update that carries them."""
+        """Write all facts in one transaction and return the update that carries them."""
         if self._subscription is None:
             self._subscription = self._doc.observe(self._on_update)
         with self._doc.transaction():
@@ -81,9 +81,9 @@ class Document:
         return update
 
     def apply_update(self, update: bytes, *, author: str) -> None:
-        """Merge another author's next update. `parsed` then describes it.
+        """Merge another author's next update. `last_update` then describes it.
 
-        Raises Malformed, and applies nothing, if this program cannot have written the update or if it does not
+        Raises MalformedUpdate, and applies nothing, if this program cannot have written the update or if it does not
         continue where the author's last one ended.
         """
         parsed = parse_update(update)
@@ -110,7 +110,7 @@ class Document:
         self._clients[author] = (client, parsed.first + parsed.entries)
 
     def take_last_update(self) -> ParsedUpdate:
-        """Returns `parsed` and resets it, because it holds a copy of each value of the update."""
+        """Return `last_update` and reset it, because it holds a copy of each value of the update."""
         parsed, self.last_update = self.last_update, _EMPTY
         return parsed
 
@@ -129,9 +129,8 @@ class Document:
         return len(self._map)
 
     def items(self) -> Iterator[tuple[str, bytes]]:
-        """All facts, in key order."""
-        for key in sorted(self._map.keys()):
-            yield key, bytes(self._map[key])
+        """Yield all facts, in key order."""
+        return ((key, bytes(self._map[key])) for key in sorted(self._map.keys()))
 
 
 _NEW_KEY = 0x28

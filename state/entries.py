@@ -1,9 +1,10 @@
 """Holds the facts of a slot, grouped by batch, task and run.
 
-`Index` fills these records and `merge` reads them. A bulk task that ended without incident costs one bit in a
+`FactIndex` fills these records and `merge` reads them. A bulk task that ended without incident costs one bit in a
 bitmap. Only a task with more to record has a `TaskFacts`.
 """
 
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pyroaring import BitMap
@@ -21,38 +22,32 @@ from state.facts import (
     SubmitPart,
 )
 
-_NO_IDS = frozenset[str]()
 
-
+@dataclass(slots=True, eq=False)
 class RunFacts:
     """All facts about one run, by author where authors may differ."""
 
-    __slots__ = ("cleared", "ended", "facts", "letters", "live", "plans", "writers")
-
-    def __init__(self) -> None:
-        self.facts: dict[Writer, RunFact] = {}
-        self.plans: dict[Writer, RunPlan] = {}
-        self.live: dict[Writer, RunProgress] = {}
-        self.ended: dict[str, EndedShard] = {}
-        self.letters: dict[str, LetterFact] = {}
-        self.cleared: set[str] = set()
-        self.writers: dict[Writer, list[str]] = {}
-        """The authors of all these facts, each with the ids of its dead letters."""
+    facts: dict[Writer, RunFact] = field(default_factory=dict)
+    plans: dict[Writer, RunPlan] = field(default_factory=dict)
+    live: dict[Writer, RunProgress] = field(default_factory=dict)
+    ended: dict[str, EndedShard] = field(default_factory=dict)
+    letters: dict[str, LetterFact] = field(default_factory=dict)
+    cleared: set[str] = field(default_factory=set)
+    writers: dict[Writer, list[str]] = field(default_factory=dict)
+    """The authors of all these facts, each with the ids of its dead letters."""
 
 
+@dataclass(slots=True, eq=False)
 class TaskFacts:
     """The facts about one task, except its spec and a first run that ended without incident."""
 
-    __slots__ = ("commands", "erased", "old_letters", "runs", "summaries")
-
-    def __init__(self) -> None:
-        self.erased: frozenset[str] = _NO_IDS
-        """Ids of the dead letters that were erased."""
-        self.commands: list[CommandFact] = []
-        self.runs: dict[str, RunFacts] = {}
-        self.summaries: tuple[RunSummary, ...] = ()
-        self.old_letters: dict[tuple[str, Writer], dict[str, LetterFact]] = {}
-        """The dead letters of runs that a summary has replaced."""
+    erased: frozenset[str] = frozenset()
+    """Ids of the dead letters that were erased."""
+    commands: list[CommandFact] = field(default_factory=list)
+    runs: dict[str, RunFacts] = field(default_factory=dict)
+    summaries: tuple[RunSummary, ...] = ()
+    old_letters: dict[tuple[str, Writer], dict[str, LetterFact]] = field(default_factory=dict)
+    """The dead letters of runs that a summary has replaced."""
 
     def collect_letters(self) -> dict[tuple[str, str], LetterFact]:
         """Return all dead letters by run and id, including those that are no longer listed."""
@@ -67,15 +62,12 @@ class TaskFacts:
         return run
 
 
-class BulkOutcome:
-    """First runs that ended the same way, decoded."""
+class BulkOutcome(NamedTuple):
+    """First runs that ended the same way. `bits`: their indices, decoded."""
 
-    __slots__ = ("at_ms", "bits", "group")
-
-    def __init__(self, at_ms: int, group: OutcomeGroup) -> None:
-        self.at_ms = at_ms
-        self.group = group
-        self.bits = BitMap.deserialize(group.bits)
+    at_ms: int
+    group: OutcomeGroup
+    bits: BitMap
 
 
 class PartLocation(NamedTuple):
@@ -87,61 +79,42 @@ class PartLocation(NamedTuple):
     segment: SegmentId
 
 
+@dataclass(slots=True, eq=False)
 class TaskGroup:
-    """Tasks submitted together; `batch` in keys and ids. `parts`: where their specs are stored, by first index."""
+    """Tasks submitted together; `batch` in keys and ids. `parts`: where their specs are stored, by first index.
 
-    __slots__ = (
-        "command_names",
-        "conflicting_submits",
-        "content",
-        "count",
-        "created_ms",
-        "done",
-        "duplicate_created_ms",
-        "key",
-        "name",
-        "origin",
-        "outcomes",
-        "parts",
-        "present",
-        "roots",
-        "segment",
-        "tasks",
-        "tenant",
-    )
+    A fact of another author may arrive before the first part. Until then the fields of the submit have their defaults.
+    """
 
-    def __init__(self, segment: SegmentId, part: SubmitPart) -> None:
-        self.segment = segment
-        self.tenant = part.tenant
-        self.key = part.key
-        self.content = part.content
-        self.name = part.name
-        self.origin = part.origin
-        self.roots = part.roots
-        self.count = part.count
-        self.created_ms = part.created_ms
-        self.duplicate_created_ms: tuple[int, ...] = ()
-        """When other nodes accepted a submit of this batch, before they had heard of the first."""
-        self.present = BitMap()
-        self.done = BitMap()
-        self.outcomes: list[BulkOutcome] = []
-        self.parts: dict[int, PartLocation] = {}
-        self.conflicting_submits: dict[str, tuple[int, str]] | None = None
-        """Set if different submits used the same name or Idempotency-Key: content -> when it was accepted, and
-        by which node.
-        """
-        self.command_names: set[str] = set()
-        """Names of the known commands. Each is derived from the idempotency key of its request, so a repeated
-        request is recognised.
-        """
-        self.tasks: dict[int, TaskFacts] = {}
+    segment: SegmentId
+    tenant: str = ""
+    key: str = ""
+    content: str = ""
+    name: str | None = None
+    origin: str = ""
+    roots: dict[str, str] = field(default_factory=dict)
+    count: int = 0
+    created_ms: int = 1 << 62
+    duplicate_created_ms: tuple[int, ...] = ()
+    """When other nodes accepted a submit of this batch, before they had heard of the first."""
+    present: BitMap = field(default_factory=BitMap)
+    done: BitMap = field(default_factory=BitMap)
+    outcomes: list[BulkOutcome] = field(default_factory=list)
+    parts: dict[int, PartLocation] = field(default_factory=dict)
+    conflicting_submits: dict[str, tuple[int, str]] | None = None
+    """Set if different submits used the same name or Idempotency-Key: content -> when and where it was accepted."""
+    command_names: set[str] = field(default_factory=set)
+    """Names of the known commands. Each derives from its request's idempotency key, so a repeat is recognised."""
+    tasks: dict[int, TaskFacts] = field(default_factory=dict)
 
     def add_part(self, segment: SegmentId, key: str, part: SubmitPart) -> None:
         """Add a part. If two different submits collide, the earlier one provides the metadata and the specs.
 
         If they have different numbers of tasks, the additional tasks of the longer one remain.
         """
-        if self.parts and part.content != self.content:
+        if not self.parts:
+            self.segment, self.tenant, self.name, self.created_ms = segment, part.tenant, part.name, part.created_ms
+        elif part.content != self.content:
             self._record_conflict(self.content, self.created_ms, self.origin)
             self._record_conflict(part.content, part.created_ms, part.origin)
         location = PartLocation(part.created_ms, part.origin, key, segment)
@@ -168,10 +141,8 @@ class TaskGroup:
         return sorted(when for content, when in self.conflicting_submits.items() if content != self.content)
 
     def _record_conflict(self, content: str, created_ms: int, origin: str) -> None:
-        self.conflicting_submits = self.conflicting_submits or {}
-        self.conflicting_submits[content] = min(
-            self.conflicting_submits.get(content, (created_ms, origin)), (created_ms, origin)
-        )
+        submits = self.conflicting_submits = self.conflicting_submits or {}
+        submits[content] = min(submits.get(content, (created_ms, origin)), (created_ms, origin))
 
     def ensure_task(self, index: int) -> TaskFacts:
         task = self.tasks.get(index)

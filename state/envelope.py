@@ -9,6 +9,7 @@ from typing import NewType, TypeVar
 import msgspec
 
 from gossip.identity import Boot, NodeId
+from gossip.member import MAX_BOOT
 
 VERSION = 1
 MAX_UPDATE_BYTES = 1 << 20
@@ -17,7 +18,6 @@ MAX_UPDATE_BYTES = 1 << 20
 MAX_SLOT = 1 << 59
 """All slots are smaller than this; a slot combines a region and a number (`sharding.slots`)."""
 
-MAX_BOOT = (1 << 31) - 1
 
 Writer = NewType("Writer", str)
 """An author of facts: one boot of one node, `<node id>.<boot>`."""
@@ -33,7 +33,7 @@ def get_writer_node(writer: Writer) -> NodeId:
 
 
 def get_writer_boot(writer: Writer) -> Boot:
-    """Raise ValueError if the writer names no valid boot."""
+    """Return the writer's boot. Raises ValueError if it names no valid one."""
     boot = int(writer.partition(".")[2])
     if not 0 <= boot <= MAX_BOOT:
         raise ValueError(f"boot {boot}")
@@ -75,7 +75,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
 
 
 def decode_envelope(data: bytes) -> Envelope:
-    """Raise BadEnvelope if the bytes are malformed, too large or of another version."""
+    """Decode an envelope. Raises BadEnvelope if the bytes are malformed, too large or of another version."""
     try:
         envelope = _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

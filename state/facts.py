@@ -3,18 +3,18 @@
 A key is `kind|batch|…|writer…`. The writer is part of every key, so no key has two writers. A value is a
 MessagePack array of the struct named next to the key. New fields are added at the end only, with defaults.
 
-    b|batch|start|writer              Part          some tasks of a submit (immutable)
-    o|batch|writer|n                  Outcomes      first runs that ended without incident, packed (immutable)
-    w|batch|n|writer                  CommandFact   a user's request for tasks of the batch (immutable)
-    r|batch|index|run|writer          RunFact       a run as this steward saw it
-    p|batch|index|run|writer          Plan          the shards of a run (immutable)
-    z|batch|index|run|writer|hash|n   Piece         of a large Plan (immutable)
-    q|batch|index|run|writer          Progress      the running shards as this steward saw them
-    d|batch|index|run|writer|n        Finished      shards that ended (immutable)
-    l|batch|index|run|writer|n        Letters       dead letters (immutable)
-    x|batch|index|run|writer|n        Cleared       dead letters that were replayed or erased (immutable)
-    s|batch|index|name|writer|hash|n  Piece         of a Summary (immutable)
-    e|writer                          StewardClaim  this writer is the slot's steward
+    b|batch|start|writer              SubmitPart      some tasks of a submit (immutable)
+    o|batch|writer|n                  Outcomes        first runs that ended without incident, as bitmaps (immutable)
+    w|batch|n|writer                  CommandFact     a user's request for tasks of the batch (immutable)
+    r|batch|index|run|writer          RunFact         a run as this steward saw it
+    p|batch|index|run|writer          RunPlan         the shards of a run (immutable)
+    z|batch|index|run|writer|hash|n   FactFragment    of a large RunPlan (immutable)
+    q|batch|index|run|writer          RunProgress     the running shards as this steward saw them
+    d|batch|index|run|writer|n        FinishedShards  shards that ended (immutable)
+    l|batch|index|run|writer|n        LetterList      dead letters (immutable)
+    x|batch|index|run|writer|n        ClearedLetters  dead letters that were replayed or erased (immutable)
+    s|batch|index|name|writer|hash|n  FactFragment    of a RunSummary (immutable)
+    e|writer                          StewardClaim    this writer is the slot's steward
 """
 
 import builtins
@@ -361,7 +361,7 @@ class RunSummary(Fact, frozen=True, array_like=True):
 
 
 class FactFragment(Fact, frozen=True, array_like=True):
-    """One of `count` pieces of another fact; see `split_into_pieces`."""
+    """One of `count` fragments of another fact; see `split_into_fragments`."""
 
     count: NonNegativeInt
     data: bytes
@@ -431,10 +431,10 @@ def parse_author(key: str) -> Writer | None:
 SplitFact = TypeVar("SplitFact", bound=Fact)
 
 
-def split_into_pieces(key: str, fact: Fact) -> Iterator[tuple[str, FactFragment]]:
-    """Compress a fact that may be too large for an envelope, and yield its pieces with their keys.
+def split_into_fragments(key: str, fact: Fact) -> Iterator[tuple[str, FactFragment]]:
+    """Compress a fact that may be too large for an envelope, and yield its fragments with their keys.
 
-    A key ends with a hash of the whole fact and the number of the piece, so pieces of different facts never mix.
+    A key ends with a hash of the whole fact and the number of the fragment, so fragments of different facts never mix.
     """
     data = zlib.compress(encode_fact(fact), 1)
     name, starts = xxhash.xxh3_64_hexdigest(data), range(0, len(data), FRAGMENT_BYTES)
@@ -442,21 +442,21 @@ def split_into_pieces(key: str, fact: Fact) -> Iterator[tuple[str, FactFragment]
         yield make_key(key, name, number), FactFragment(len(starts), data[start : start + FRAGMENT_BYTES])
 
 
-def build_plan_facts(plan: RunPlan, *place: object) -> list[tuple[str, Fact]]:
-    """Return the keys and facts that record a plan. `place`: batch, index, run and writer."""
+def build_plan_facts(plan: RunPlan, *key_parts: object) -> list[tuple[str, Fact]]:
+    """Return the keys and facts that record a plan. `key_parts`: batch, index, run and writer."""
     if len(encode_fact(plan)) <= MAX_FACT_BYTES:
-        return [(make_key("p", *place), plan)]
-    return list(split_into_pieces(make_key("z", *place), plan))
+        return [(make_key("p", *key_parts), plan)]
+    return list(split_into_fragments(make_key("z", *key_parts), plan))
 
 
-def assemble_pieces(
-    waiting: dict[str, dict[int, bytes]], key: str, piece: FactFragment, kind: type[SplitFact]
+def assemble_fragments(
+    waiting: dict[str, dict[int, bytes]], key: str, fragment: FactFragment, kind: type[SplitFact]
 ) -> SplitFact | None:
-    """Add a piece to `waiting`, and return the whole fact once it is complete. Raises ValueError, DecodeError."""
+    """Add a fragment to `waiting`, and return the whole fact once it is complete. Raises ValueError, DecodeError."""
     name, _, number = key.rpartition("|")
     received = waiting.setdefault(name, {})
-    received[int(number)] = piece.data
-    if len(received) < piece.count:
+    received[int(number)] = fragment.data
+    if len(received) < fragment.count:
         return None
     del waiting[name]
     try:

@@ -1,6 +1,7 @@
 """Finds the facts about a batch, a task or a run."""
 
 import msgspec
+from pyroaring import BitMap
 
 from sharding.ownership import NO_TOKEN, Token
 from state import facts, summaries
@@ -21,7 +22,7 @@ from state.facts import (
     RunSummary,
     StewardClaim,
     SubmitPart,
-    assemble_pieces,
+    assemble_fragments,
 )
 from state.merge import pick_shard_outcome
 
@@ -55,33 +56,21 @@ class FactIndex:
         elif isinstance(fact, SubmitPart):
             self._add_part(segment, key, parts[1], fact)
         else:
-            batch = self.batches.get(parts[1])
-            if batch is None:
-                # A fact may arrive before the part that it is about, because another author wrote it.
-                batch = self.batches[parts[1]] = TaskGroup(segment, _PLACEHOLDER_PART)
-            self._add_batch_fact(batch, parts, fact)
+            if parts[1] not in self.batches:
+                self.batches[parts[1]] = TaskGroup(segment)
+            self._add_batch_fact(self.batches[parts[1]], parts, fact)
 
     def _add_part(self, segment: SegmentId, key: str, name: str, part: SubmitPart) -> None:
         if not 0 <= part.start <= MAX_INDEX - len(part.specs):
             raise ValueError(f"tasks from {part.start} on; the last one may be {MAX_INDEX}")
-        batch = self.batches.get(name)
-        if batch is None:
-            batch = self.batches[name] = TaskGroup(segment, part)
-        elif not batch.parts:
-            placeholder, batch = batch, TaskGroup(segment, part)
-            batch.done, batch.outcomes, batch.tasks = (
-                placeholder.done,
-                placeholder.outcomes,
-                placeholder.tasks,
-            )
-            batch.command_names = placeholder.command_names
-            self.batches[name] = batch
-        batch.add_part(segment, key, part)
+        if name not in self.batches:
+            self.batches[name] = TaskGroup(segment)
+        self.batches[name].add_part(segment, key, part)
 
     def _add_batch_fact(self, batch: TaskGroup, parts: list[str], fact: facts.Fact) -> None:
         if isinstance(fact, Outcomes):
             for group in fact.groups:
-                outcome = BulkOutcome(fact.at_ms, group)
+                outcome = BulkOutcome(fact.at_ms, group, BitMap.deserialize(group.bits))
                 batch.outcomes.append(outcome)
                 batch.done |= outcome.bits
             return
@@ -100,7 +89,7 @@ class FactIndex:
         if task.summaries and summaries.is_summarized(task.summaries, kind, name, author):
             return
         if isinstance(fact, FactFragment) and kind == "s":
-            if summary := assemble_pieces(self.fragments, "|".join(parts), fact, RunSummary):
+            if summary := assemble_fragments(self.fragments, "|".join(parts), fact, RunSummary):
                 summaries.add_summary(task, summary)
         elif isinstance(fact, ClearedLetters) and fact.erased:
             task.erased |= set(fact.ids)
@@ -119,7 +108,7 @@ class FactIndex:
         elif isinstance(fact, RunPlan):
             run.plans[author] = fact
         elif isinstance(fact, FactFragment):
-            if plan := assemble_pieces(self.fragments, "|".join(parts), fact, RunPlan):
+            if plan := assemble_fragments(self.fragments, "|".join(parts), fact, RunPlan):
                 run.plans[author] = plan
         elif isinstance(fact, RunProgress):
             run.live[author] = fact
@@ -153,6 +142,3 @@ def _add_letters(letters: dict[str, LetterFact], fact: LetterList) -> None:
 def _letter_sort_key(letter: LetterFact) -> tuple[int, bytes]:
     """Rank the later dead letter higher. Within a millisecond the encoded bytes decide, so all replicas agree."""
     return letter.at_ms, msgspec.msgpack.encode(letter)
-
-
-_PLACEHOLDER_PART = SubmitPart(tenant="", key="", created_ms=1 << 62, start=0, count=0, specs=[], origin="")

@@ -8,6 +8,7 @@ are gone.
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import xxhash
@@ -21,7 +22,7 @@ from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer, ch
 from state.facts import LetterList
 from state.index import DECODE_ERRORS, FactIndex, decode_specs
 from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, parse_batch_name
-from state.snapshot import VERSION as BASE_VERSION
+from state.snapshot import VERSION as SNAPSHOT_VERSION
 
 _UNKNOWN_SEQ = 1 << 62
 MAX_SEGMENT_BYTES = 1 << 20
@@ -54,13 +55,11 @@ class _ValueLocation(NamedTuple):
     seq: int
 
 
+@dataclass(slots=True, eq=False)
 class _Segment:
-    __slots__ = ("bytes", "document", "tasks")
-
-    def __init__(self, document: Document) -> None:
-        self.document = document
-        self.bytes = 0
-        self.tasks = 0
+    document: Document
+    bytes: int = 0
+    tasks: int = 0
 
 
 class Ledger:
@@ -134,8 +133,7 @@ class Ledger:
         return Envelope(VERSION, segment, author, seq, update)
 
     def _advance_head(self, author: Writer, seq: int, update: bytes) -> None:
-        chain = self._chains.get(author, b"")
-        self._chains[author] = xxhash.xxh3_64_digest(chain + update)
+        self._chains[author] = xxhash.xxh3_64_digest(self._chains.get(author, b"") + update)
         self.heads[author] = seq
         self.uncompacted_bytes += len(update)
         self._hash = None
@@ -160,10 +158,10 @@ class Ledger:
     # ---- merging
 
     def apply_envelope(self, envelope: Envelope) -> list[FactChange] | None:
-        """Merge an envelope and returns what changed. None if it was applied before.
+        """Merge an envelope and return what changed. None if it was applied before.
 
-        Raises Gap if an earlier envelope of its author is missing. Raises BadEnvelope, and changes nothing, if no
-        correct author could have written it.
+        Raises SequenceGap if an earlier envelope of its author is missing. Raises BadEnvelope, and changes nothing, if
+        no correct author could have written it.
         """
         head = self.heads.get(envelope.author, 0)
         if envelope.seq <= head:
@@ -205,9 +203,7 @@ class Ledger:
         return self._resolve_keys(stored_segment.document.take_last_update(), segment, envelope.seq).items()
 
     def _resolve_keys(self, parsed: ParsedUpdate, segment: SegmentId | None, seq: int) -> dict[str, bytes]:
-        """Return the keys and values of an update, and notes which CRDT entry holds a key that may be
-        overwritten.
-        """
+        """Return the keys and values of an update, and record the CRDT entry of each key that may be overwritten."""
         values: dict[str, bytes] = {}
         for item in parsed.items:
             assert parsed.client is not None
@@ -225,8 +221,7 @@ class Ledger:
         return values
 
     def _set_location(self, key: str, location: _ValueLocation) -> None:
-        before = self._locations.get(key)
-        if before is not None:
+        if (before := self._locations.get(key)) is not None:
             self._keys_by_entry.pop((before.client, before.clock), None)
         self._locations[key] = location
         self._keys_by_entry[location.client, location.clock] = key
@@ -253,10 +248,9 @@ class Ledger:
         kept: dict[str, bytes] = {}
         for key, value in self._iter_current_facts():
             batch = parse_batch_name(key)
-            if batch is not None and (batch in rows or batch in expired):
-                if batch in rows:
-                    rows[batch].append(self._to_stored_fact(key, value))
-            else:
+            if batch in rows:
+                rows[batch].append(self._to_stored_fact(key, value))
+            elif batch not in expired:
                 kept[key] = value
         self._prune_bookkeeping(kept)
         self._close_segments(kept)
@@ -317,7 +311,7 @@ class Ledger:
         """
         assert self.floors == self.heads
         return Snapshot(
-            BASE_VERSION,
+            SNAPSHOT_VERSION,
             self.slot,
             {str(author): head for author, head in self.heads.items()},
             {str(author): chain for author, chain in self._chains.items()},
@@ -375,7 +369,7 @@ class Ledger:
         return fact.key, decoded
 
     def restore_batch(self, facts: Iterable[StoredFact]) -> list[FactChange]:
-        """Put the facts of an archived batch back and returns what changed."""
+        """Put the facts of an archived batch back and return what changed."""
         changes: list[FactChange] = []
         for fact in facts:
             location = self._locations.get(fact.key)
@@ -441,12 +435,9 @@ class Ledger:
         specs = self._spec_cache.get(key)
         if specs is None:
             stored_segment = self._segments.get(location.segment)
-            value = (stored_segment.document.get(key) if stored_segment is not None else None) or self._snapshot_values[
-                key
-            ]
-            specs = decode_specs(
-                key, value, model.skip_validation if self._validated.get(key) == hash(value) else self._check
-            )
+            value = (stored_segment and stored_segment.document.get(key)) or self._snapshot_values[key]
+            check = model.skip_validation if self._validated.get(key) == hash(value) else self._check
+            specs = decode_specs(key, value, check)
             self._spec_cache = {key: specs}
         return specs
 

@@ -97,7 +97,7 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     requests: tuple[RunRequest, ...] = ()
     cursor: Any = None
     cursor_revision: int = 0
-    """The revision at which the user set `cursor`. The cursors and notes of earlier runs no longer count."""
+    """The revision at which the user set `cursor`. The cursors and source state of earlier runs no longer count."""
     normal: frozenset[str] = frozenset()
     """The runs that the user marked as normal."""
     abandoned: frozenset[str] = frozenset()
@@ -138,7 +138,10 @@ def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:
 
 
 def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact: CommandFact) -> None:
-    """Change the fields of `DesiredState` in `state`, or add a request for a run."""
+    """Change the fields of `DesiredState` in `state`, or add a request for a run.
+
+    Of a command that this version cannot read, only the revision counts.
+    """
     match command := decode_command(fact):
         case Pause():
             state["paused"], state["paused_by"] = True, fact.by
@@ -170,8 +173,6 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
             state["normal"] = state.get("normal", frozenset()) - {command.run}
         case StartRun() | RetryRun() | ReplayLetters():
             _add_request(requests, command, fact)
-        case _:
-            pass  # of a command that this version cannot read, only the revision counts
 
 
 def _replace_spec(state: dict[str, Any], command: ReplaceSpec, fact: CommandFact) -> None:
@@ -240,12 +241,8 @@ def merge_live_shards(run: RunFacts) -> dict[str, ShardProgress]:
 
 def sum_totals(run: RunFacts) -> Totals:
     """Add up the records and bytes of all shards, ended or running."""
-    total = Totals()
-    for ended in run.ended.values():
-        total = total.add(ended.totals)
-    for live in merge_live_shards(run).values():
-        total = total.add(live.totals)
-    return total
+    shards: list[EndedShard | ShardProgress] = [*run.ended.values(), *merge_live_shards(run).values()]
+    return functools.reduce(Totals.add, (shard.totals for shard in shards), Totals())
 
 
 def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, LetterFact]]:
@@ -319,10 +316,9 @@ def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tup
     The parts of pruned runs have no run.
     """
     ranges: dict[tuple[str, str], tuple[str, tuple[Any, Any]]] = {}
-    for old in (
-        carried for summary in task.summaries for carried in summary.collected if carried.generation == generation
-    ):
-        ranges.update({("", repr(part)): ("", part) for part in old.covered})
+    for carried in (carried for summary in task.summaries for carried in summary.collected):
+        if carried.generation == generation:
+            ranges.update({("", repr(part)): ("", part) for part in carried.covered})
     for name, run in sorted(task.runs.items()):
         fact, plan = pick_run_fact(run.facts), pick_plan(run)
         if fact is None or plan is None or fact.generation != generation or not fact.published:

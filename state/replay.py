@@ -38,16 +38,13 @@ class LogReplayer(Generic[LocationT]):
         self._deferred: dict[tuple[int, str], dict[int, tuple[bytes, LocationT]]] = {}
 
     def replay_record(self, data: bytes, location: LocationT) -> None:
-        """Apply one record of the log, or holds it back. Raises BadEnvelope."""
+        """Apply one record of the log, or hold it back. Raises BadEnvelope."""
         name = self._load(data)
         if name is None:
             item = envelope.decode_envelope(data)
             self._deferred.setdefault((item.slot, item.author), {})[item.seq] = (data, location)
             return
         self._keep(name, location)
-        self._apply_deferred(name)
-
-    def _apply_deferred(self, name: EnvelopeId) -> None:
         slot, author, seq = name
         deferred = self._deferred.get((slot, author), {})
         while (entry := deferred.pop(seq + 1, None)) is not None:

@@ -9,8 +9,6 @@ an author, its values replace ours; otherwise ours stay. A batch is dropped here
 and no longer holds it: its retention has ended.
 """
 
-from typing import Any
-
 import msgspec
 
 VERSION = 1
@@ -64,7 +62,7 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 
 
 def decode_snapshot(data: bytes) -> Snapshot:
-    """Raise BadBase."""
+    """Decode a snapshot. Raises BadSnapshot."""
     try:
         snapshot = _decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -76,5 +74,5 @@ def decode_snapshot(data: bytes) -> Snapshot:
 
 def parse_batch_name(key: str) -> str | None:
     """Return the batch that a fact is about. None for claims."""
-    parts: list[Any] = key.split("|", 2)
+    parts = key.split("|", 2)
     return None if parts[0] == "e" or len(parts) < 2 else parts[1]

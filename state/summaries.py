@@ -50,7 +50,7 @@ def is_summarized(summaries: Iterable[RunSummary], kind: str, run: str, writer: 
 
 
 def add_summary(task: TaskFacts, summary: RunSummary) -> None:
-    """Add a summary that no other replaces, and forgets what it replaces."""
+    """Add a summary that no other replaces, and forget what it replaces."""
     known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_import_bound)}
     task.summaries = tuple(known[name] for name in sorted(known) if not is_summarized([summary], "s", name, ""))
     letters = dict(task.old_letters)

@@ -7,6 +7,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `machine`: one node's core; ties the parts below to replication
 - `protocol/`: the data that nodes exchange, and the effects
 - `scheduling/`: plans runs, leases their shards to nodes, records the results
+- `forecast/`: predicts the next run of a task, and finds unusual runs
 - `quorum/`: leases that need a majority of a slot's replicas
 - `user_facts`: turns submits and other user requests into facts
 - `task_view`: a task as the API shows it: state, reason, runs, shards, coverage, errors

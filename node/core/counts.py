@@ -89,14 +89,11 @@ def find_batch_end(core: Core, slot: int, name: str) -> BatchEnd | None:
         state = reader.get_state()[0]
         if reader.live_task.scheduled or state not in merge.TERMINAL:
             return None
-        ended += [reader.desired.updated_ms, *_list_finish_times(task_group, index)]
+        ended.append(reader.desired.updated_ms)
+        ended += [fact.finished_ms for run in reader.facts.runs.values() for fact in run.facts.values()]
         if not reader.desired.deleted:
             states[state] = states.get(state, 0) + 1
             lasting |= task_group.name is not None
             if merge.collect_letter_ids(reader.facts):
                 states.setdefault("partial", 0)
     return BatchEnd(max(ended), lasting or (task_group.name is not None and bool(bulk)), states)
-
-
-def _list_finish_times(task_group: TaskGroup, index: int) -> list[int]:
-    return [fact.finished_ms for run in task_group.tasks[index].runs.values() for fact in run.facts.values()]

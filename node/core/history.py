@@ -8,7 +8,7 @@ from its last commit.
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -21,13 +21,15 @@ from state import facts as model
 from state import merge
 from state.entries import RunFacts
 from state.envelope import Writer
-from state.facts import Fact, FinishedShards, RunProgress, SubmitPart, build_plan_facts, split_into_pieces
+from state.facts import Fact, FinishedShards, RunProgress, SubmitPart, build_plan_facts, split_into_fragments
 from state.ledger import Ledger
 from state.snapshot import StoredFact, parse_batch_name
 from state.summaries import ALL_WRITERS, is_pruned
 
 MAX_SHARDS_PER_FACT = 200
 """Finished shards per fact. With their positions and errors they stay far below the 1 MiB of an envelope."""
+
+FencedFact = TypeVar("FencedFact", model.RunFact, model.RunPlan, model.ShardProgress, model.EndedShard)
 
 
 class TaskGroupHistory:
@@ -54,12 +56,8 @@ class TaskGroupHistory:
 
     def list_unfinished(self) -> list[LiveTask]:
         """Return the tasks that have a run to do, now or by their schedule."""
-        task_group = self.group
-        tasks = (
-            self.build_task(index)
-            for index in task_group.present
-            if index in task_group.tasks or index not in task_group.done
-        )
+        group = self.group
+        tasks = (self.build_task(index) for index in group.present if index in group.tasks or index not in group.done)
         return [task for task in tasks if not task.desired.deleted and (task.scheduled or task.find_next_request())]
 
     def has_same_submit(self, other: "TaskGroupHistory") -> bool:
@@ -101,7 +99,7 @@ class TaskGroupHistory:
         for index, task in self.group.tasks.items():
             for summary in task.summaries:
                 key = model.make_key("s", self.id.batch, index, summary.name, writer)
-                yield from ((self.id.batch, *fragment) for fragment in split_into_pieces(key, summary))
+                yield from ((self.id.batch, *fragment) for fragment in split_into_fragments(key, summary))
             for name, run in task.runs.items():
                 yield from self._rewrite_run(run, index, name, writer)
 
@@ -124,7 +122,7 @@ class TaskGroupHistory:
         return self.id.batch, model.make_key(kind, self.id.batch, *key_parts), fact
 
 
-def _clear_token(fact: Any) -> Any:
+def _clear_token(fact: FencedFact) -> FencedFact:
     return replace(fact, token=NO_TOKEN)
 
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from gossip.member import Member, MemberState
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL, negotiate_protocol
+from gossip.member import LIVE, Member, MemberState, negotiate_protocol
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import BundleReport, JobReport
@@ -106,10 +106,7 @@ class Core:
             permits=RunPermits(config.leases.ttl),
         )
         self.steward = Steward(
-            self.scheduler,
-            sharded=sharded,
-            executor=self.executor,
-            slot_leases=self.leases.slot_leases,
+            self.scheduler, sharded=sharded, executor=self.executor, slot_leases=self.leases.slot_leases
         )
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
@@ -117,15 +114,11 @@ class Core:
         self.orphan_batches: set[tuple[int, str]] = set()
         """(slot, batch) for each batch that has facts here, but neither specs nor a row in the archive."""
         self._boots: dict[NodeId, Boot] = {}
-        self._now = 0.0
+        self.now = 0.0
+        """The time of the last event."""
         self._loading = True
 
     # ---- views
-
-    @property
-    def now(self) -> float:
-        """The time of the last event."""
-        return self._now
 
     @property
     def protocol(self) -> int:
@@ -141,7 +134,8 @@ class Core:
         return OLDEST_PROTOCOL if member is None else min(self.config.protocol, member.meta.protocol)
 
     def find_steward(self, slot: int) -> NodeId | None:
-        return self.ownership.find_steward(slot, self._get_claim(slot), self._now)
+        ledger = self.replicator.ledgers.get(slot)
+        return self.ownership.find_steward(slot, ledger.get_claim() if ledger else NO_TOKEN, self.now)
 
     def list_stewards(self) -> list[NodeId | None]:
         """Return the steward of each slot of this node's region, by slot number."""
@@ -151,11 +145,7 @@ class Core:
         """Return the steward of each slot of the region, by slot number."""
         first = make_slot(region, 0)
         claims = {slot: ledger.get_claim() for slot, ledger in self.replicator.ledgers.items()}
-        return self.ownership.find_stewards(range(first, first + self.config.slots), claims, self._now)
-
-    def _get_claim(self, slot: int) -> Token:
-        ledger = self.replicator.ledgers.get(slot)
-        return ledger.get_claim() if ledger is not None else NO_TOKEN
+        return self.ownership.find_stewards(range(first, first + self.config.slots), claims, self.now)
 
     def count_voters(self, region: str) -> int:
         """Count the nodes that vote on a slot of the region. Nodes that have just joined count, because they enter
@@ -198,9 +188,7 @@ class Core:
         """Apply the current member list from gossip."""
         self._set_time(now, wall_ms)
         lost_nodes = [node for node, boot in self._boots.items() if not _is_same_live_boot(members.get(node), boot)]
-        self._boots = {
-            node: m.boot for node, m in members.items() if m.state in (MemberState.ALIVE, MemberState.SUSPECT)
-        }
+        self._boots = {node: m.boot for node, m in members.items() if m.state in LIVE}
         self.ownership.members = members
         self.ownership.damping.observe_members(members, now)
         self.ownership.regions.observe_members(members, now)
@@ -215,8 +203,6 @@ class Core:
         self.copies.update_placement(self.ownership.placement, live)
         self.executor.update_members(live)
         self.steward.on_members_changed(sorted(lost_nodes))
-        for node in lost_nodes:
-            self.steward.leasing.credit.pop(node, None)
 
     def _compute_placement(self, members: Mapping[NodeId, Member], now: float) -> Placement:
         """Place the slots on live members, and on members that died recently, so that a restart moves no data.
@@ -226,8 +212,7 @@ class Core:
         ranked = [
             Candidate(member.id, member.meta.weight, member.meta.zone, member.meta.region)
             for member in members.values()
-            if member.state in (MemberState.ALIVE, MemberState.SUSPECT)
-            or (member.state is MemberState.DEAD and now < member.since + after)
+            if member.state in LIVE or (member.state is MemberState.DEAD and now < member.since + after)
         ]
         if not any(candidate.weight for candidate in ranked if candidate.id in self.ownership.get_live_nodes()):
             ranked = [candidate._replace(weight=1.0) for candidate in ranked]
@@ -240,9 +225,9 @@ class Core:
     def _dispatch_message(self, sender: NodeId, message: ReplicaMessage) -> None:
         match message:
             case messages.Envelopes() | messages.StoredAck() | messages.Digest():  # the most frequent first
-                self.replicator.handle_message(sender, message, self._now)
+                self.replicator.handle_message(sender, message, self.now)
             case messages.LeaseJobs(jobs) | messages.LeaseBundle(jobs):
-                self.executor.accept_jobs(sender, jobs, self._now)
+                self.executor.accept_jobs(sender, jobs, self.now)
             case messages.RevokeJobs(keys, token, drain):
                 self.executor.revoke_jobs(keys, token, drain=drain)
             case messages.Rates(rates, token):
@@ -257,13 +242,12 @@ class Core:
             case messages.Acknowledged(keys):
                 self.executor.handle_ack(keys)
             case messages.PermitRequest(jobs=jobs):
-                self.leases.handle_permit_request(
-                    sender, message, self.steward.leasing.find_unleased_jobs(sender, jobs), self._now
-                )
+                not_leased = self.steward.leasing.find_unleased_jobs(sender, jobs)
+                self.leases.handle_permit_request(sender, message, not_leased, self.now)
             case messages.PermitReply():
-                self.executor.handle_permit_reply(sender, message, self._now)
+                self.executor.handle_permit_reply(sender, message, self.now)
             case messages.VoteRequests() | messages.VoteReplies() | messages.ElectorateSync():
-                self.leases.handle_message(sender, message, self._now)
+                self.leases.handle_message(sender, message, self.now)
             case messages.Handover(slots):
                 self.steward.accept_handover([slot for slot in slots if is_valid_slot(slot, self.config.slots)])
             case messages.CopyQuery():
@@ -275,18 +259,18 @@ class Core:
             case messages.NodeFacts():
                 self.steward.leasing.node_facts[sender] = message
             case _:
-                self.replicator.handle_message(sender, message, self._now)
+                self.replicator.handle_message(sender, message, self.now)
 
     def _handle_heads(self, sender: NodeId, slots: dict[int, dict[str, int]], *, answer: bool) -> None:
         """Send a replica the envelopes that its heads lack. In slots that this node still fetches, also request
         the envelopes that this node lacks.
         """
-        self.replication_lag.record_heads(sender, slots, self._now)
+        self.replication_lag.record_heads(sender, slots, self.now)
         wanted = {slot: heads for slot, heads in slots.items() if self.copies.should_fetch(slot)}
         if len(wanted) < len(slots):
             rest = {slot: heads for slot, heads in slots.items() if slot not in wanted}
-            self.replicator.handle_message(sender, messages.Heads(rest, answer=False), self._now)
-        self.replicator.handle_message(sender, messages.Heads(wanted, answer=answer), self._now)
+            self.replicator.handle_message(sender, messages.Heads(rest, answer=False), self.now)
+        self.replicator.handle_message(sender, messages.Heads(wanted, answer=answer), self.now)
 
     def on_appended(self, batch: int, now: float, wall_ms: int) -> None:
         self._set_time(now, wall_ms)
@@ -349,15 +333,14 @@ class Core:
     # ---- inside
 
     def _set_time(self, now: float, wall_ms: int) -> None:
-        self._now = self.scheduler.now = now
+        self.now = self.scheduler.now = now
         self.scheduler.wall_ms = wall_ms
         self.scheduler.catch_up.advance_clock(now)
 
     def _on_facts_changed(self, slot: int, changes: list[FactChange], author: Writer) -> set[str]:
         if self._loading:
             return set()
-        newer = self._load_archived(slot, changes)
-        if newer:
+        if newer := self._load_archived(slot, changes):
             changes = [change for change in changes if change[0] not in newer]
         self.steward.on_facts_changed(slot, changes, author)
         for listener in self.listeners:
@@ -376,8 +359,7 @@ class Core:
         ]
         restored_keys: set[str] = set()
         for batch in dict.fromkeys(batches):
-            facts = self._read_archived(slot, batch)
-            if facts:
+            if facts := self._read_archived(slot, batch):
                 restored_keys |= self.replicator.restore_batch(slot, facts)
             elif not ledger.batches[batch].parts:
                 self.orphan_batches.add((slot, batch))
@@ -415,4 +397,4 @@ class Core:
 
 
 def _is_same_live_boot(member: Member | None, boot: Boot) -> bool:
-    return member is not None and member.boot == boot and member.state in (MemberState.ALIVE, MemberState.SUSPECT)
+    return member is not None and member.boot == boot and member.state in LIVE

@@ -38,11 +38,9 @@ class ShardReader:
         if self._final_fact and self._final_fact.published:
             return self._final_fact.totals
         summed = self.live.sum_totals() if self.live else merge.sum_totals(self._facts)
-        return (
-            max(summed, self._final_fact.totals, key=lambda candidate: (candidate.written, candidate.read))
-            if self._final_fact
-            else summed
-        )
+        if not self._final_fact:
+            return summed
+        return max(summed, self._final_fact.totals, key=lambda totals: (totals.written, totals.read))
 
     def compute_progress(self) -> float | None:
         """Return the fraction of the work that is done, by shard weight; None before the run is planned."""

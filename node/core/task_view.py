@@ -26,16 +26,16 @@ from collect_node.schema.tasks import (
 from gossip.identity import NodeId
 from node.core.forecast.prediction import estimate_remaining
 from node.core.machine import Core
-from node.core.scheduling.run import LiveRun
+from node.core.scheduling.run import OPEN_STATES, LiveRun
 from node.core.scheduling.run_start import find_cursor, list_covered_parts
 from node.core.scheduling.task import LiveTask
-from node.core.shard_view import ShardReader
+from node.core.shard_view import ShardReader, ShardStatus
 from node.spec.effective import EffectiveSpec, apply_changes
 from sharding.ids import TaskId
 from state import coverage as ranges
 from state import merge
 from state.entries import RunFacts, TaskFacts, TaskGroup
-from state.facts import FIRST_RUN, STAGES, EndedShard, ShardProgress, Totals
+from state.facts import FIRST_RUN, STAGES, ShardProgress, Totals
 from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_pruned
@@ -65,9 +65,7 @@ class TaskReader:
         self.facts = self.group.tasks.get(task.group_index, NO_FACTS)
         self.desired: DesiredState = merge.merge_commands(self.facts.commands)
         self._ledger = ledger
-        self.live_task: LiveTask = core.scheduler.tasks.get((task.slot, task.batch, task.group_index)) or LiveTask(
-            task, self.group, self.effective, self.desired
-        )
+        self.live_task = core.scheduler.tasks.get(task) or LiveTask(task, self.group, self.effective, self.desired)
         self.live_run: LiveRun | None = self.live_task.run
 
     @functools.cached_property
@@ -93,10 +91,7 @@ class TaskReader:
             more = f"; shards still committing: {stopping}" if stopping else ""
             return "paused", f"paused{by}{more}"
         if request is not None and self.live_task.is_awaiting_command(request):
-            return (
-                "running",
-                "waits for the request for this run from another node; cancel it if that node is lost",
-            )
+            return "running", "waits for the request for this run from another node; cancel it if that node is lost"
         if started:
             return "running", explain_waiting(self.core, self.live_task) or self._explain_running()
         if request is not None and request.kind != "schedule":
@@ -114,18 +109,15 @@ class TaskReader:
         run = self.facts.runs.get(request.run)
         if run is not None and run.facts:
             return True
-        return self.core.scheduler.find_bulk_group(self.id.slot, self.id.batch, self.id.group_index) is not None
+        return self.core.scheduler.find_bulk_group(self.id) is not None
 
     def _explain_running(self) -> str | None:
         run = self.live_run
         if run is None:
             return None
-        failing = [
-            s for s in (*run.shards.list_begun(), run.step) if s.error and s.state in ("pending", "leased", "running")
-        ]
-        if failing:
-            shard = failing[0]
-            return f"shard {shard.key}: {shard.error} (attempt {shard.attempt})"
+        for shard in (*run.shards.list_begun(), run.step):
+            if shard.error and shard.state in OPEN_STATES:
+                return f"shard {shard.key}: {shard.error} (attempt {shard.attempt})"
         return {"plan": "being planned", "wait": "being planned", "publish": "being published"}.get(run.phase)
 
     def _explain_last_run(self) -> str | None:
@@ -182,14 +174,13 @@ class TaskReader:
     def _describe_bulk_run(self) -> Run:
         outcome = self.group.find_outcome(self.id.group_index)
         assert outcome is not None
-        group, at = outcome.group, format_timestamp(outcome.at_ms)
-        created = format_timestamp(self.group.created_ms)
+        group, created = outcome.group, format_timestamp(self.group.created_ms)
         return Run(
             id=FIRST_RUN,
             state=group.state,
             scheduled_at=created,
             started_at=created,
-            finished_at=at,
+            finished_at=format_timestamp(outcome.at_ms),
             shards={group.state: 1},
             records=RecordCounts(group.read, group.written, group.skipped),
             bytes=group.bytes,
@@ -250,10 +241,8 @@ class TaskReader:
         past, live = self.live_task.past, self.live_run
         planned = self.live_task.scheduled and not self.desired.paused
         next_ms = self.live_task.next_start_after(self.wall_ms) if planned else self.wall_ms
-        records, seconds = (
-            past.predict_records(live.request.at_ms if live else next_ms - self.live_task.delay_ms),
-            past.predict_duration(),
-        )
+        records = past.predict_records(live.request.at_ms if live else next_ms - self.live_task.delay_ms)
+        seconds = past.predict_duration()
         if records is None or seconds is None:
             return None
         ends, durations = [], msgspec.structs.astuple(seconds)
@@ -324,8 +313,7 @@ class TaskReader:
 
     def list_shards(self, name: str | None, page: slice, *, by_state: bool = False) -> list[Shard]:
         """Return a page of a run's shards; of the current run if `name` is None. See `ShardReader.read_page`."""
-        run = name or self._get_current_name()
-        if run is None:
+        if (run := name or self._get_current_name()) is None:
             return []
         if run == FIRST_RUN and self.id.group_index in self.group.done:
             bulk_run = self._describe_bulk_run()
@@ -377,8 +365,7 @@ class TaskReader:
     def list_errors(self) -> list[ErrorEntry]:
         """Return the unresolved errors of the current run, then the dead letters grouped by reason."""
         entries = []
-        run = self.describe_current_run()
-        if run is not None:
+        if (run := self.describe_current_run()) is not None:
             for key, status in self._open_shards(run.id).list_errors():
                 entries.append(self._build_error(run.id, key, status, "shard"))
             live = self.live_run
@@ -392,7 +379,7 @@ class TaskReader:
         return [*entries, *self._group_dead_letters()]
 
     @staticmethod
-    def _build_error(run: str, shard: str, status: ShardProgress | EndedShard, step: str) -> ErrorEntry:
+    def _build_error(run: str, shard: str, status: ShardStatus, step: str) -> ErrorEntry:
         retry_ms = status.retry_ms if isinstance(status, ShardProgress) else 0
         return ErrorEntry(
             run=run, shard=shard, step=step, code=status.code, reason=status.error, count=status.attempt,
@@ -405,8 +392,7 @@ class TaskReader:
         for run, letter in merge.list_dead_letters(self.facts):
             key = (run, letter.step, letter.code, letter.reason)
             at = format_timestamp(letter.at_ms)
-            known = groups.get(key)
-            if known is None:
+            if (known := groups.get(key)) is None:
                 groups[key] = ErrorEntry(run=run, shard=letter.shard, step=letter.step, code=letter.code,
                                          reason=letter.reason, count=1, at=at)  # fmt: skip
             else:
@@ -445,12 +431,8 @@ def estimate_time_left(progress: float | None, read: int, rate: float | None) ->
 
 def explain_blocked(core: Core, task: LiveTask) -> str | None:
     """Say why no node can run the task, now or at its next scheduled time. Only its steward knows."""
-    if (
-        task.id.slot not in core.scheduler.owned_slots
-        or task.desired.paused
-        or task.desired.deleted
-        or task.leased_count
-    ):
+    desired = task.desired
+    if task.id.slot not in core.scheduler.owned_slots or desired.paused or desired.deleted or task.leased_count:
         return None
     if not core.scheduler.can_run_here(task) or not (task.scheduled or task.run or task.find_next_request()):
         return None

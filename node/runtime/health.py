@@ -20,8 +20,8 @@ from structlog import get_logger
 from collect_node.schema.cluster import NODE_ROLES
 from gossip.effects import Conflict
 from gossip.identity import Boot
-from gossip.member import LIVE, Meta
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL, describe_incompatible
+from gossip.member import LIVE, Meta, describe_incompatible
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.clock import read_boottime, read_wall_ms
 from node.config.config import Config
 from node.core.machine import Core

@@ -2,7 +2,7 @@
 
     replicator   writes facts, sends them to the other replicas, and applies what they send
     antientropy  compares replicas by digests, and decides how often
-    behind       tracks how far this node lags behind, and whether it has caught up after losing contact
+    lag          tracks how far this node lags behind, and whether it has caught up after losing contact
     copies       tracks which nodes hold a durable copy of a slot
     messages     what replicas send to each other, and what the driver must do
 

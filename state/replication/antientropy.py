@@ -15,8 +15,8 @@ delayed digests arrive all at once, before the news that it is alive, and each w
 """
 
 import hashlib
-from collections.abc import Container, Iterable, Mapping, Sized
-from typing import NamedTuple, Protocol
+from collections.abc import Collection, Container, Iterable, Mapping
+from typing import NamedTuple
 
 from gossip.identity import NodeId
 from sharding.placement import Placement
@@ -108,10 +108,6 @@ class SharedSlots(NamedTuple):
     strays: list[int]
 
 
-class _LocalSlots(Iterable[int], Sized, Protocol):
-    """The slots held here. Their number only grows."""
-
-
 class SharedSlotCache:
     """Finds the slots that this node and a peer both hold. Each digest needs them, but they change only with
     the placement or when this node gets a new slot. So the result is cached.
@@ -122,7 +118,8 @@ class SharedSlotCache:
         self._cache_key: tuple[Placement | None, int] = (None, 0)
         self._by_peer: dict[NodeId, SharedSlots] = {}
 
-    def get(self, peer: NodeId, placement: Placement, local_slots: _LocalSlots) -> SharedSlots:
+    def get(self, peer: NodeId, placement: Placement, local_slots: Collection[int]) -> SharedSlots:
+        """Return the shared slots. `local_slots`: the slots held here; their number only grows."""
         if self._cache_key[0] is not placement or self._cache_key[1] != len(local_slots):
             self._cache_key = placement, len(local_slots)
             self._by_peer.clear()

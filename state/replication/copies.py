@@ -12,6 +12,7 @@ Invariant (I19): a copy counts only after its holder has confirmed that it is du
 here.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
@@ -87,7 +88,7 @@ class CopyTracker:
 
     def count_missing_copies(self) -> MissingCopies:
         """Count the missing copies of slots of which this node is the first live replica."""
-        slots, dead, copying = 0, dict[NodeId, int](), dict[NodeId, int]()
+        slots, dead, copying = 0, Counter[NodeId](), Counter[NodeId]()
         for slot, ledger in self._replicator.ledgers.items():
             owners = self._placement.get_replicas(slot)
             live = [node for node in owners if node in self._live]
@@ -97,9 +98,9 @@ class CopyTracker:
             if len(live) - len(lagging) >= self.get_target_copies(slot):
                 continue
             slots += 1
-            _increment_counts(dead, (node for node in owners if node not in self._live))
-            _increment_counts(copying, lagging)
-        return MissingCopies(slots, dead, copying)
+            dead.update(node for node in owners if node not in self._live)
+            copying.update(lagging)
+        return MissingCopies(slots, dict(dead), dict(copying))
 
     def get_target_copies(self, slot: int) -> int:
         """Return how many copies the slot should have: R, or the number of eligible live nodes in its region, if
@@ -150,8 +151,8 @@ class CopyTracker:
                 self._send_query(node, slots, now)
 
     def _send_query(self, node: NodeId, slots: list[int], now: float) -> None:
-        """Ask about up to MAX_ASKED slots, starting at a different slot each time. The pause doubles while the node
-        does not answer.
+        """Ask about up to MAX_QUERY_SLOTS slots, starting at a different slot each time. The pause doubles while the
+        node does not answer.
         """
         self._query_number += 1
         first = self._query_number * MAX_QUERY_SLOTS % len(slots) if len(slots) > MAX_QUERY_SLOTS else 0
@@ -225,9 +226,8 @@ class CopyTracker:
 
     def _is_replicated(self, slot: int) -> bool:
         """Return True if enough replicas have all data that is here."""
-        return sum(self._is_up_to_date(slot, node) for node in self._list_live_replicas(slot)) >= max(
-            1, self.get_target_copies(slot)
-        )
+        copies = sum(self._is_up_to_date(slot, node) for node in self._list_live_replicas(slot))
+        return copies >= max(1, self.get_target_copies(slot))
 
     def _is_up_to_date(self, slot: int, node: NodeId) -> bool:
         confirmed_heads = self._confirmed.get(slot, {}).get(node)
@@ -236,11 +236,5 @@ class CopyTracker:
         )
 
     def _has_heads(self, slot: int, heads: Mapping[str, int]) -> bool:
-        ledger = self._replicator.ledgers.get(slot)
-        local_heads = ledger.heads if ledger is not None else {}
+        local_heads = ledger.heads if (ledger := self._replicator.ledgers.get(slot)) else {}
         return all(local_heads.get(Writer(author), 0) >= seq for author, seq in heads.items())
-
-
-def _increment_counts(counts: dict[NodeId, int], nodes: Iterable[NodeId]) -> None:
-    for node in nodes:
-        counts[node] = counts.get(node, 0) + 1

@@ -18,7 +18,7 @@ class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 class Envelopes(ReplicaMessage, frozen=True, array_like=True):
     """The author of new facts sends these to the other replicas at once. Any replica sends them as a resend.
-    The receiver answers Stored when they are durable there.
+    The receiver answers StoredAck when they are durable there.
 
     more: the resend was cut at its size limit, and the receiver asks for the rest.
     """
@@ -59,7 +59,7 @@ class Heads(ReplicaMessage, frozen=True, array_like=True):
 
 
 class ArchivedRows(ReplicaMessage, frozen=True, array_like=True, tag="Archived"):
-    """Finished batches of a slot, `(name, row)`. A replica sends these before the pieces of snapshot `serial`
+    """Finished batches of a slot, `(name, row)`. A replica sends these before the chunks of snapshot `serial`
     to a replica that lacks them. The receiver uses the snapshot only if all rows arrived.
     """
 
@@ -83,7 +83,7 @@ class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece
 
 class CopyQuery(ReplicaMessage, frozen=True, array_like=True, tag="Hold"):
     """A node that holds slots asks a replica whether it has the same data: slot -> author -> last sequence. The
-    answer is Held.
+    answer is CopyReply.
     """
 
     number: int
@@ -98,7 +98,7 @@ class CopyReply(ReplicaMessage, frozen=True, array_like=True, tag="Held"):
 
 
 class Append(msgspec.Struct, frozen=True):
-    """Make these envelopes durable, in order and after all earlier ones. Then handle `Appended(batch)`.
+    """Make these envelopes durable, in order and after all earlier ones. Then call `on_appended(batch)`.
 
     items: (slot, author, seq, encoded envelope).
     """

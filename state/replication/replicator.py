@@ -17,7 +17,8 @@ Invariant (I1): `WriteSettled(level=n)` is never reported before n disks hold th
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import cast
 
 from gossip.identity import NodeId
@@ -40,18 +41,14 @@ DISK_TIMEOUT = 9.0
 MESSAGE_BYTES = 4 << 20
 
 
+@dataclass(slots=True, eq=False)
 class PendingWrite:
-    """A write that waits to become durable. peers: what each other replica has not yet stored, as (slot,
-    sequence).
-    """
+    """A write that waits to become durable. peers: the (slot, sequence) that each other replica has not yet stored."""
 
-    __slots__ = ("deadline", "locally_durable", "peers", "required_disks")
-
-    def __init__(self, required_disks: int, deadline: float) -> None:
-        self.required_disks = required_disks
-        self.locally_durable = False
-        self.peers: dict[NodeId, set[tuple[int, int]]] = {}
-        self.deadline = deadline
+    required_disks: int
+    deadline: float
+    locally_durable: bool = False
+    peers: dict[NodeId, set[tuple[int, int]]] = field(default_factory=dict)
 
     @property
     def level(self) -> int:
@@ -99,14 +96,12 @@ class AckLatency:
         if not waiting:
             return
         for position in positions:
-            since = waiting.pop(position, None)
-            if since is not None:
+            if (since := waiting.pop(position, None)) is not None:
                 self._latencies.append(now - since)
 
-    def update_members(self, live: Iterable[NodeId]) -> None:
+    def update_members(self, live: Container[NodeId]) -> None:
         """Drop the open measurements of nodes that are gone."""
-        kept = set(live)
-        self._unacked = {peer: waiting for peer, waiting in self._unacked.items() if peer in kept}
+        self._unacked = {peer: waiting for peer, waiting in self._unacked.items() if peer in live}
 
     def compute_p99(self) -> float:
         """Return the 99th percentile in seconds. 0 if nothing was measured."""
@@ -115,8 +110,8 @@ class AckLatency:
 
 
 class Replicator:
-    """on_change(slot, changes, author): called within `handle` for every fact that becomes known here. It
-    returns the keys for which it has meanwhile reported newer facts.
+    """on_change(slot, changes, author): called at once for every fact that becomes known here. It returns
+    the keys for which it has meanwhile reported newer facts.
 
     on_gone(slot, batches): called for batches that left memory because they were archived or dropped.
     """
@@ -127,9 +122,9 @@ class Replicator:
         writer: Writer,
         client_id: Callable[[], int],
         on_change: Callable[[int, list[FactChange], Writer], set[str]],
-        on_gone: Callable[[int, list[str]], None] = lambda _slot, _names: None,
-        sync_schedule: SyncSchedule | None = None,
-        check: Callable[[Fact], None] = lambda _fact: None,
+        on_gone: Callable[[int, list[str]], None],
+        sync_schedule: SyncSchedule,
+        check: Callable[[Fact], None],
     ) -> None:
         self.me = me
         self.writer = writer
@@ -138,7 +133,7 @@ class Replicator:
         self.live: frozenset[NodeId] = frozenset()
         self.rejected = 0
         self.synced: set[NodeId] = set()
-        self.sync_schedule = sync_schedule or SyncSchedule(me)
+        self.sync_schedule = sync_schedule
         self.ack_latency = AckLatency()
         self.stalled = False
         """This node's log cannot be written at the moment."""
@@ -215,7 +210,7 @@ class Replicator:
         self.ensure_ledger(snapshot.slot).merge_snapshot(snapshot)
 
     def compact_slot(self, slot: int, finished: Iterable[str], expired: Iterable[str]) -> dict[str, list[StoredFact]]:
-        """Compacts a slot and returns the facts of the batches `finished`; see `Ledger.compact`."""
+        """Compact a slot and return the facts of the batches `finished`; see `Ledger.compact`."""
         finished, expired = list(finished), list(expired)
         rows = self.ensure_ledger(slot).compact(finished, expired)
         if finished or expired:
@@ -263,7 +258,7 @@ class Replicator:
 
     @property
     def has_pending_writes(self) -> bool:
-        """Return True if a write of this node may not be on any disk yet."""
+        """Whether a write of this node may not be on any disk yet."""
         return bool(self._writes)
 
     def add_barrier(self) -> int:
@@ -302,9 +297,8 @@ class Replicator:
         if late or len(self._by_envelope) > 4 * len(self._writes) + 1000:
             self._by_envelope = {k: i for k, i in self._by_envelope.items() if i in self._writes}
         for peer in self.sync_schedule.take_due_peers(self.live, self.synced, now):
-            self._effects.append(
-                Send(peer, messages.Digest(antientropy.hash_digests(self._collect_shared_digests(peer))))
-            )
+            root = antientropy.hash_digests(self._collect_shared_digests(peer))
+            self._effects.append(Send(peer, messages.Digest(root)))
             self._offer_strays(peer)
 
     def handle_message(self, sender: NodeId, message: messages.ReplicaMessage, now: float) -> None:
@@ -379,19 +373,15 @@ class Replicator:
         if self._heads_sent_at.get((sender, slot), -1.0) + 0.2 > now:
             return
         self._heads_sent_at[sender, slot] = now
-        heads = dict(self.ensure_ledger(slot).heads)
-        self._effects.append(Send(sender, messages.Heads({slot: _copy_heads(heads)}, answer=False)))
+        self._effects.append(
+            Send(sender, messages.Heads({slot: _copy_heads(self.ensure_ledger(slot).heads)}, answer=False))
+        )
 
     def _handle_ack(self, sender: NodeId, items: list[tuple[int, str, int]]) -> None:
         for slot, author, seq in items:
-            if author != self.writer:
+            if author != self.writer or (write_id := self._by_envelope.get((slot, seq))) is None:
                 continue
-            write_id = self._by_envelope.get((slot, seq))
-            write = self._writes.get(write_id) if write_id is not None else None
-            if write_id is None or write is None:
-                continue
-            unacked = write.peers.get(sender)
-            if unacked is None:
+            if (write := self._writes.get(write_id)) is None or (unacked := write.peers.get(sender)) is None:
                 continue
             unacked.discard((slot, seq))
             if not unacked:
@@ -401,18 +391,13 @@ class Replicator:
 
     def _collect_shared_digests(self, peer: NodeId) -> dict[int, bytes]:
         """Return the digests of the slots that both this node and the peer should hold."""
-        return antientropy.collect_digests(
-            self.ledgers, self._shared_slots.get(peer, self.placement, self.ledgers).both
-        )
+        slots = self._shared_slots.get(peer, self.placement, self.ledgers)
+        return antientropy.collect_digests(self.ledgers, slots.both)
 
     def _offer_strays(self, peer: NodeId) -> None:
-        """Offer the peer the slots that it replicates and that this node still holds without being responsible
-        for them.
-        """
-        digests = antientropy.collect_digests(
-            self.ledgers, self._shared_slots.get(peer, self.placement, self.ledgers).strays
-        )
-        if digests:
+        """Offer the peer its slots that this node still holds without being responsible for them."""
+        slots = self._shared_slots.get(peer, self.placement, self.ledgers)
+        if digests := antientropy.collect_digests(self.ledgers, slots.strays):
             self._effects.append(Send(peer, messages.SlotDigests(digests)))
 
     def _compare_root(self, sender: NodeId, root: bytes) -> None:

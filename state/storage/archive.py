@@ -13,7 +13,7 @@ import sqlite3
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -73,7 +73,7 @@ def compress_facts(facts: Sequence[StoredFact]) -> bytes:
 
 
 def decompress_facts(data: bytes) -> list[StoredFact]:
-    """Raise Rotten if `compress_facts` did not produce the data."""
+    """Raise CorruptData if `compress_facts` did not produce the data."""
     try:
         return _facts_decoder.decode(zlib.decompress(data))
     except (zlib.error, msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -94,7 +94,7 @@ def checksum_row(slot: int, row: ArchiveRow) -> bytes:
 
 
 def verify_checksum(checksum: bytes, computed: bytes) -> None:
-    """Raise Rotten if the checksum is wrong."""
+    """Raise CorruptData if the checksum is wrong."""
     if checksum != computed:
         raise CorruptData("the checksum is wrong")
 
@@ -116,7 +116,7 @@ def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
 class Archive:
     """Two threads use it: `commit` and `delete_expired` run on the log's thread, everything else on the event loop's.
 
-    counts: slot -> (tenant, state) -> number of tasks. The constructor raises Unreadable if the file cannot be
+    counts: slot -> (tenant, state) -> number of tasks. The constructor raises UnreadableStorage if the file cannot be
     opened.
     """
 
@@ -159,7 +159,7 @@ class Archive:
     # ---- writing
 
     def stage_row(self, slot: int, row: ArchiveRow) -> None:
-        """Add or replaces a row."""
+        """Add or replace a row."""
         try:
             before = self.get(slot, row.batch)
         except CorruptData:
@@ -203,11 +203,14 @@ class Archive:
         )
 
     def _put_row(self, slot: int, row: ArchiveRow) -> None:
-        values = (slot, *_row_to_columns(row), checksum_row(slot, row))
-        self._writer.execute("insert or replace into archived values (?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        states = msgspec.msgpack.encode(row.states)
+        columns = (slot, row.batch, row.ended_ms, int(row.lasting), row.tenant, row.name, states, row.data)
+        self._writer.execute(
+            "insert or replace into archived values (?, ?, ?, ?, ?, ?, ?, ?, ?)", (*columns, checksum_row(slot, row))
+        )
 
     def reencrypt(self) -> None:
-        """Write all intact data again with the cipher, and leaves no old page in the file. Raises OSError."""
+        """Write all intact data again with the cipher, and leave no old page in the file. Raises OSError."""
         reencrypt = self._cipher.reencrypt
         try:
             self._writer.execute("begin immediate")
@@ -226,7 +229,7 @@ class Archive:
 
     @property
     def has_staged_writes(self) -> bool:
-        """Return True if staged writes are not durable yet."""
+        """Whether staged writes are not durable yet."""
         return bool(self._staged or self._staged_snapshots)
 
     def list_expired(self, before_ms: int) -> list[tuple[int, ArchiveRow]]:
@@ -257,7 +260,7 @@ class Archive:
             self._writer.execute("pragma wal_checkpoint(truncate)").fetchall()
 
     def adjust_counts(self, slot: int, row: ArchiveRow, sign: int) -> None:
-        """Add (1) or removes (-1) the row's tasks in `counts`. While a batch is back in memory, its tasks are
+        """Add (1) or remove (-1) the row's tasks in `counts`. While a batch is back in memory, its tasks are
         counted there.
         """
         self._add_counts(slot, row.tenant, row.states, sign)
@@ -270,34 +273,30 @@ class Archive:
     # ---- reading
 
     def iter_snapshots(self) -> Iterator[bytes]:
-        """Yield the stored snapshots, by slot. Raises Rotten, Undecryptable."""
+        """Yield the stored snapshots, by slot. Raises CorruptData, Undecryptable."""
         for (slot,) in self._run_query("select slot from base order by slot"):
             for _, data, checksum in self._run_query(f"select {SNAPSHOT_COLUMNS} where slot = ?", slot):
                 verify_checksum(checksum, checksum_snapshot(slot, data))
                 yield self._cipher.decrypt(data)
 
     def get(self, slot: int, batch: str) -> ArchiveRow | None:
-        """Return the row of a batch. Raises Rotten."""
+        """Return the row of a batch. Raises CorruptData."""
         with self._lock:
             staged = self._staged.get((slot, batch))
         if staged is not None:
             return staged
-        columns = self._select_row(slot, batch)
-        if columns is None:
+        results = self._run_query(f"select {ROW_COLUMNS} where slot = ? and batch = ?", slot, batch)
+        if not results:
             return None
-        row, checksum = columns_to_row(columns[:-1]), columns[-1]
+        row, checksum = columns_to_row(results[0][:-1]), results[0][-1]
         verify_checksum(checksum, checksum_row(slot, row))
         try:
             return msgspec.structs.replace(row, data=self._cipher.decrypt(row.data))
         except Undecryptable as error:
             raise CorruptData(str(error)) from None
 
-    def _select_row(self, slot: int, batch: str) -> tuple[Any, ...] | None:
-        results = self._run_query(f"select {ROW_COLUMNS} where slot = ? and batch = ?", slot, batch)
-        return results[0] if results else None
-
     def _run_query(self, query: str, *arguments: int | str) -> list[tuple[Any, ...]]:
-        """Raise Rotten if the file is corrupt, and OSError if it cannot be read at the moment."""
+        """Raise CorruptData if the file is corrupt, and OSError if it cannot be read at the moment."""
         try:
             return self._reader.execute(query, arguments).fetchall()
         except sqlite3.OperationalError as error:
@@ -331,13 +330,8 @@ class Archive:
         self._writer.close()
 
 
-def _row_to_columns(row: ArchiveRow) -> Iterable[object]:
-    states = msgspec.msgpack.encode(row.states)
-    return (row.batch, row.ended_ms, int(row.lasting), row.tenant, row.name, states, row.data)
-
-
 def columns_to_row(columns: Sequence[Any]) -> ArchiveRow:
-    """Build a row from the columns `batch` to `data`. Raises Rotten."""
+    """Build a row from the columns `batch` to `data`. Raises CorruptData."""
     batch, ended_ms, lasting, tenant, name, states, data = columns
     try:
         return ArchiveRow(batch, ended_ms, bool(lasting), tenant, name, _states_decoder.decode(states), bytes(data))

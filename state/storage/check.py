@@ -7,10 +7,11 @@ log. `salvage_archive` runs before a start with `--salvage` and keeps the intact
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from state import snapshot as bases
+from state.snapshot import BadSnapshot, decode_snapshot
 from state.storage.archive import (
     ROW_COLUMNS,
     SNAPSHOT_COLUMNS,
@@ -31,7 +32,7 @@ SNAPSHOT_NAME = ""
 
 
 class ArchiveDamage(NamedTuple):
-    """batch: its name, or BASE. slot: -1 if the file as a whole is damaged."""
+    """batch: its name, or SNAPSHOT_NAME. slot: -1 if the file as a whole is damaged."""
 
     slot: int
     batch: str
@@ -54,9 +55,8 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
     rows, size, damaged = 0, 0, list[ArchiveDamage]()
     last = after
     try:
-        db = sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)
-        db.text_factory = decode_lossy
-        try:
+        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as db:
+            db.text_factory = decode_lossy
             if after < (0, ""):
                 damaged += _check_pages(db)
                 damaged += find_corrupt_snapshots(db)
@@ -65,8 +65,6 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
                 size += len(columns[6])
                 if reason := _check_row(slot, columns):
                     damaged.append(ArchiveDamage(slot, columns[0], reason))
-        finally:
-            db.close()
     except sqlite3.OperationalError as error:
         raise OSError(f"{path}: {error}") from None
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
@@ -78,9 +76,9 @@ def find_corrupt_snapshots(db: sqlite3.Connection) -> Iterator[ArchiveDamage]:
     for slot, data, checksum in db.execute(f"select {SNAPSHOT_COLUMNS}"):
         try:
             if not is_encrypted(data):
-                bases.decode_snapshot(data)
+                decode_snapshot(data)
             verify_checksum(checksum, checksum_snapshot(slot, data))
-        except (bases.BadSnapshot, CorruptData, TypeError) as error:
+        except (BadSnapshot, CorruptData, TypeError) as error:
             yield ArchiveDamage(slot, SNAPSHOT_NAME, str(error))
 
 
@@ -126,11 +124,6 @@ class DamagedRange(NamedTuple):
     end: int
 
 
-def list_file_numbers(log: Log) -> list[int]:
-    """Return the files of the log, oldest first."""
-    return sorted(log.get_file_sizes())
-
-
 def scrub_log_file(log: Log, number: int, pause: Callable[[], None]) -> tuple[int, list[DamagedRange]]:
     """Return how many bytes of the file were read, and the damaged ranges. A file that was deleted meanwhile
     has none.
@@ -154,11 +147,11 @@ def scrub_log_file(log: Log, number: int, pause: Callable[[], None]) -> tuple[in
 
 
 def describe_damage(folder: Path, archive: Path) -> Iterator[str]:
-    """List the damage in the log and the archive of a stopped node. Needs no key. Raises Unreadable, OSError."""
+    """List the damage in a stopped node's log and archive. Needs no key. Raises UnreadableStorage, OSError."""
     log = Log(folder)
     for number in find_missing_files(folder, HEADER_SIZE):
         yield f"file {number} of {folder} is missing"
-    files = list_file_numbers(log)
+    files = sorted(log.get_file_sizes())
     for number in files:
         size, ranges = scrub_log_file(log, number, lambda: None)
         for path, offset, end in ranges:
@@ -175,7 +168,7 @@ def _is_torn_write(log: Log, number: int, offset: int) -> bool:
 
 
 def salvage_archive(path: Path) -> list[int] | None:
-    """Remove the slots with damaged data from the archive and returns their numbers.
+    """Remove the slots with damaged data from the archive and return their numbers.
 
     Other nodes send a slot only as a whole, so one damaged snapshot or batch removes the entire slot. Returns
     None if the file is no longer a readable archive; then a new one begins. The old file is kept as
@@ -197,9 +190,8 @@ def salvage_archive(path: Path) -> list[int] | None:
 
 
 def _drop_corrupt_slots(path: Path, backup_path: Path) -> list[int]:
-    db = sqlite3.connect(path, isolation_level=None)
-    db.text_factory = decode_lossy
-    try:
+    with closing(sqlite3.connect(path, isolation_level=None)) as db:
+        db.text_factory = decode_lossy
         if db.execute("pragma integrity_check(1)").fetchone() != ("ok",):
             raise sqlite3.DatabaseError("the database file is corrupt")
         if not db.execute("select 1 from sqlite_master where name = 'archived'").fetchone():
@@ -213,5 +205,3 @@ def _drop_corrupt_slots(path: Path, backup_path: Path) -> list[int]:
                 db.executemany(f"delete from {table} where slot = ?", [(slot,) for slot in bad])  # noqa: S608 -- one of two names
             db.execute("commit")
         return sorted(bad)
-    finally:
-        db.close()

@@ -42,7 +42,7 @@ class Cipher:
         return head + _derive_aead(self.keys[-1], head[_SALT]).encrypt(head[_NONCE], data, head)
 
     def decrypt(self, data: bytes) -> bytes:
-        """A plain value is returned as it is. Raises Undecryptable."""
+        """Decrypt a value; return a plain one as it is. Raises Undecryptable."""
         if not is_encrypted(data):
             return data
         from cryptography.exceptions import InvalidTag

@@ -160,7 +160,7 @@ class _FileScanner:
 
 
 def rewrite_log(folder: Path, cipher: Cipher) -> None:
-    """Write all intact records of a closed log again, with this cipher. Damage stays. Raises Unreadable, OSError."""
+    """Write all intact records of a closed log with this cipher. Damage stays. Raises UnreadableStorage, OSError."""
     for number, path in list_log_files(folder):
         scan, parts, done = _FileScanner(number, path), list[bytes](), 0
         while True:
@@ -196,10 +196,10 @@ class Log:
         salvage: bool = False,
         cipher: Cipher = PLAIN,
     ) -> "Log":
-        """Read every record, oldest first, and prepares to append.
+        """Read every record, oldest first, and prepare to append.
 
-        Raises Damaged if the log is damaged and `salvage` is not set; nothing is changed then. Raises
-        Unreadable for a later version, Undecryptable and OSError.
+        Raises LogDamaged if the log is damaged and `salvage` is not set; nothing is changed then. Raises
+        UnreadableStorage for a later version, Undecryptable and OSError.
         """
         folder.mkdir(parents=True, exist_ok=True)
         log = cls(folder, cipher)
@@ -221,7 +221,7 @@ class Log:
     def _recover_file(
         self, scan: _FileScanner, on_record: Callable[[bytes, LogLocation], None], before: int, *, last: bool
     ) -> int:
-        """Pass the records of one file to `on_record` and returns their number."""
+        """Pass the records of one file to `on_record` and return their number."""
         count = 0
         for offset, kind, payload in scan.iter_records():
             if kind == ENVELOPE:
@@ -353,7 +353,7 @@ class Log:
     def read(self, location: LogLocation) -> bytes:
         """Return the payload at a location. Any thread may call it.
 
-        Raises Damaged if the checksum is wrong, and FileNotFoundError if the file was removed.
+        Raises LogDamaged if the checksum is wrong, and FileNotFoundError if the file was removed.
         """
         with self._read_lock:
             return self._read_record(location)
@@ -411,21 +411,17 @@ class Log:
         path = self._file_path(number)
         if number == self._number or not path.exists():
             return
-        shrink_manifest(
-            self.folder, [file_number for file_number, _ in list_log_files(self.folder) if file_number != number]
-        )
+        shrink_manifest(self.folder, [other for other, _ in list_log_files(self.folder) if other != number])
         path.rename(path.with_suffix(".damaged"))
         self._close_reader(number)
         sync_folder(self.folder)
 
     def close(self) -> None:
-        """Marks the end of the log as a clean close and releases the files."""
+        """Mark the end of the log as a clean close and release the files."""
         if self._fd >= 0:
-            try:
+            with contextlib.suppress(OSError):  # a full disk costs only the CLOSED record
                 self._write_or_truncate(frame_record(b"", CLOSED))
                 os.fsync(self._fd)
-            except OSError:
-                pass  # a full disk costs only the CLOSED record
             os.close(self._fd)
             self._fd = -1
         for number in list(self._read_fds):

@@ -39,15 +39,13 @@ class LogWriter:
 
     def submit_records(self, payloads: Sequence[bytes], done: DurableCallback) -> None:
         with self._wake:
-            if not self._queue or isinstance(self._queue[-1], _Call):
-                self._queue.append(_AppendGroup())
-            last = self._queue[-1]
-            assert isinstance(last, _AppendGroup)
+            if not self._queue or not isinstance(last := self._queue[-1], _AppendGroup):
+                self._queue.append(last := _AppendGroup())
             last.submissions.append((payloads, done))
             self._wake.notify()
 
     def submit_call(self, work: Callable[[], None], done: Callable[[], None]) -> None:
-        """Run `work` on the writer's thread, between the records submitted before and after it. Then calls
+        """Run `work` on the writer's thread, between the records submitted before and after it. Then call
         `done` there.
 
         The earlier records are durable by then. If `work` raises OSError, the disk is assumed to be full and
@@ -58,7 +56,7 @@ class LogWriter:
             self._wake.notify()
 
     def close(self) -> None:
-        """Writes what is queued, unless the disk refuses writes, then closes the log."""
+        """Write what is queued, unless the disk refuses writes, then close the log."""
         with self._wake:
             self._closing = True
             self._wake.notify()

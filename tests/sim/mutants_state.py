@@ -287,7 +287,7 @@ def early_facts_are_dropped() -> list[Patch]:
         def index(self: FactIndex, segment: Any, key: str, name: str, part: Any) -> None:
             known = self.batches.get(name)
             if known is not None and not known.parts:
-                self.batches[name] = TaskGroup(segment, part)
+                self.batches[name] = TaskGroup(segment)
             real(self, segment, key, name, part)
 
         return index

@@ -50,9 +50,9 @@ class Baseline:
         return len(self._errors) + 1 < MIN_TRAINING_VALUES
 
     def predict_band(self, season: Season) -> ForecastRange | None:
-        return (
-            compute_band(self._compute_median(season) + self._compute_level(), self._errors) if self._seasons else None
-        )
+        if not self._seasons:
+            return None
+        return compute_band(self._compute_median(season) + self._compute_level(), self._errors)
 
     def record_value(self, season: Season, value: float) -> None:
         """Record a value without judging it."""

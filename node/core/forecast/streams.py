@@ -50,11 +50,9 @@ def is_valid_name(name: object) -> bool:
 def _merge_field_types(first: dict[str, int] | None, second: dict[str, int] | None) -> dict[str, int] | None:
     if first is None or second is None or len(names := first | second) > MAX_FIELDS:
         return None
-    return (
-        first
-        if first == second
-        else {name: first.get(name, OPTIONAL_BIT) | second.get(name, OPTIONAL_BIT) for name in names}
-    )
+    if first == second:
+        return first
+    return {name: first.get(name, OPTIONAL_BIT) | second.get(name, OPTIONAL_BIT) for name in names}
 
 
 def merge_profiles(streams: Mapping[str, StreamProfile], more: Mapping[str, StreamProfile]) -> dict[str, StreamProfile]:

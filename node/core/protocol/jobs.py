@@ -34,7 +34,7 @@ class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False,
 
 
 class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
-    """The shards of a run, the cursor that it starts from, and notes about the source for later runs."""
+    """The shards of a run, the cursor that it starts from, and the source state for later runs."""
 
     shards: tuple[ShardPlan, ...]
     since: Since | None = None
@@ -85,7 +85,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `known`: the fields that published runs have found, for the transforms.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
-    `notes`: only for a job that plans: what earlier runs have noted about the source.
+    `notes`: only for a job that plans: the source state that earlier runs have left.
     `replaced`: only for a job that plans a full run; see `CollectRequest`.
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
@@ -220,7 +220,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
     "done"      a shard, solo or publish job has finished: position, counts, high, letters
-    "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the notes for later runs
+    "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the source state
     "failed"    error, code, retryable, after; position, counts
     "stopped"   the executor was told to stop, or had to interrupt the job; position is what the sink holds
 

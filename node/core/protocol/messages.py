@@ -52,8 +52,7 @@ class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
 
     `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
     version. `load`: see `collect_node.schema.cluster.Node.load`. `bindings`: secret -> the only hosts that it may go
-    to.
-    `root_errors`: root -> why the node cannot use it.
+    to. `root_errors`: root -> why the node cannot use it.
     """
 
     name: str
@@ -82,7 +81,7 @@ class LeaseJobs(ReplicaMessage, frozen=True, array_like=True, tag="Lease"):
 
 
 class LeaseBundle(ReplicaMessage, frozen=True, array_like=True):
-    """Steward -> executor: the same as a Lease of all members. Answer: Succeeded, or Reports for other outcomes."""
+    """Steward -> executor: the same as LeaseJobs of all members. Answer: BundleSucceeded, or else Reports."""
 
     bundle: JobBundle
 
@@ -118,8 +117,7 @@ class Rates(ReplicaMessage, frozen=True, array_like=True):
 
 class Reports(ReplicaMessage, frozen=True, array_like=True):
     """Executor -> steward: progress and results of jobs. `credit`: how many (solo jobs, other jobs) the executor would
-    take now.
-    Answer: Acknowledged, for final reports.
+    take now. Answer: Acknowledged, for final reports.
     """
 
     reports: list[JobReport]
@@ -148,7 +146,7 @@ class Handover(ReplicaMessage, frozen=True, array_like=True):
 
 class VoteRequests(ReplicaMessage, frozen=True, array_like=True, tag="LeaseAsk"):
     """Proposer -> voter: take, release or read these leases. `version`: hash of the electorates in force at the
-    proposer. Answer: LeaseTold, once the voter's promises are on disk.
+    proposer. Answer: VoteReplies, once the voter's promises are on disk.
     """
 
     version: bytes
@@ -178,7 +176,7 @@ class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMap
 
 class PermitRequest(ReplicaMessage, frozen=True, array_like=True, tag="PauseAsk"):
     """Executor -> steward: how long may these jobs run? `stamp`: the executor's clock. `slots`: their slots.
-    Answer: PauseTold.
+    Answer: PermitReply.
     """
 
     stamp: float
@@ -267,7 +265,7 @@ def encode_message(message: ReplicaMessage, *, compress: bool = False) -> bytes:
 
 
 def decode_message(data: bytes) -> Any:
-    """Raise BadMessage. Its subclass UnknownKind means that the sender runs a later version."""
+    """Decode a message. Raises BadMessage; its subclass UnknownKind means that the sender runs a later version."""
     if data and data[0] == COMPRESSED_VERSION:
         data = bytes((VERSION,)) + _decompress_body(data[1:])
     if not data or data[0] != VERSION:

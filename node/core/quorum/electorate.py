@@ -85,11 +85,7 @@ class Electorates:
         return bool(self.active) and (len(self.active) > 1 or not self.settled)
 
     def build_electorate(self, plain: ElectorateList) -> Electorate:
-        return Electorate(
-            (_parse_candidate(node, weight, zone) for node, weight, zone in plain),
-            replicas=self._replicas,
-            slots=self._slots,
-        )
+        return Electorate((_parse_candidate(*member) for member in plain), replicas=self._replicas, slots=self._slots)
 
     def load_state(self, saved: ElectorateState) -> None:
         self.active = [self.build_electorate(plain) for plain in saved.maps]
@@ -109,7 +105,7 @@ class Electorates:
         self.settled = True
         return True
 
-    # ---- a new map
+    # ---- a new electorate
 
     def add_if_stable(
         self, present: Mapping[NodeId, Candidate], alive: frozenset[NodeId], now: float, wait: float
@@ -140,14 +136,13 @@ class Electorates:
         for candidate in electorates[-1].candidates if electorates else ():
             self._reported_members.setdefault(candidate.id, candidate)
 
-    def record_confirmation(self, sender: NodeId, electorates: list[Electorate], number: int, *, settled: bool) -> bool:
-        """Record a member's reply to query `number`. Returns whether its newest electorate is the same as this
-        node's.
-        """
-        same = bool(electorates and self.active) and electorates[-1].version == self.active[-1].version
-        if same and number >= self._min_query_number:
+    def has_same_newest(self, electorates: list[Electorate]) -> bool:
+        return bool(electorates and self.active) and electorates[-1].version == self.active[-1].version
+
+    def record_confirmation(self, sender: NodeId, electorates: list[Electorate], number: int, *, settled: bool) -> None:
+        """Record a member's reply to query `number`, if its newest electorate is the same as this node's."""
+        if self.has_same_newest(electorates) and number >= self._min_query_number:
             self._acks[sender] = settled
-        return same
 
     def list_unconfirmed(self) -> list[NodeId]:
         """Return the members that have not confirmed the newest electorate yet."""
@@ -167,10 +162,6 @@ class Electorates:
         self.active = self.active[-1:]
         self.settled = True
         return True
-
-    def forget_nodes(self, nodes: Iterable[NodeId]) -> None:
-        """Mark these nodes as permanently removed."""
-        self.forgotten.update(nodes)
 
     @property
     def majority_forgotten(self) -> bool:

@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable, Collection
-from typing import Protocol
+from dataclasses import dataclass
 
 from gossip.identity import Boot, NodeId
 from node.core.protocol.leases import LeaseToken
@@ -12,18 +12,16 @@ MAX_RETRY_DELAY = 0.5
 """Longest pause between attempts to take a lease, in seconds. Shorter: more messages while another node holds it."""
 
 
-class Propose(Protocol):
-    def __call__(self, kind: str, slot: int, token: LeaseToken, done: Callable[[LeaseResult], None], /) -> None: ...
+Propose = Callable[[str, int, LeaseToken, Callable[[LeaseResult], None]], None]
 
 
+@dataclass(slots=True, eq=False)
 class _SlotLeaseState:
-    __slots__ = ("busy", "last", "next_at", "token", "until")
-
-    def __init__(self) -> None:
-        self.token: LeaseToken | None = None
-        self.until = self.next_at = 0.0
-        self.busy = False
-        self.last: LeaseResult | None = None
+    token: LeaseToken | None = None
+    until: float = 0.0
+    next_at: float = 0.0
+    busy: bool = False
+    last: LeaseResult | None = None
 
 
 class SlotLeases:
@@ -48,8 +46,7 @@ class SlotLeases:
 
     def get_last_result(self, slot: int) -> LeaseResult | None:
         """Return the result of the last request for the slot's lease."""
-        state = self._slots.get(slot)
-        return state.last if state is not None else None
+        return self._slots[slot].last if slot in self._slots else None
 
     def grant_time(self, executor: NodeId, slots: list[int], now: float) -> dict[int, float]:
         """Allow an executor to run jobs of these slots: slot -> seconds. Slots whose lease this node does not hold

@@ -9,6 +9,8 @@ another node meanwhile, or that an earlier steward leased. Time granted to other
 it.
 """
 
+from dataclasses import dataclass
+
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import StopJob
@@ -22,15 +24,16 @@ WAITING_POLL_INTERVAL = 0.2
 """Seconds between two requests while a job waits to start."""
 
 
+@dataclass(slots=True, eq=False)
 class _Permit:
-    __slots__ = ("job", "owner", "since", "slot", "stop", "until", "waits")
-
-    def __init__(self, job: Job, owner: NodeId, slot: int, now: float) -> None:
-        self.job, self.owner, self.slot, self.since = job, owner, slot, now
-        self.until = now
-        self.waits = True
-        self.stop: bool | None = None
-        """None: not told to stop. True: told to stop after a last commit. False: told to stop at once."""
+    job: Job
+    owner: NodeId
+    slot: int
+    since: float
+    until: float
+    waits: bool = True
+    stop: bool | None = None
+    """None: not told to stop. True: told to stop after a last commit. False: told to stop at once."""
 
 
 class RunPermits:
@@ -45,9 +48,8 @@ class RunPermits:
 
     def add(self, job: Job, owner: NodeId, now: float) -> None:
         """Register a job that was leased to this node. It appears in `ready` when it may start."""
-        task = parse_task_id(job.key.task)
-        if task is not None:
-            self._permits[job.key] = _Permit(job, owner, task.slot, now)
+        if (task := parse_task_id(job.key.task)) is not None:
+            self._permits[job.key] = _Permit(job, owner, task.slot, since=now, until=now)
             self._next_request_at = 0.0
 
     def set_owner(self, key: JobKey, owner: NodeId) -> None:
@@ -98,7 +100,7 @@ class RunPermits:
         jobs: dict[NodeId, list[JobKey]] = {}
         for key, permit in self._permits.items():
             jobs.setdefault(permit.owner, []).append(key)
-        return [Send(owner, self._build_request(keys, now)) for owner, keys in sorted(jobs.items())]
-
-    def _build_request(self, keys: list[JobKey], now: float) -> messages.PermitRequest:
-        return messages.PermitRequest(now, sorted({self._permits[key].slot for key in keys}), sorted(keys))
+        return [
+            Send(owner, messages.PermitRequest(now, sorted({self._permits[key].slot for key in keys}), sorted(keys)))
+            for owner, keys in sorted(jobs.items())
+        ]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from gossip.member import Member, MemberState
+from gossip.member import LIVE, Member, MemberState
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, SavePromises
 from node.core.protocol.jobs import JobKey
@@ -66,11 +66,11 @@ class QuorumLeases:
         self.founded = founded
         self.live: frozenset[NodeId] = frozenset()
         self._rng = rng
-        self._now = 0.0
+        self.now = 0.0
+        """The time of the last event."""
         self._present: dict[NodeId, Candidate] = {}
         self._rounds: dict[int, VotingRound] = {}
         self._used_epochs: dict[str, int] = {}
-        self._tries: dict[int, int] = {}
         self._failed_takes: dict[int, tuple[str, LeaseToken, float, set[NodeId]]] = {}
         """Takes that failed: name, token, time until which a voter may be bound by it, voters that were told to undo
         it.
@@ -105,19 +105,14 @@ class QuorumLeases:
 
     # ---- events
 
-    @property
-    def now(self) -> float:
-        """The time of the last event."""
-        return self._now
-
     def start(self, now: float) -> None:
-        self._now = now
+        self.now = now
         self.voter.start(now)
 
     def update_members(self, members: Mapping[NodeId, Member], now: float) -> None:
         """Apply the member list from gossip. Members that are dead or have left count until they are forgotten."""
-        self._now = now
-        self.live = frozenset(n for n, m in members.items() if m.state in (MemberState.ALIVE, MemberState.SUSPECT))
+        self.now = now
+        self.live = frozenset(n for n, m in members.items() if m.state in LIVE)
         self._present = {
             node: Candidate(node, member.meta.weight, member.meta.zone, member.meta.region)
             for node, member in members.items()
@@ -131,7 +126,7 @@ class QuorumLeases:
         """
         nodes -= self.live
         if not nodes <= self.electorates.forgotten:
-            self.electorates.forget_nodes(nodes)
+            self.electorates.forgotten |= nodes
             self._dirty = True
 
     @property
@@ -142,12 +137,12 @@ class QuorumLeases:
         electorates = self.electorates
         if not (electorates.settled and electorates.active):
             return False
-        if self.me in electorates.active[-1].members or self._now < self._settled_at + 2 * EXCHANGE_INTERVAL:
+        if self.me in electorates.active[-1].members or self.now < self._settled_at + 2 * EXCHANGE_INTERVAL:
             return True  # other nodes may still ask for its promises
         return len(electorates.active) > 1 and not self.live.isdisjoint(electorates.list_unconfirmed())
 
     def handle_message(self, sender: NodeId, message: messages.ReplicaMessage, now: float) -> None:
-        self._now = now
+        self.now = now
         match message:
             case messages.VoteRequests(version, items):
                 self._cast_votes(sender, version, items)
@@ -160,7 +155,7 @@ class QuorumLeases:
         self, sender: NodeId, request: messages.PermitRequest, not_leased: list[JobKey], now: float
     ) -> None:
         """Tell an executor how long its jobs may run. `not_leased`: its jobs that another node may run by now."""
-        self._now = now
+        self.now = now
         slot_by_job = {key: task.slot for key in request.jobs if (task := parse_task_id(key.task)) is not None}
         without_leases = {slot_by_job[key] for key in not_leased if key in slot_by_job} - {
             slot for key, slot in slot_by_job.items() if key not in not_leased
@@ -171,12 +166,12 @@ class QuorumLeases:
         self._outbox.append(Send(sender, messages.PermitReply(request.stamp, granted, not_leased)))
 
     def tick(self, now: float) -> None:
-        self._now = now
+        self.now = now
         self._update_electorates()
         self.slot_leases.tick(now)
-        for number, request in list(self._rounds.items()):
+        for request in list(self._rounds.values()):
             if now >= request.deadline:
-                self._try_finish_round(number, request)
+                self._try_finish_round(request)
         if self._failed_takes:
             self._failed_takes = {number: take for number, take in self._failed_takes.items() if now < take[2]}
         if now >= self._next_forget:
@@ -201,12 +196,14 @@ class QuorumLeases:
         """Ask the voters for a lease. `kind`: "take" (chooses the epoch itself), "renew", "release" or "read". `done`
         is called once, with the result.
         """
-        self._now = self._now if now is None else now
+        self.now = self.now if now is None else now
         if not self.electorates.settled:
             done(LeaseResult(won=False, token=token, ready=False))
             return
         self._serial += 1
-        request = VotingRound(self._serial, kind, name, slot, token, ttl=ttl, note=note, now=self._now, done=done)
+        request = VotingRound(
+            self._serial, kind, name, slot, token, ttl, note, done, self.now, self.now + ROUND_TIMEOUT
+        )
         if kind == "take":
             request.token = (self._next_epoch(name), *token[1:])
         request.add_electorates(self.electorates.active)
@@ -224,15 +221,11 @@ class QuorumLeases:
     # ---- as a voter
 
     def _cast_votes(self, sender: NodeId, version: bytes, items: list[VoteRequest]) -> None:
-        if self.electorates.settled and self._now >= self._votes_from:
-            replies = [self.voter.handle_request(sender, vote_request, self._now) for vote_request in items]
+        if self.electorates.settled and self.now >= self._votes_from:
+            replies = [self.voter.handle_request(sender, vote_request, self.now) for vote_request in items]
         else:
             replies = [VoteReply(vote_request.round, ok=False, votes=False) for vote_request in items]
-        known = (
-            []
-            if version == self.electorates.version
-            else [electorate.to_list() for electorate in self.electorates.active]
-        )
+        known = [] if version == self.electorates.version else self.electorates.dump_state().maps
         self._replies.append(Send(sender, messages.VoteReplies(replies, known)))
 
     # ---- as a proposer
@@ -244,37 +237,35 @@ class QuorumLeases:
     def _handle_votes(self, sender: NodeId, items: list[VoteReply], electorates: list[Electorate]) -> None:
         for reply in items:
             request = self._rounds.get(reply.round)
-            if request is not None and self._now >= request.deadline:
-                self._try_finish_round(reply.round, request)
+            if request is not None and self.now >= request.deadline:
+                self._try_finish_round(request)
                 request = None
             if request is None:
                 self._handle_late_vote(sender, reply)
                 continue
             request.add_electorates(electorates)
-            request.record_reply(sender, reply)
+            request.replies[sender] = reply
             self._send_round(request)
-            self._try_finish_round(reply.round, request)
+            self._try_finish_round(request)
 
-    def _try_finish_round(self, number: int, request: VotingRound) -> None:
+    def _try_finish_round(self, request: VotingRound) -> None:
         seen = request.rejecting_epoch
-        if seen is not None and self._tries.get(number, 0) < MAX_TRIES and self._now < request.deadline:
-            self._retry_round(number, request, seen)
+        if seen is not None and request.retries < MAX_TRIES and self.now < request.deadline:
+            self._retry_round(request, seen)
             return
-        result = request.decide_result(self._now)
+        result = request.decide_result(self.now)
         if result is None:
             return
-        del self._rounds[number]
-        self._tries.pop(number, None)
+        del self._rounds[request.number]
         if request.kind == "take" and not result.won:
             self._undo_take(request)
         request.done(result)
 
-    def _retry_round(self, number: int, request: VotingRound, seen: int) -> None:
+    def _retry_round(self, request: VotingRound, seen: int) -> None:
         self._undo_take(request)
-        del self._rounds[number]
+        del self._rounds[request.number]
         self._serial += 1
-        self._tries[self._serial] = self._tries.pop(number, 0) + 1
-        request.restart_with_epoch(self._serial, self._next_epoch(request.name, seen), self._now)
+        request.restart_with_epoch(self._serial, self._next_epoch(request.name, seen), self.now)
         self._rounds[request.number] = request
         self._send_round(request)
 
@@ -283,7 +274,7 @@ class QuorumLeases:
         that arrive later.
         """
         granted = request.list_granting_voters()
-        self._failed_takes[request.number] = (request.name, request.token, self._now + request.ttl, set(granted))
+        self._failed_takes[request.number] = (request.name, request.token, self.now + request.ttl, set(granted))
         for node in granted:
             self._vote_requests.setdefault(node, []).append(
                 VoteRequest(request.number, "undo", request.name, request.token)
@@ -305,30 +296,27 @@ class QuorumLeases:
     def _propose_slot(self, kind: str, slot: int, token: LeaseToken, done: Callable[[LeaseResult], None]) -> None:
         self.propose_lease(kind, f"slot/{slot:03x}", slot, token, done, ttl=self.config.ttl, note=f"node {self.me}")
 
-    # ---- maps
+    # ---- electorates
 
     def _update_electorates(self) -> None:
         if self.founded and self.electorates.bootstrap_mesh():
             self._dirty = True
-        if self.electorates.add_if_stable(self._present, self.live, self._now, self.config.stable_after):
+        if self.electorates.add_if_stable(self._present, self.live, self.now, self.config.stable_after):
             self._dirty = True
         self._settle_electorates()
 
     def _settle_electorates(self) -> None:
-        had_settled, majority_lost = (
-            self.electorates.settled,
-            self.electorates.needs_confirmation
-            and not self.electorates.list_unconfirmed()
-            and self.electorates.majority_forgotten,
-        )
-        if self.electorates.try_settle(self._now, self.config.stable_after):
+        electorates, had_settled = self.electorates, self.electorates.settled
+        confirmed = electorates.needs_confirmation and not electorates.list_unconfirmed()
+        majority_lost = confirmed and electorates.majority_forgotten
+        if electorates.try_settle(self.now, self.config.stable_after):
             self._dirty = True
-            self._settled_at = self._now
+            self._settled_at = self.now
             if not had_settled:
                 # A promise of an earlier boot may still be on its way to the proposer.
-                self._votes_from = self._now + 2 * ROUND_TIMEOUT
+                self._votes_from = self.now + 2 * ROUND_TIMEOUT
             if majority_lost:
-                self._votes_from = self._now + self.config.ttl + compute_margin(self.config.ttl)
+                self._votes_from = self.now + self.config.ttl + compute_margin(self.config.ttl)
 
     def _query_electorates(self) -> None:
         self.electorates.query_number += 1
@@ -349,13 +337,10 @@ class QuorumLeases:
         self.electorates.merge_peer_view(electorates, {NodeId(node) for node in message.forgotten} - self.live)
         self._dirty |= len(self.electorates.forgotten) != before
         if message.asks:
-            same = (
-                bool(electorates and self.electorates.active)
-                and electorates[-1].version == self.electorates.active[-1].version
-            )
+            same = self.electorates.has_same_newest(electorates)
             self._replies.append(Send(sender, self._build_sync(message.number, asks=False, promises=same)))
             return
-        self.voter.merge_promises(message.promises, self._now)
+        self.voter.merge_promises(message.promises, self.now)
         self.electorates.record_confirmation(sender, electorates, message.number, settled=message.settled)
         self._settle_electorates()
 
@@ -383,9 +368,8 @@ class QuorumLeases:
             out.append(SavePromises(self._batch, [_encoder.encode(item) for item in items]))
         self._deferred_replies.extend((self._batch, answer) for answer in self._replies)
         self._replies = []
-        sendable = [send for batch, send in self._deferred_replies if batch <= self._saved_batch]
+        out += [send for batch, send in self._deferred_replies if batch <= self._saved_batch]
         self._deferred_replies = [deferred for deferred in self._deferred_replies if deferred[0] > self._saved_batch]
-        out += sendable
         out += self._outbox
         self._outbox = []
         requests, self._vote_requests = self._vote_requests, {}

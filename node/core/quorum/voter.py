@@ -8,7 +8,6 @@ from gossip.identity import NodeId
 from node.core.protocol.leases import (
     EPOCH_FLOOR_NAME,
     LOCK_PREFIX,
-    NO_HOLDER,
     LeaseToken,
     Promise,
     VoteReply,
@@ -115,8 +114,7 @@ class Voter:
             local = self.promises.get(remote.name)
             if local is not None and local.grant is not None and now >= self._expires_at.get(remote.name, now):
                 local = msgspec.structs.replace(local, grant=None)
-            merged = _merge_promise(local, remote)
-            self._store_promise(merged)
+            self._store_promise(_merge_promise(local, remote))
             if remote.grant is not None:
                 until = now + remote.ttl + compute_margin(remote.ttl)
                 self._expires_at[remote.name] = max(until, self._expires_at.get(remote.name, until))
@@ -133,9 +131,5 @@ def _merge_promise(local: Promise | None, remote: Promise) -> Promise:
         return msgspec.structs.replace(remote if local.grant is None else local, promised=promised)
     ttl = max(local.ttl, remote.ttl)
     if local.grant[1:] == remote.grant[1:]:
-        return msgspec.structs.replace(max(local, remote, key=_get_grant), promised=promised, ttl=ttl)
+        return msgspec.structs.replace(local if local.grant >= remote.grant else remote, promised=promised, ttl=ttl)
     return Promise(local.name, promised, (promised[0], "", 0), ttl)
-
-
-def _get_grant(promise: Promise) -> LeaseToken:
-    return promise.grant or NO_HOLDER

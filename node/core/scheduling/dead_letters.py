@@ -45,11 +45,9 @@ def build_letter_facts(run: str, reported: Iterable[DeadLetter], attempt: int, a
 
 def chunk_letters(letters: Iterable[LetterFact]) -> Iterator[list[LetterFact]]:
     """Split the dead letters into chunks that each fit into one fact."""
-    return chunk_by_size(map(_truncate_record, letters), _measure_record, MAX_LETTER_BYTES)
-
-
-def _measure_record(letter: LetterFact) -> int:
-    return len(msgspec.json.encode(letter.record))
+    return chunk_by_size(
+        map(_truncate_record, letters), lambda letter: len(msgspec.json.encode(letter.record)), MAX_LETTER_BYTES
+    )
 
 
 def _truncate_record(letter: LetterFact) -> LetterFact:
@@ -93,8 +91,7 @@ def list_replay_records(request: RunRequest, facts: TaskFacts) -> tuple[object, 
     text "null".
     """
     waiting = {item["id"] for item in list_pending_letters(request, facts)}
-    letters = request.letters
-    return tuple(_get_record(letter) if letter.get("id") in waiting else None for letter in letters)
+    return tuple(_get_record(letter) if letter.get("id") in waiting else None for letter in request.letters)
 
 
 def _get_record(letter: dict[str, Any]) -> object:

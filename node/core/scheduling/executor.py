@@ -144,10 +144,8 @@ class Executor:
         """Return how many more jobs this node would take now."""
         if self.paused:
             return Credit(0, 0)
-        depth = min(
-            MAX_SHORT_JOBS,
-            max(self.concurrency, int(self.concurrency * PREFETCH_SECONDS / max(self._mean_seconds, 1e-6))),
-        )
+        prefetched = int(self.concurrency * PREFETCH_SECONDS / max(self._mean_seconds, 1e-6))
+        depth = min(MAX_SHORT_JOBS, max(self.concurrency, prefetched))
         long = self.running_count - self._short_jobs
         return Credit(max(0, depth - self._short_jobs), max(0, self.concurrency - long))
 
@@ -214,11 +212,8 @@ class Executor:
     def _split_report(self, key: JobKey) -> None:
         """Give a member that has succeeded a final report of its own."""
         success, owner, due = self._unacked_successes.pop(key)
-        self._unacked_reports[key] = (
-            JobReport(key=key, state="done", token=success.token, counts=success.counts),
-            owner,
-            due,
-        )
+        report = JobReport(key=key, state="done", token=success.token, counts=success.counts)
+        self._unacked_reports[key] = (report, owner, due)
 
     def update_rates(self, rates: list[tuple[JobKey, float]], token: tuple[int, str, int]) -> None:
         """Apply the new rates that the steward has set. Has no effect on a job that began without a rate, or has
@@ -226,9 +221,7 @@ class Executor:
         """
         for key, rate in rates:
             lease = self._leases.get(key)
-            if lease is None or not lease.job.rate or lease.token > tuple(token):
-                continue
-            if 0 < rate != lease.job.rate:
+            if lease is not None and lease.job.rate and lease.token <= tuple(token) and 0 < rate != lease.job.rate:
                 lease.job = msgspec.structs.replace(lease.job, rate=rate)
                 self._effects.append(SetRate(key, rate))
 
@@ -256,10 +249,8 @@ class Executor:
         lease.stopping = True
         if self.permits.is_waiting(key):  # it has not started, so the runner will not report its end
             job = lease.job
-            self.handle_report(
-                JobReport(key=key, state="stopped", token=job.token, position=job.resume, attempt=job.attempt),
-                lease.at,
-            )
+            report = JobReport(key=key, state="stopped", token=job.token, position=job.resume, attempt=job.attempt)
+            self.handle_report(report, lease.at)
         else:
             self._effects.append(StopJob(key, drain))
 

@@ -12,7 +12,7 @@ from node.core.scheduling.eligibility import TaskRequirements, explain_ineligibl
 from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.past import identify_task
 from node.core.scheduling.queue import BacklogItem, BulkGroup
-from node.core.scheduling.run import LiveRun, LiveShard
+from node.core.scheduling.run import LEASED_STATES, LiveRun, LiveShard
 from node.core.scheduling.run_start import build_job, set_starting_point
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
@@ -45,12 +45,7 @@ LOST_AFTER = 5.0
 class Leasing:
     """`executor`: this node's executor."""
 
-    def __init__(
-        self,
-        scheduler: SchedulerState,
-        executor: Executor,
-        slot_leases: SlotLeases,
-    ) -> None:
+    def __init__(self, scheduler: SchedulerState, executor: Executor, slot_leases: SlotLeases) -> None:
         self.scheduler = scheduler
         self.node_facts: dict[NodeId, NodeFacts] = {}
         self.credit: dict[NodeId, Credit] = {}
@@ -79,7 +74,7 @@ class Leasing:
         """
         request = self.scheduler.find_next_run(task)
         blocked = request is not None and not self._is_caught_up(task)
-        (self._awaiting_catch_up.add if blocked else self._awaiting_catch_up.discard)(task.key)
+        (self._awaiting_catch_up.add if blocked else self._awaiting_catch_up.discard)(task.id)
         return None if blocked else request
 
     def _is_caught_up(self, task: LiveTask) -> bool:
@@ -97,9 +92,7 @@ class Leasing:
         self.quorum_tasks = {key for key in self.quorum_tasks if key in tasks and tasks[key].needs_quorum}
         for task in (tasks[key] for key in self.quorum_tasks):
             if task.id.region != self.scheduler.region and self.scheduler.find_next_run(task) is not None:
-                self.scheduler.schedule_wakeup(
-                    task, self.scheduler.now
-                )  # its home region may just have lost its last voter
+                self.scheduler.schedule_wakeup(task, self.scheduler.now)  # its home region may have lost its last voter
         self._awaiting_catch_up &= tasks.keys()
         for task in (tasks[key] for key in sorted(self._awaiting_catch_up)):
             if self._is_caught_up(task):
@@ -107,9 +100,6 @@ class Leasing:
         wanted = {key[0] for key in self._awaiting_catch_up & self.quorum_tasks}
         wanted |= {key[0] for key in self.quorum_tasks if (run := tasks[key].run) is not None and run.phase != "wait"}
         self._slot_leases.wanted = frozenset(wanted & self.scheduler.owned_slots.keys())
-
-    def on_slot_released(self, slot: int) -> None:
-        self._slot_leases.on_slot_released(slot, self.scheduler.now)
 
     def find_unleased_jobs(self, node: NodeId, keys: list[JobKey]) -> list[JobKey]:
         """Return the jobs that are no longer leased to this executor, for example because it was unreachable and
@@ -119,11 +109,7 @@ class Leasing:
 
     def _is_leased_to(self, node: NodeId, key: JobKey) -> bool:
         task_id = parse_task_id(key.task)
-        live_task = (
-            self.scheduler.tasks.get((task_id.slot, task_id.batch, task_id.group_index))
-            if task_id is not None
-            else None
-        )
+        live_task = self.scheduler.tasks.get(task_id) if task_id is not None else None
         run = live_task.run if live_task is not None else None
         if run is None or run.name != key.run:
             return False
@@ -187,16 +173,12 @@ class Leasing:
         """Pick this node if it has credit, because slots are spread evenly already. Otherwise the node with the
         most.
         """
-        nodes = self.list_eligible_nodes(needs)
+        nodes = [node for node in self.list_eligible_nodes(needs) if self._get_credit(node).short > 0]
         if speeds is not None:
-            nodes = speeds.pick_preferred([node for node in nodes if self._get_credit(node).short > 0])
-        if self.scheduler.me in nodes and self._get_credit(self.scheduler.me).short > 0:
+            nodes = speeds.pick_preferred(nodes)
+        if self.scheduler.me in nodes:
             return self.scheduler.me
-        return max(
-            (n for n in nodes if self._get_credit(n).short > 0),
-            key=lambda n: self._get_credit(n).short,
-            default=None,
-        )
+        return max(nodes, key=lambda node: self._get_credit(node).short, default=None)
 
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
         speeds = task.get_node_speeds(shard)
@@ -215,7 +197,7 @@ class Leasing:
         loads = {node: counted.get(node, 0.0) for node in nodes}
         return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", loads)
 
-    # ---- the pump
+    # ---- assigning
 
     def assign_jobs(self) -> None:
         """Lease what can be leased now."""
@@ -227,7 +209,7 @@ class Leasing:
             if not self.scheduler.backlog.has_waiting:
                 return
             self._own_credit = self._executor.compute_credit()
-            node_credits = [self._get_credit(node) for node in self._list_executors()]
+            node_credits = [self._get_credit(node) for node in (self.scheduler.me, *self.credit)]
             item = self.scheduler.backlog.peek_next(
                 short=self._should_lease_short(node_credits), long=any(credit.long > 0 for credit in node_credits)
             )
@@ -276,9 +258,6 @@ class Leasing:
                 if task.run is not None:
                     self.scheduler.effects.append(Send(node, messages.Rates(rates, task.run.token)))
 
-    def _list_executors(self) -> list[NodeId]:
-        return [self.scheduler.me, *self.credit]
-
     def _count_shard_loads(self) -> dict[NodeId, float]:
         """Count the shards that each node runs for this steward, at most once per call of `assign_jobs`."""
         if self._loads is None:
@@ -317,8 +296,7 @@ class Leasing:
         if group.needs is None or task_group.conflicting_submits:
             spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
             group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
-        node = self._pick_short_job_node(group.needs)
-        if node is None:
+        if (node := self._pick_short_job_node(group.needs)) is None:
             return 0
         max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
         count = min(self._get_credit(node).short, max_jobs, self.scheduler.backlog.get_capacity(group.tenant))
@@ -354,8 +332,7 @@ class Leasing:
             shard = task.find_leasable(self.scheduler.now)
         if run is None or shard is None or not self._can_lease(task):
             return 0
-        node = self._pick_node(task, shard)
-        if node is None:
+        if (node := self._pick_node(task, shard)) is None:
             return 0
         self._lease_shard(task, run, shard, node)
         self._spend_credit(node, short=int(task.is_short), long=int(not task.is_short))
@@ -370,7 +347,7 @@ class Leasing:
     def _lease_shard(self, task: LiveTask, run: LiveRun, shard: LiveShard, node: NodeId) -> None:
         run.token = self.scheduler.ensure_claim(task.id.slot)
         shard.state, shard.node, shard.leased_at = "leased", node, self.scheduler.now
-        self.scheduler.unrecorded[task.key] = task
+        self.scheduler.unrecorded[task.id] = task
         if self._loads is not None:
             self._loads[node] = self._loads.get(node, 0.0) + 1
         run.maybe_published |= run.phase == "publish"
@@ -429,7 +406,7 @@ class Leasing:
         for shard in task.run.list_leased():
             if shard.key in lost:
                 shard.release()
-                self.scheduler.unrecorded[task.key] = task
+                self.scheduler.unrecorded[task.id] = task
         if task.find_leasable(self.scheduler.now) is not None:
             self.scheduler.backlog.push(task)
 
@@ -445,8 +422,7 @@ class Leasing:
         held_keys = set(keys)
         by_batch: dict[tuple[int, str], set[int]] = {}
         for key in keys:
-            task_id = parse_task_id(key.task)
-            if task_id is not None:
+            if (task_id := parse_task_id(key.task)) is not None:
                 self._reclaim_job(node, key, task_id)
                 by_batch.setdefault((task_id.slot, task_id.batch), set()).add(task_id.group_index)
         for batch_key, groups in self.scheduler.bulk.items():
@@ -455,8 +431,7 @@ class Leasing:
                     group.requeue_tasks(overdue)
                     self.scheduler.backlog.push(group)
         for live_task in self.scheduler.tasks.values():
-            run = live_task.run
-            if run is not None:
+            if (run := live_task.run) is not None:
                 lost = {
                     shard.key
                     for shard in run.list_leased()
@@ -470,12 +445,12 @@ class Leasing:
         """Stop the job, or lease it to the node again, if it runs there without a lease."""
         if task_id.slot not in self.scheduler.owned_slots:
             return
-        live_task = self.scheduler.tasks.get((task_id.slot, task_id.batch, task_id.group_index))
+        live_task = self.scheduler.tasks.get(task_id)
         if live_task is None:
             if self._is_bulk_job_needed(node, task_id):
                 return
         elif live_task.run is not None and live_task.run.name == key.run and (shard := live_task.run.find_shard(key)):
-            leased = shard.node == node and shard.state in ("leased", "running")
+            leased = shard.node == node and shard.state in LEASED_STATES
             if leased and not live_task.desired.paused:
                 return
             if shard.state == "pending" and shard.retry_at <= self.scheduler.now and self._can_lease(live_task):
@@ -488,8 +463,7 @@ class Leasing:
 
     def _is_bulk_job_needed(self, node: NodeId, task_id: TaskId) -> bool:
         """Check whether the node's job for a bulk task is leased to that node, or is unleased and not done."""
-        group = self.scheduler.find_bulk_group(task_id.slot, task_id.batch, task_id.group_index)
-        if group is not None:
+        if (group := self.scheduler.find_bulk_group(task_id)) is not None:
             return group.leased[task_id.group_index][0] == node
         task_group = self.scheduler.replicator.ensure_ledger(task_id.slot).batches.get(task_id.batch)
         return task_group is not None and task_id.group_index not in task_group.done

@@ -14,7 +14,7 @@ from node.core.scheduling.task import LiveTask
 from state import coverage, merge
 from state.entries import TaskFacts
 from state.envelope import Writer
-from state.facts import CarriedState, Fact, RunSummary, make_key, merge_fields, split_into_pieces
+from state.facts import CarriedState, Fact, RunSummary, make_key, merge_fields, split_into_fragments
 from state.summaries import is_pruned, is_scheduled_run
 
 MAX_KEPT_SHARDS = 50_000
@@ -35,8 +35,7 @@ def find_surplus_runs(task: LiveTask, keep: int) -> list[str]:
 
 
 def find_expired_runs(task: LiveTask, ms: int) -> list[str]:
-    runs = task.facts.runs
-    return _filter_removable(task, takewhile(lambda name: _get_finished_ms(task, name) < ms, sorted(runs)))
+    return _filter_removable(task, takewhile(lambda name: _get_finished_ms(task, name) < ms, sorted(task.facts.runs)))
 
 
 def _get_finished_ms(task: LiveTask, name: str) -> int:
@@ -67,8 +66,8 @@ def _find_late_unfinished(task: TaskFacts) -> list[str]:
 
 def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -> list[tuple[str | None, str, Fact]]:
     """Return the facts that replace these runs and all earlier summaries."""
-    task_facts, before, old = live_task.facts, live_task.facts.summaries, TaskFacts()
-    old.summaries, old.runs = before, {name: task_facts.runs[name] for name in names}
+    task_facts, before = live_task.facts, live_task.facts.summaries
+    old = TaskFacts(summaries=before, runs={name: task_facts.runs[name] for name in names})
     writers = (dict.fromkeys(map(str, run.writers), name) for name, run in old.runs.items())
     summary = replace(
         _count_runs(old),
@@ -82,7 +81,9 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         samples=select_samples(old, live_task.desired),
     )
     key = make_key("s", live_task.id.batch, live_task.id.group_index, summary.name, writer)
-    return [(live_task.id.batch, *fragment) for fragment in split_into_pieces(key, _attach_letters(live_task, summary))]
+    return [
+        (live_task.id.batch, *fragment) for fragment in split_into_fragments(key, _attach_letters(live_task, summary))
+    ]
 
 
 def _merge_by_max(mappings: Iterable[Mapping[str, Ordered]]) -> dict[str, Ordered]:

@@ -184,11 +184,8 @@ class Backlog:
         short_item = self._lanes[True].peek_next(self.get_capacity) if short else None
         if long_item is None or short_item is None:
             return short_item if long_item is None else long_item
-        return (
-            short_item
-            if short_item.tenant == long_item.tenant and short_item.priority > long_item.priority
-            else long_item
-        )
+        outranks = short_item.tenant == long_item.tenant and short_item.priority > long_item.priority
+        return short_item if outranks else long_item
 
     def remove(self, item: BacklogItem) -> None:
         """Remove the item, wherever it waits. Push it again to queue it by its current priority."""
@@ -229,9 +226,7 @@ OutcomeKey = tuple[str, int, int, int, int]
 
 
 class BulkGroup:
-    """Simple tasks that are queued as one `BacklogItem`. `pending`: indices to lease. `leased`: index
-    -> (node, since).
-    """
+    """Simple tasks, queued as one `BacklogItem`. `pending`: indices to lease. `leased`: index -> (node, since)."""
 
     is_short = True
     is_urgent = False
@@ -264,21 +259,16 @@ class BulkGroup:
     def remove(self, index: int) -> NodeId | None:
         """Remove a task from the group. Returns the node to which it is leased, if any."""
         lease = self.leased.pop(index, None)
-        if lease is not None:
-            return lease[0]
-        if index in self.pending:
+        if lease is None and index in self.pending:
             self.pending.remove(index)
-        return None
+        return lease[0] if lease else None
 
     def mark_succeeded(self, indices: list[int], counts: JobCounts) -> None:
         """Record that the runs of these leased tasks have succeeded, with nothing unusual to store."""
         for index in indices:
             del self.leased[index]
         key = ("succeeded", counts.read, counts.written, counts.skipped, counts.bytes)
-        bits = self.outcomes.get(key)
-        if bits is None:
-            bits = self.outcomes[key] = BitMap()
-        bits.update(indices)
+        self.outcomes.setdefault(key, BitMap()).update(indices)
 
     def requeue_node_tasks(self, node: NodeId) -> int:
         """Queue the tasks of a lost node again. Returns their number."""

@@ -10,6 +10,7 @@ from collect_node.plugin.ordering import advance_cursor, merge_reported
 from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from node.core.forecast import streams
+from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol import messages
 from node.core.protocol.jobs import JobCounts, JobReport
 from node.core.scheduling.dead_letters import (
@@ -20,7 +21,6 @@ from node.core.scheduling.dead_letters import (
     get_stored_letters,
     list_pending_letters,
 )
-from node.core.scheduling.executor import FINAL_REPORT_STATES
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.run import OPEN_STATES, LiveRun, LiveShard
@@ -44,7 +44,6 @@ from state.facts import (
     Totals,
 )
 from state.ledger import CHUNK_BYTES
-from state.replication.messages import Send
 
 MAX_CLEARED_PER_FACT = 10_000
 """Ids in one fact: some 200 KB."""
@@ -109,6 +108,7 @@ class ResultRecorder:
         self.ended: list[LiveTask] = []
         self.single_reports: list[tuple[int, str, int, JobReport, NodeId]] = []
         self.awaiting_write: dict[int, list[LiveTask]] = {}
+        """Id of a write -> the tasks whose plan is durable once that write is settled."""
         self._planned: list[LiveTask] = []
         self._bulk_dirty: dict[tuple[int, str], float] = {}
         self._progressed: dict[TaskKey, LiveTask] = {}
@@ -118,21 +118,20 @@ class ResultRecorder:
     # ---- reports
 
     def handle_report(self, sender: NodeId, report: JobReport) -> None:
-        """Record one report. The sender gets a confirmation of a final report in any case (`build_ack`)."""
+        """Record one report. The sender gets a confirmation of a final report in any case."""
         task_id = parse_task_id(report.key.task)
         if task_id is None or task_id.slot not in self.scheduler.owned_slots:
             return
-        live_task = self.scheduler.tasks.get((task_id.slot, task_id.batch, task_id.group_index))
+        live_task = self.scheduler.tasks.get(task_id)
         if live_task is None:
-            group = self.scheduler.find_bulk_group(task_id.slot, task_id.batch, task_id.group_index)
-            if group is not None:
+            if (group := self.scheduler.find_bulk_group(task_id)) is not None:
                 self._handle_bulk_report(group, task_id.group_index, report, sender)
             return
         run = live_task.run
         if run is None or run.name != report.key.run:
             return
         shard = run.find_shard(report.key)
-        if shard is None or shard.state not in ("pending", "leased", "running"):
+        if shard is None or shard.state not in OPEN_STATES:
             return
         if shard.node != sender and report.state not in ("done", "planned"):
             return
@@ -171,7 +170,7 @@ class ResultRecorder:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
 
     def _apply_report(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
-        self.scheduler.unrecorded[task.key] = task
+        self.scheduler.unrecorded[task.id] = task
         self._store_dead_letters(task, run, shard, report)
         run.maybe_published &= report.state not in ("failed", "stopped")
         # The first report of an attempt also has what earlier attempts have read.
@@ -197,8 +196,6 @@ class ResultRecorder:
                 self._update_progress(task, run, shard, report)
                 shard.release()
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
-            case _:
-                pass
         run.throughput.add_records(0 if read is None else max(0, shard.totals.read - read), self.scheduler.wall_ms)
 
     def _update_progress(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
@@ -238,8 +235,7 @@ class ResultRecorder:
         if report.state != "done" or report.counts.read < len(originals):
             return
         failed_ids = find_failed_again(run.request, report.letters)
-        cleared = [str(item["id"]) for item in originals if item["id"] not in failed_ids]
-        if cleared:
+        if cleared := [str(item["id"]) for item in originals if item["id"] not in failed_ids]:
             self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(cleared), numbered=True)
 
     # ---- steps of a run
@@ -259,27 +255,18 @@ class ResultRecorder:
     def await_plan_writes(self, write_ids: dict[int, int]) -> None:
         """Make the runs whose plans were just written wait until those writes are settled."""
         for task in self._planned:
-            write_id = write_ids.get(task.id.slot)
-            if write_id is not None:
+            if (write_id := write_ids.get(task.id.slot)) is not None:
                 self.awaiting_write.setdefault(write_id, []).append(task)
         self._planned = []
-
-    def pop_waiting_tasks(self, write_id: int) -> list[LiveTask]:
-        """Return the tasks whose plan is durable now."""
-        return self.awaiting_write.pop(write_id, [])
 
     def await_own_plan(self, task: LiveTask, run: LiveRun, facts: RunFacts) -> None:
         """Wait until this node's own plan is on disk. It may not be yet if the node gave the run away and got it back
         without a restart in between.
         """
-        if (
-            self.scheduler.writer in facts.plans
-            and run.phase == "shards"
-            and self.scheduler.replicator.has_pending_writes
-        ):
+        replicator = self.scheduler.replicator
+        if replicator.writer in facts.plans and run.phase == "shards" and replicator.has_pending_writes:
             run.phase = "wait"
-            barrier = self.scheduler.replicator.write(task.id.slot, (), self.scheduler.now)
-            self.awaiting_write[barrier] = [task]
+            self.awaiting_write[replicator.write(task.id.slot, (), self.scheduler.now)] = [task]
 
     def wait_for_barrier(self, write_id: int) -> None:
         """After a write timed out, wait for an empty write instead, which is durable only after all earlier writes.
@@ -287,8 +274,7 @@ class ResultRecorder:
         Without that, a plan could be leased and then lost in a crash. A new plan would have other shards, and records
         that the old shards have committed would be collected twice.
         """
-        tasks = self.pop_waiting_tasks(write_id)
-        if tasks:
+        if tasks := self.awaiting_write.pop(write_id, None):
             barrier = self.scheduler.replicator.write(tasks[0].id.slot, (), self.scheduler.now)
             self.awaiting_write[barrier] = tasks
 
@@ -344,7 +330,7 @@ class ResultRecorder:
     def _advance_run(self, task: LiveTask, run: LiveRun) -> None:
         """After a shard has ended, publish the run if that is possible; fail it if no shard is left to run."""
         run.advance_phase()
-        self.scheduler.rates_changed[task.key] = task
+        self.scheduler.rates_changed[task.id] = task
         if run.phase == "shards" and not run.open_count:
             self.finish_run(task, run, "failed", error=_describe_failure(run))
         else:
@@ -364,7 +350,7 @@ class ResultRecorder:
     def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "") -> None:
         """End the run. If it has succeeded, the task's cursor moves now."""
         cursor = None
-        good = state in ("succeeded", "partial")
+        good = state in GOOD_STATES
         if good and run.effective.spec.incremental is not None:
             before = find_cursor(task, run.generation)  # not `since`: no record may have the first run's value
             cursor = advance_cursor(before, (shard.max_cursor for shard in run.shards.values()))
@@ -400,8 +386,7 @@ class ResultRecorder:
             self._flush_bulk()
         unrecorded, self.scheduler.unrecorded = self.scheduler.unrecorded, {}
         for task in unrecorded.values():
-            run = task.run
-            if run is None:
+            if (run := task.run) is None:
                 continue
             self._record_ends(task, run)
             if run.facts_dirty:
@@ -451,12 +436,10 @@ class ResultRecorder:
             for group in groups:
                 self.scheduler.emit_bulk_notice(group)
                 self.counters.add_bulk(group)
-                outcomes = group.take_outcomes(self.scheduler.wall_ms)
-                if outcomes is not None:
+                if (outcomes := group.take_outcomes(self.scheduler.wall_ms)) is not None:
                     key = model.make_key("o", batch, self.scheduler.writer, self.scheduler.next_serial())
                     self.scheduler.queue_fact(slot, batch, key, outcomes)
-            remaining = [group for group in groups if len(group)]
-            if remaining:
+            if remaining := [group for group in groups if len(group)]:
                 self.scheduler.bulk[batch_key] = remaining
             else:
                 self.scheduler.bulk.pop(batch_key, None)
@@ -494,9 +477,3 @@ def _should_retry(shard: LiveShard, report: JobReport, retry: Retry, now: float)
     if report.patience is not None:
         return now - shard.stuck_since < report.patience
     return report.retryable and shard.stalled_attempts < retry.attempts
-
-
-def build_ack(sender: NodeId, reports: list[JobReport]) -> Send | None:
-    """Return the message that confirms the final reports; None if there are none."""
-    keys = [report.key for report in reports if report.state in FINAL_REPORT_STATES]
-    return Send(sender, messages.Acknowledged(keys)) if keys else None

@@ -3,7 +3,10 @@
 import functools
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
 from typing import Any
+
+from msgspec.structs import replace
 
 from collect_node.plugin import Since
 from gossip.identity import NodeId
@@ -28,64 +31,38 @@ CANCEL_PUBLISH_TIMEOUT = 30.0
 """Seconds for which a cancelled run tries to complete a publish that may have begun."""
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class LiveShard:
     """One shard of a run: its plan, its progress, and the node that runs it."""
 
-    __slots__ = (
-        "_by_state",
-        "_failed_position",
-        "_state",
-        "at_ms",
-        "attempt",
-        "base",
-        "code",
-        "error",
-        "key",
-        "leased_at",
-        "max_cursor",
-        "node",
-        "plan",
-        "position",
-        "rate",
-        "reached",
-        "retry_at",
-        "retry_ms",
-        "spent",
-        "stalled_attempts",
-        "stuck_since",
-        "throttled_attempts",
-        "totals",
-    )  # fmt: skip
-
-    def __init__(self, plan: PlannedShard, by_state: "ByState | None" = None) -> None:
-        self.plan = plan
-        self.key = plan.key
-        self._state = "pending"
-        self._by_state = by_state
-        self.node: NodeId | None = None
-        self.rate: float | None = None
-        """The last rate that its executor was told."""
-        self.attempt = 1
-        self.stalled_attempts = 0
-        """Failed attempts in a row that did not advance the position."""
-        self.throttled_attempts = 0
-        """Attempts since the last progress that ended because the source asked to wait."""
-        self.stuck_since = 0.0
-        self._failed_position: Any = None
-        self.position: Any = None
-        self.reached: Any = None
-        """How far the current attempt has read, committed or not."""
-        self.base = _ZERO_TOTALS
-        """Totals of the attempts before the current lease."""
-        self.totals = _ZERO_TOTALS
-        self.error = ""
-        self.code = ""
-        self.max_cursor: Any = None
-        self.retry_at = 0.0
-        self.retry_ms = 0
-        self.leased_at = 0.0
-        self.at_ms = 0
-        self.spent: model.StageTimes = ()
+    plan: PlannedShard
+    key: str
+    _by_state: "ByState | None" = None
+    _state: str = "pending"
+    node: NodeId | None = None
+    rate: float | None = None
+    """The last rate that its executor was told."""
+    attempt: int = 1
+    stalled_attempts: int = 0
+    """Failed attempts in a row that did not advance the position."""
+    throttled_attempts: int = 0
+    """Attempts since the last progress that ended because the source asked to wait."""
+    stuck_since: float = 0.0
+    _failed_position: Any = None
+    position: Any = None
+    reached: Any = None
+    """How far the current attempt has read, committed or not."""
+    base: Totals = _ZERO_TOTALS
+    """Totals of the attempts before the current lease."""
+    totals: Totals = _ZERO_TOTALS
+    error: str = ""
+    code: str = ""
+    max_cursor: Any = None
+    retry_at: float = 0.0
+    retry_ms: int = 0
+    leased_at: float = 0.0
+    at_ms: int = 0
+    spent: model.StageTimes = ()
 
     @property
     def state(self) -> str:
@@ -157,9 +134,7 @@ class LiveShard:
 
 
 ByState = defaultdict[str, dict[str, LiveShard]]
-"""State -> key -> shard; shards are in the order in which they entered the state. `_BEGUN`: see
-`ShardSet.list_begun`.
-"""
+"""State -> key -> shard, in the order in which the shards entered the state. `_BEGUN`: see `ShardSet.list_begun`."""
 
 
 class ShardSet(dict[str, LiveShard]):
@@ -167,7 +142,7 @@ class ShardSet(dict[str, LiveShard]):
 
     def __init__(self, plans: Iterable[PlannedShard] = ()) -> None:
         self._by_state: ByState = defaultdict(OrderedDict)  # a dict is slow to find its first item after deletions
-        super().__init__((plan.key, LiveShard(plan, self._by_state)) for plan in plans)
+        super().__init__((plan.key, LiveShard(plan, plan.key, self._by_state)) for plan in plans)
         self._by_state["pending"].update(self)
         self.weight = sum(shard.plan.weight for shard in self.values())
         self._ended, self._succeeded = _ZERO_TOTALS, 0.0
@@ -207,6 +182,7 @@ class ShardSet(dict[str, LiveShard]):
         return {state: len(shards) for state, shards in self._by_state.items() if shards and state != _BEGUN}
 
 
+@dataclass(slots=True, eq=False, repr=False, kw_only=True)
 class LiveRun:
     """A run in progress. `phase`: plan, wait (until the plan is durable), shards, publish.
 
@@ -214,90 +190,47 @@ class LiveRun:
     publish job, which is treated like a shard.
     """
 
-    __slots__ = (
-        "cancelled_since",
-        "crashes",
-        "effective",
-        "error",
-        "facts_dirty",
-        "generation",
-        "known_fields",
-        "letter_count",
-        "maybe_published",
-        "min_records",
-        "name",
-        "origin",
-        "phase",
-        "published",
-        "ranges",
-        "repeats",
-        "reported_fields",
-        "request",
-        "retries",
-        "scheduled_ms",
-        "shards",
-        "since",
-        "sink_generation",
-        "solo",
-        "started_ms",
-        "step",
-        "streams",
-        "throughput",
-        "token",
-        "unrecorded_ends",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        request: RunRequest,
-        effective: EffectiveSpec,
-        token: Token,
-        now_ms: int,
-        *,
-        solo: bool,
-        min_records: int = 0,
-    ) -> None:
-        self.request = request
-        self.name = request.run
-        self.effective = effective
-        self.generation = effective.generation
-        self.token = token
-        self.scheduled_ms = request.at_ms
-        self.streams: dict[str, model.StreamProfile] = {}
-        self.started_ms = now_ms
-        self.throughput = ThroughputMeter()
-        self.origin = ""
-        self.solo, self.min_records = solo, min_records
-        self.phase = "shards" if solo else "plan"
-        self.shards = ShardSet([PlannedShard("0")] if solo else ())
-        self.step = LiveShard(PlannedShard("plan"))
-        self.since: Any = None
-        self.ranges: list[tuple[Any, Any]] = []
-        self.error = ""
-        self.crashes = 0
-        """How often the task has hung or crashed a worker of its own since its last progress."""
-        self.letter_count = 0
-        self.published = False
-        self.known_fields: Fields | None = None
-        """The fields that published runs have found; None until a job needs them."""
-        self.reported_fields: Fields = {}
-        """The fields that the shards of this run have reported."""
-        self.maybe_published = False
-        """Whether an executor may have published the run, or may be doing so, without having reported it."""
-        self.cancelled_since: float | None = None
-        """When this steward first saw that the run is cancelled."""
-        self.facts_dirty = True
-        self.retries: list[float] = []
-        """A heap of the times at which failed jobs may be leased again."""
-        self.unrecorded_ends: list[EndedShard] = []
-        self.repeats = 0
-        """How often this steward has repeated shards that a sink had lost."""
-        self.sink_generation: int | None = None
+    request: RunRequest
+    name: str
+    effective: EffectiveSpec
+    generation: int
+    token: Token
+    scheduled_ms: int
+    started_ms: int
+    solo: bool
+    min_records: int
+    phase: str
+    shards: ShardSet
+    step: LiveShard
+    crashes: int
+    """How often the task has hung or crashed a worker of its own since its last progress."""
+    streams: dict[str, model.StreamProfile] = field(default_factory=dict)
+    throughput: ThroughputMeter = field(default_factory=ThroughputMeter)
+    origin: str = ""
+    since: Any = None
+    ranges: list[tuple[Any, Any]] = field(default_factory=list)
+    error: str = ""
+    letter_count: int = 0
+    published: bool = False
+    known_fields: Fields | None = None
+    """The fields that published runs have found; None until a job needs them."""
+    reported_fields: Fields = field(default_factory=dict)
+    """The fields that the shards of this run have reported."""
+    maybe_published: bool = False
+    """Whether an executor may have published the run, or may be doing so, without having reported it."""
+    cancelled_since: float | None = None
+    """When this steward first saw that the run is cancelled."""
+    facts_dirty: bool = True
+    retries: list[float] = field(default_factory=list)
+    """A heap of the times at which failed jobs may be leased again."""
+    unrecorded_ends: list[EndedShard] = field(default_factory=list)
+    repeats: int = 0
+    """How often this steward has repeated shards that a sink had lost."""
+    sink_generation: int | None = None
 
     def restore_from_facts(self, facts: RunFacts) -> None:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
-        fact = merge.pick_run_fact(facts.facts)
-        if fact is not None:
+        if (fact := merge.pick_run_fact(facts.facts)) is not None:
             self.started_ms, self.scheduled_ms = fact.started_ms, fact.scheduled_ms
             self.origin, self.since, self.ranges = fact.origin, fact.since, list(fact.ranges)
             self.generation, self.crashes = fact.generation, fact.crashes
@@ -328,8 +261,7 @@ class LiveRun:
         if not self.list_failed() or (self.ranges and self.list_publishable() and not self.repeats):
             attempt = self.step.attempt + 1 if self.repeats else 1
             self.phase = "publish"
-            self.step = LiveShard(PlannedShard("publish"))
-            self.step.attempt = attempt
+            self.step = LiveShard(PlannedShard("publish"), "publish", attempt=attempt)
 
     def repeat_shards(self, lost: Collection[str]) -> None:
         """Go back from publishing, and run these finished shards again from what the sinks still have.
@@ -369,8 +301,7 @@ class LiveRun:
     def lower_bound(self) -> Since | None:
         """The cursor from which an incremental run reads."""
         section = self.effective.spec.incremental
-        field = section.field if section is not None else ""
-        return Since(field, *self.since) if self.since else None
+        return Since(section.field if section else "", *self.since) if self.since else None
 
     @property
     def open_count(self) -> int:
@@ -466,13 +397,4 @@ def interpolate_weight(plan: PlannedShard, position: Any) -> float:
 
 def _trim_to_committed(totals: Totals) -> Totals:
     """Return the totals on which the next attempt builds. It reads again what was read after the last commit."""
-    read = totals.written + totals.skipped + totals.dead
-    return Totals(
-        min(totals.read, read),
-        totals.written,
-        totals.skipped,
-        totals.dead,
-        totals.bytes,
-        totals.drops,
-        totals.fields,
-    )
+    return replace(totals, read=min(totals.read, totals.written + totals.skipped + totals.dead))

@@ -11,7 +11,7 @@ from node.core.protocol.jobs import Job, hash_position
 from node.core.scheduling.dead_letters import count_passed_transforms, list_pending_letters, list_replay_records
 from node.core.scheduling.past import is_refresh_pending, summarize_past
 from node.core.scheduling.quarantine import get_inherited_crashes
-from node.core.scheduling.run import ADDITIVE_MODES, LiveRun, LiveShard
+from node.core.scheduling.run import ADDITIVE_MODES, LiveRun, LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
@@ -32,9 +32,20 @@ def create_run(task: LiveTask, request: RunRequest, token: Token, now_ms: int, *
     replay = request.kind == "letters"
     solo = not replay and task.effective.spec.mode != "range" and not sharded
     run = LiveRun(
-        request, task.effective, token, now_ms, solo=solo, min_records=0 if replay else _compute_min_records(task)
+        request=request,
+        name=request.run,
+        effective=task.effective,
+        generation=task.effective.generation,
+        token=token,
+        scheduled_ms=request.at_ms,
+        started_ms=now_ms,
+        solo=solo,
+        min_records=0 if replay else _compute_min_records(task),
+        phase="shards" if solo else "plan",
+        shards=ShardSet([PlannedShard("0")] if solo else ()),
+        step=LiveShard(PlannedShard("plan"), "plan"),
+        crashes=get_inherited_crashes(task),
     )
-    run.crashes = get_inherited_crashes(task)
     if replay:
         run.adopt_plan([PlannedShard("letters")] if list_pending_letters(request, task.facts) else [])
     return run
@@ -73,8 +84,7 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
         position = find_cursor(task, run.generation)
         run.since = None if position is None else (position, False)
     elif spec.mode == "range":
-        force = run.request.force
-        run.ranges = find_ranges_to_collect(spec, list_covered_parts(task, run.generation), force=force)
+        run.ranges = find_ranges_to_collect(spec, list_covered_parts(task, run.generation), force=run.request.force)
         if not run.ranges and not merge.merge_source_state(task.facts, run.generation):
             run.adopt_plan([])
             run.advance_phase()
@@ -105,11 +115,7 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     That is the case if a later run has collected what the failed run was to collect, or if the task was replaced.
     """
     name = run.request.origin
-    facts = {
-        run_id: fact
-        for run_id, source_run in task.facts.runs.items()
-        if (fact := merge.pick_run_fact(source_run.facts))
-    }
+    facts = {run_id: fact for run_id, other in task.facts.runs.items() if (fact := merge.pick_run_fact(other.facts))}
     if (failed := facts.get(name)) is None:
         return is_pruned(task.facts.summaries, name)
     if failed.revision < task.desired.cursor_revision:
@@ -126,9 +132,7 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     ]
     if failed.generation != run.generation or not later or run.effective.spec.mode != "range":
         return failed.generation != run.generation or bool(later)
-    covered = [
-        part for source_run, part in merge.list_covered_ranges(task.facts, run.generation) if source_run in later
-    ]
+    covered = [part for run_id, part in merge.list_covered_ranges(task.facts, run.generation) if run_id in later]
     return find_gaps(failed.ranges, covered, ordering.to_sort_key) != find_gaps(failed.ranges, [], ordering.to_sort_key)
 
 
@@ -177,7 +181,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         run.known_fields = merge.merge_seen_fields(task.facts, run.generation) if spec.transform else {}
     publishes = run.solo or (shard is run.step and run.phase == "publish")
     plans = shard is run.step and run.phase == "plan"
-    notes = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision) if plans else {}
+    source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision) if plans else {}
     finished = run.list_publishable() if publishes else ()
     # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
     refreshes = spec.mode == "incremental" and is_refresh_pending(task, run.generation)
@@ -193,7 +197,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         ranges=tuple((a, b) for a, b in run.ranges),
         since=run.lower_bound,
         hints={"shards": limits.shards or 4 * max(1, nodes)},
-        plan=None if shard is run.step or run.solo else _to_shard_plan(shard.plan),
+        plan=None if shard is run.step or run.solo else ShardPlan(**structs.asdict(shard.plan)),
         resume=shard.position,
         rate=shard.rate,
         dead_budget=max(0, spec.errors.max - _count_committed_letters(run)) if spec.errors.dead_letters else 0,
@@ -210,8 +214,8 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         pause=task.needs_quorum,
         high=shard.max_cursor,
         least=run.min_records if run.solo else 0,
-        notes=notes,
-        replaced=_find_replaced_positions(task, run) if plans and spec.mode == "full" and not notes else None,
+        notes=source_state,
+        replaced=_find_replaced_positions(task, run) if plans and spec.mode == "full" and not source_state else None,
     )
 
 
@@ -245,14 +249,3 @@ def _encode_spec_with_rate(effective: EffectiveSpec, key: str | None, rate: floa
 
 def _to_range(section: RangeSpec) -> Range:
     return Range(field=section.field, from_=section.from_, to=section.to, step=section.step)
-
-
-def _to_shard_plan(plan: PlannedShard) -> ShardPlan:
-    return ShardPlan(
-        key=plan.key,
-        start=plan.start,
-        end=plan.end,
-        affinity=plan.affinity,
-        weight=plan.weight,
-        covers=plan.covers,
-    )

@@ -154,14 +154,10 @@ class SchedulerState:
         """Write the fact with the next flush."""
         self._facts.setdefault(slot, []).append((batch, key, fact))
 
-    def make_fact_key(self, kind: str, task: LiveTask, run: str, *, numbered: bool = False) -> str:
-        parts: list[object] = [task.id.batch, task.id.group_index, run, self.writer]
-        if numbered:
-            parts.append(self.next_serial())
-        return model.make_key(kind, *parts)
-
     def queue_run_fact(self, task: LiveTask, kind: str, run: str, fact: Fact, *, numbered: bool = False) -> None:
-        self.queue_fact(task.id.slot, task.id.batch, self.make_fact_key(kind, task, run, numbered=numbered), fact)
+        slot, batch, index = task.id
+        serial = [self.next_serial()] if numbered else []
+        self.queue_fact(slot, batch, model.make_key(kind, batch, index, run, self.writer, *serial), fact)
 
     def queue_plan(self, task: LiveTask, run: str, plan: model.RunPlan) -> None:
         slot, batch, index = task.id
@@ -187,7 +183,7 @@ class SchedulerState:
         if not task.wake_at or at < task.wake_at:
             task.wake_at = at
             self._serial += 1
-            heapq.heappush(self._timers, (at, self._serial, task.key))
+            heapq.heappush(self._timers, (at, self._serial, task.id))
 
     def pop_due_tasks(self) -> list[LiveTask]:
         """Return the tasks whose wakeup time has come."""
@@ -201,13 +197,7 @@ class SchedulerState:
         return due_tasks
 
     def emit_notice(self, task: LiveTask, state: str, **data: object) -> None:
-        fields = {
-            "task": str(task.id),
-            "tenant": task.tenant,
-            "name": task.group.name,
-            "state": state,
-            **data,
-        }
+        fields = {"task": str(task.id), "tenant": task.tenant, "name": task.group.name, "state": state, **data}
         self.effects.append(Notice("task", fields))
 
     def emit_bulk_notice(self, group: BulkGroup) -> None:
@@ -228,9 +218,9 @@ class SchedulerState:
             first = str(TaskId(group.slot, group.batch, ended[0]))
             self.effects.append(Notice("batch", {"first": first, "tasks": len(ended), **fields}))
 
-    def find_bulk_group(self, slot: int, batch: str, index: int) -> BulkGroup | None:
+    def find_bulk_group(self, task: TaskId) -> BulkGroup | None:
         """Return the bulk group in which the task is leased, if any."""
-        for group in self.bulk.get((slot, batch), ()):
-            if index in group.leased:
+        for group in self.bulk.get((task.slot, task.batch), ()):
+            if task.group_index in group.leased:
                 return group
         return None

@@ -8,11 +8,11 @@ from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.dead_letters import get_stored_letters
-from node.core.scheduling.executor import Executor
+from node.core.scheduling.executor import FINAL_REPORT_STATES, Executor
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.results import ResultRecorder, build_ack
+from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import OPEN_STATES, LiveRun
 from node.core.scheduling.run_start import create_run, set_starting_point
 from node.core.scheduling.state import SchedulerState
@@ -60,7 +60,7 @@ class Steward:
         self.scheduler = scheduler
         self.leasing = Leasing(scheduler, executor, slot_leases)
         self.results = ResultRecorder(scheduler)
-        self._sharded = sharded
+        self._sharded, self._slot_leases = sharded, slot_leases
         self._dirty_slots: set[int] = set()
         self._dirty_batches: set[tuple[int, str]] = set()
         self._dirty_tasks: set[TaskKey] = set()
@@ -90,9 +90,7 @@ class Steward:
                     self._dirty_slots.add(slot)
             elif isinstance(fact, CommandFact):
                 self._dirty_tasks.update((slot, batch, index) for index in fact.indices)
-            elif (
-                author != self.scheduler.writer or kind == "l"
-            ):  # this node also writes dead letters outside the steward, on behalf of shards
+            elif author != self.scheduler.writer or kind == "l":  # shards also write dead letters, outside the steward
                 if kind == "e":
                     self._dirty_slots.add(slot)
                 elif kind == "o":
@@ -122,35 +120,27 @@ class Steward:
 
     def accept_handover(self, slots: Iterable[int]) -> None:
         """Claim the slots that their steward offers to this node."""
+        scheduler = self.scheduler
         for slot in slots:
-            ledger = self.scheduler.replicator.ensure_ledger(slot)
-            if (
-                slot not in self.scheduler.owned_slots
-                and self.scheduler.me in self.scheduler.ownership.placement.get_replicas(slot)
-            ):
-                claim = ledger.get_claim()
-                token = (claim[0] + 1, self.scheduler.me, self.scheduler.boot)
-                self.scheduler.owned_slots[slot] = token
-                self.scheduler.queue_fact(
-                    slot, None, model.make_key("e", self.scheduler.writer), model.StewardClaim(token[0])
-                )
+            epoch = scheduler.replicator.ensure_ledger(slot).get_claim()[0] + 1
+            if slot not in scheduler.owned_slots and scheduler.me in scheduler.ownership.placement.get_replicas(slot):
+                scheduler.owned_slots[slot] = (epoch, scheduler.me, scheduler.boot)
+                scheduler.queue_fact(slot, None, model.make_key("e", scheduler.writer), model.StewardClaim(epoch))
                 self._adopt_slot(slot)
 
     def handle_reports(self, sender: NodeId, reports: list[JobReport]) -> None:
         for report in reports:
             self.results.handle_report(sender, report)
-        ack = build_ack(sender, reports)
-        if ack is not None:
-            self.scheduler.effects.append(ack)
+        if keys := [report.key for report in reports if report.state in FINAL_REPORT_STATES]:
+            self.scheduler.effects.append(Send(sender, messages.Acknowledged(keys)))
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
         """Record the successes of a bundle on another node. Parked work may wait for the capacity that it has now."""
         if is_single_batch([key.task for key in success.keys]):
             self.results.handle_bundle_success(sender, success)
             self.scheduler.effects.append(Send(sender, messages.Acknowledged(success.keys)))
-            self._next_unpark = min(
-                self._next_unpark, self.scheduler.now + UNPARK_DELAY_PER_ITEM * self.scheduler.backlog.parked_count
-            )
+            delay = UNPARK_DELAY_PER_ITEM * self.scheduler.backlog.parked_count
+            self._next_unpark = min(self._next_unpark, self.scheduler.now + delay)
 
     def on_write_settled(self, write_id: int, level: int) -> None:
         """Continue the runs whose plan is on disk. `level`: the number of disks that hold the write; 0 if the disk
@@ -159,7 +149,7 @@ class Steward:
         if not level:
             self.results.wait_for_barrier(write_id)
             return
-        for task in self.results.pop_waiting_tasks(write_id):
+        for task in self.results.awaiting_write.pop(write_id, ()):
             run = task.run
             if run is None or run.phase != "wait" or is_pruned(task.facts.summaries, run.name):
                 continue
@@ -244,26 +234,23 @@ class Steward:
     # ---- slots
 
     def _recheck_slot(self, slot: int) -> None:
-        ledger = self.scheduler.replicator.ledgers.get(slot)
-        if ledger is None or not (ledger.batches or slot in self.scheduler.owned_slots):
+        scheduler = self.scheduler
+        ledger = scheduler.replicator.ledgers.get(slot)
+        if ledger is None or not (ledger.batches or slot in scheduler.owned_slots):
             return
-        is_steward = (
-            self.scheduler.ownership.find_steward(slot, ledger.get_claim(), self.scheduler.now) == self.scheduler.me
-        )
-        if is_steward and slot not in self.scheduler.owned_slots:
-            self.scheduler.owned_slots[slot] = None
+        is_steward = scheduler.ownership.find_steward(slot, ledger.get_claim(), scheduler.now) == scheduler.me
+        if is_steward and slot not in scheduler.owned_slots:
+            scheduler.owned_slots[slot] = None
             self._adopt_slot(slot)
-            taken = ledger.get_claim()[1] not in ("", self.scheduler.me)
-            if taken and (slot in self._unadopted or self.scheduler.has_work(slot)):
-                self.scheduler.ensure_claim(slot)  # at once, or the former steward gets it back on its return
-        elif slot in self.scheduler.owned_slots and (not is_steward or self.scheduler.is_claim_superseded(slot)):
-            reclaim = is_steward or self.scheduler.ownership.should_reclaim(
-                slot, ledger.get_claim()[1], self.scheduler.now
-            )
+            taken = ledger.get_claim()[1] not in ("", scheduler.me)
+            if taken and (slot in self._unadopted or scheduler.has_work(slot)):
+                scheduler.ensure_claim(slot)  # at once, or the former steward gets it back on its return
+        elif slot in scheduler.owned_slots and (not is_steward or scheduler.is_claim_superseded(slot)):
+            reclaim = is_steward or scheduler.ownership.should_reclaim(slot, ledger.get_claim()[1], scheduler.now)
             self._release_slot(slot)
             if reclaim:  # the node with the larger claim is gone, or was cut off: claim the slot again
-                self.scheduler.owned_slots[slot] = None
-                self.scheduler.ensure_claim(slot)
+                scheduler.owned_slots[slot] = None
+                scheduler.ensure_claim(slot)
                 self._adopt_slot(slot)
 
     def _adopt_slot(self, slot: int) -> None:
@@ -279,9 +266,8 @@ class Steward:
             elif (name := names.pop()) in (batches := self.scheduler.replicator.ensure_ledger(slot).batches):
                 live = len(self.scheduler.tasks)
                 self._adopt_batch(slot, name)
-                self._adopt_budget -= len(batches[name].present) + LIVE_TASK_COST * (
-                    1 + len(self.scheduler.tasks) - live
-                )
+                created = len(self.scheduler.tasks) - live
+                self._adopt_budget -= len(batches[name].present) + LIVE_TASK_COST * (1 + created)
 
     def _release_slot(self, slot: int) -> None:
         """Revoke the leases of a slot and forget its tasks, because another node stewards it now."""
@@ -296,7 +282,7 @@ class Steward:
                 self.scheduler.backlog.remove(group)
             self._adopted.pop((slot, batch), None)
         self._unadopted.pop(slot, None)
-        self.leasing.on_slot_released(slot)
+        self._slot_leases.on_slot_released(slot, self.scheduler.now)
         self.scheduler.release_slot(slot)
 
     def forget_batches(self, slot: int, batches: Iterable[str]) -> None:
@@ -332,9 +318,7 @@ class Steward:
             return
         kinds: dict[BulkKind, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
-        for start in sorted(task_group.parts):
-            if start in adopted:
-                continue
+        for start in sorted(task_group.parts.keys() - adopted):
             adopted.add(start)
             self._adopt_part(slot, name, start, kinds)
         if task_group.conflicting_submits:  # another spec may count now
@@ -405,10 +389,10 @@ class Steward:
 
     def _advance_task(self, task: LiveTask) -> None:
         """Take the task one step further: end a cancelled run, start a requested one, queue what can be leased."""
-        if task.key not in self.scheduler.tasks:
+        if task.id not in self.scheduler.tasks:
             return
         if task.needs_quorum:
-            self.leasing.quorum_tasks.add(task.key)
+            self.leasing.quorum_tasks.add(task.id)
         run = task.run
         if run is not None and (self._drop_if_ended(task, run) or self._end_if_cancelled(task, run)):
             run = None
@@ -423,7 +407,7 @@ class Steward:
             self._queue_task(task)
         elif not task.scheduled and task.find_next_request() is None:
             self.scheduler.backlog.remove(task)
-            self.scheduler.tasks.pop(task.key)
+            self.scheduler.tasks.pop(task.id)
 
     def _queue_task(self, task: LiveTask) -> None:
         if task.desired.paused:
@@ -448,9 +432,7 @@ class Steward:
         if run.phase != "publish":
             self.leasing.revoke_leases(task, drain=False)
         if not can_end:
-            self.scheduler.schedule_wakeup(
-                task, self.scheduler.now + 1.0
-            )  # a message or the executor may be lost, so try again
+            self.scheduler.schedule_wakeup(task, self.scheduler.now + 1.0)  # a message or the executor may be lost
             return False
         for shard in run.shards.list_in_states(*OPEN_STATES):
             shard.state = "cancelled"
@@ -472,7 +454,7 @@ class Steward:
         sharded = self._sharded(str(task.effective.spec.source["plugin"]))
         run = create_run(task, request, token, self.scheduler.wall_ms, sharded=sharded)
         task.run = run
-        self.scheduler.unrecorded[task.key] = task
+        self.scheduler.unrecorded[task.id] = task
         task.due_times = [ms for ms in task.due_times if ms != request.at_ms or request.kind != "schedule"]
         facts = task.facts.runs.get(request.run)
         if facts is not None and facts.facts:

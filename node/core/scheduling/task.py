@@ -6,6 +6,7 @@ import functools
 import heapq
 import math
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
 
 from collect_node.plugin import ordering
 from collect_node.schema.spec import TaskSpec
@@ -45,41 +46,25 @@ TaskKey = tuple[int, str, int]
 _NO_FACTS = TaskFacts()
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class LiveTask:
-    """A task in the memory of its steward; an `BacklogItem` of the backlog."""
+    """A task in the memory of its steward; a `BacklogItem`."""
 
-    __slots__ = (
-        "_needs",
-        "_past",
-        "_speeds",
-        "desired",
-        "due_times",
-        "effective",
-        "ended_runs",
-        "group",
-        "id",
-        "queued",
-        "run",
-        "seen_ms",
-        "wake_at",
-    )  # fmt: skip
-
-    def __init__(self, task_id: TaskId, task_group: TaskGroup, effective: EffectiveSpec, desired: DesiredState) -> None:
-        self.id = task_id
-        self.group = task_group
-        self.effective = effective
-        self.desired = desired
-        self.run: LiveRun | None = None
-        self.queued = False
-        self.due_times: list[int] = []
-        """Scheduled instants (ms) whose runs wait for their turn."""
-        self.ended_runs: set[str] = set()
-        """Runs that this steward has ended, and whose end may not be in the ledger yet."""
-        self.seen_ms = 0
-        self.wake_at = 0.0
-        self._needs: tuple[EffectiveSpec, TaskRequirements] | None = None
-        self._past: PastRuns | None = None
-        self._speeds: NodeSpeeds | None = None
+    id: TaskId
+    group: TaskGroup
+    effective: EffectiveSpec
+    desired: DesiredState
+    run: LiveRun | None = None
+    queued: bool = False
+    due_times: list[int] = field(default_factory=list)
+    """Scheduled instants (ms) whose runs wait for their turn."""
+    ended_runs: set[str] = field(default_factory=set)
+    """Runs that this steward has ended, and whose end may not be in the ledger yet."""
+    seen_ms: int = 0
+    wake_at: float = 0.0
+    _needs: tuple[EffectiveSpec, TaskRequirements] | None = None
+    _past: PastRuns | None = None
+    _speeds: NodeSpeeds | None = None
 
     @property
     def tenant(self) -> str:
@@ -164,10 +149,6 @@ class LiveTask:
         return self.effective.spec.on_partition == "pause"
 
     @property
-    def key(self) -> TaskKey:
-        return (self.id.slot, self.id.batch, self.id.group_index)
-
-    @property
     def facts(self) -> TaskFacts:
         return self.group.tasks.get(self.id.group_index, _NO_FACTS)
 
@@ -240,7 +221,7 @@ class LiveTask:
         ]
         known = [*requested, *begun]
         if begun and not all(is_scheduled_run(request.run) for request in begun):
-            known.sort(key=lambda request: request.run)  # a run without a wish goes before later runs
+            known.sort(key=lambda request: request.run)  # a run without a command goes before later runs
         return [*known, *(r for r in instants if r.run not in {b.run for b in begun})]
 
     def is_awaiting_command(self, request: RunRequest) -> bool:
@@ -253,8 +234,8 @@ class LiveTask:
         if request.kind != "schedule" or self.scheduled or (revision := parse_run_revision(request.run)) is None:
             return False
         return revision > self.desired.cancelled_at and not any(
-            wish.at_ms > request.at_ms if wish.kind in ("cancel", "delete") else wish.run == request.run
-            for wish in self.facts.commands
+            command.at_ms > request.at_ms if command.kind in ("cancel", "delete") else command.run == request.run
+            for command in self.facts.commands
         )
 
     def _derive_run_id(self, ms: int) -> str:
@@ -298,9 +279,7 @@ class LiveTask:
         if run.phase in ("plan", "publish"):
             return run.step if run.step.state == "pending" and run.step.retry_at <= now else None
         capacity = compute_concurrency(self.effective.limits, len(run.shards)) - len(run.list_leased())
-        if capacity <= 0:
-            return None
-        return run.shards.find_leasable(now)
+        return run.shards.find_leasable(now) if capacity > 0 else None
 
     def get_rate_share(self) -> float | None:
         """Return the share of the task's rate for each shard that runs now."""
@@ -358,13 +337,10 @@ class LiveTask:
             return
         spec = self.effective.spec
         if len(instants) > 1 or wall_ms - instants[-1] > MISSED_AFTER_MS:
-            match spec.catch_up:
-                case "none":
-                    instants = [ms for ms in instants if wall_ms - ms <= MISSED_AFTER_MS][-1:]
-                case "last":
-                    instants = instants[-1:]
-                case "all":
-                    pass
+            if spec.catch_up == "none":
+                instants = [ms for ms in instants if wall_ms - ms <= MISSED_AFTER_MS]
+            if spec.catch_up != "all":
+                instants = instants[-1:]
         if spec.overlap == "skip" and spec.catch_up != "all" and (self.run is not None or self.due_times):
             return
         self.due_times.extend(instants)

@@ -12,6 +12,7 @@ ends, a new share reaches each running shard:
 import math
 import random
 from collections import deque
+from dataclasses import dataclass, field
 
 from collect_node.schema.spec import Limits, Retry
 from gossip.identity import NodeId
@@ -70,16 +71,14 @@ def compute_retry_delay(
     return max(min(delay, retry.max_delay), after or 0.0)
 
 
+@dataclass(slots=True, eq=False)
 class ThroughputMeter:
     """Counts the records that a run reads. Pauses are left out of the average."""
 
-    __slots__ = ("_records", "_samples", "_updated_ms")
-
-    def __init__(self) -> None:
-        self._samples: deque[tuple[int, int]] = deque()
-        """When, and how many records were read until then."""
-        self._records = 0
-        self._updated_ms = 0
+    _samples: deque[tuple[int, int]] = field(default_factory=deque)
+    """When, and how many records were read until then."""
+    _records: int = 0
+    _updated_ms: int = 0
 
     def add_records(self, records: int, now: int) -> None:
         if now - self._updated_ms > IDLE_AFTER_MS:
@@ -101,15 +100,13 @@ class ThroughputMeter:
         return (self._records - before) * 1000 / (self._updated_ms - since)
 
 
+@dataclass(slots=True, eq=False)
 class NodeSpeeds:
     """Learns which nodes read the target of a task quickly. Only the steward knows this, so a new one learns again."""
 
-    __slots__ = ("_costs", "_since_probe")
-
-    def __init__(self) -> None:
-        self._costs: dict[NodeId, float] = {}
-        """Seconds per record in the last shard of each node, the oldest first."""
-        self._since_probe = 0
+    _costs: dict[NodeId, float] = field(default_factory=dict)
+    """Seconds per record in the last shard of each node, the oldest first."""
+    _since_probe: int = 0
 
     def record_shard(self, node: NodeId, seconds: float, records: int | None) -> None:
         """Record the speed of a shard that has ended. `records`: None if it has failed."""

@@ -107,14 +107,14 @@ class StallDetector:
         if run is None and task.scheduled and not task.due_times:
             return None
         if (waits := explain_waiting(self._core, task)) or run is None:
-            return (waits or "its run cannot begin") if self._track_progress(task.key, (), 0) > self._limit else None
+            return (waits or "its run cannot begin") if self._track_progress(task.id, (), 0) > self._limit else None
         leased, begun = run.list_leased(), [*run.shards.list_begun(), run.step]
         error = next((shard.error for shard in begun if shard.error), None)
         if leased and _follows_stream(run) and all(map(_is_caught_up, leased)):
             return None
         positions = hash(repr([shard.position for shard in begun if shard.position is not None]))
         step = (run.name, run.phase, run.open_count, positions, bool(leased or error))
-        seconds = self._track_progress(task.key, step, run.sum_totals().read)
+        seconds = self._track_progress(task.id, step, run.sum_totals().read)
         if not (leased or error):
             return self._explain_queue(task.tenant, seconds)
         between_records = max((1 / shard.rate for shard in leased if shard.rate), default=0)

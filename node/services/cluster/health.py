@@ -12,8 +12,7 @@ from structlog import get_logger
 
 from collect_node.schema.cluster import Concern, DrainProgress, HealthState, MeshHealth
 from gossip.identity import NodeId
-from gossip.member import MemberState
-from gossip.versions import negotiate_protocol
+from gossip.member import MemberState, negotiate_protocol
 from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.task_view import format_timestamp

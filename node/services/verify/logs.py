@@ -23,7 +23,7 @@ from node.services.verify.findings import DamagedEnvelope, DamagedRange
 from state import envelope
 from state.envelope import BadEnvelope
 from state.replay import LogGap
-from state.storage.check import list_file_numbers, scrub_log_file
+from state.storage.check import scrub_log_file
 from state.storage.log import LogDamaged, LogLocation
 
 ENVELOPES_PER_PAGE = 2000
@@ -92,7 +92,7 @@ class LogCheck:
     @handles
     async def check_file(self, call: CheckLogFile) -> LogFileReport:
         log = self._driver.storage.log
-        number = next((number for number in list_file_numbers(log) if number > call.after), None)
+        number = next((number for number in sorted(log.get_file_sizes()) if number > call.after), None)
         if number is None:
             return {"next": None, "bytes": 0, "wounds": []}
         size, damage = await asyncio.to_thread(scrub_log_file, log, number, lambda: time.sleep(YIELD_SECONDS))

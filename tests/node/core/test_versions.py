@@ -8,9 +8,9 @@ import pytest
 from gossip.codec import decode_packet, encode, encode_header, encode_packet
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
-from gossip.member import Meta, decode_meta, encode_meta
+from gossip.member import Meta, decode_meta, describe_incompatible, encode_meta, negotiate_protocol
 from gossip.messages import Ack, Ping
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL, describe_incompatible, negotiate_protocol
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.messages import BadMessage, Digest, ReplicaMessage, UnknownKind
 from state import envelope

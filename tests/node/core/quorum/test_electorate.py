@@ -47,6 +47,6 @@ def test_the_number_of_electorates_is_bounded_while_a_member_is_away() -> None:
 def test_a_node_with_too_many_electorates_agrees_again_when_absent_members_are_forgotten() -> None:
     nodes = [make_full_electorates("a", "bx"), make_full_electorates("b", "bx"), make_full_electorates("c", "cx")]
     for node in nodes:
-        node.forget_nodes([NodeId("x")])
+        node.forgotten.add(NodeId("x"))
     pass_time(nodes, 100.0)
     assert [[electorate.members for electorate in node.active] for node in nodes] == [[LIVE]] * 3
