@@ -3,6 +3,7 @@
 Messages that were sent least often go first, then the longest that fits (memberlist, queue.go).
 """
 
+import itertools
 from bisect import bisect_left, insort
 from dataclasses import dataclass
 from operator import attrgetter
@@ -36,7 +37,7 @@ class BroadcastQueue:
     def __init__(self) -> None:
         self._by_subject: dict[NodeId, Broadcast] = {}
         self._queue: list[Broadcast] = []
-        self._order = 0
+        self._order = itertools.count(1)
 
     def __len__(self) -> int:
         return len(self._by_subject)
@@ -47,12 +48,10 @@ class BroadcastQueue:
     def put(self, subject: NodeId, encoded: bytes, *, accuses: bool = False) -> None:
         """Queue a message. `accuses`: the message says that the member is suspect or dead."""
         self.discard(subject)
-        self._order += 1
-        self._enqueue(Broadcast(subject, encoded, accuses, (0, -len(encoded), -self._order)))
+        self._enqueue(Broadcast(subject, encoded, accuses, (0, -len(encoded), -next(self._order))))
 
     def discard(self, subject: NodeId) -> None:
-        broadcast = self._by_subject.pop(subject, None)
-        if broadcast is not None:
+        if (broadcast := self._by_subject.pop(subject, None)) is not None:
             del self._queue[bisect_left(self._queue, broadcast.rank, key=_rank)]
 
     def clear(self) -> None:

@@ -73,8 +73,7 @@ class ClaimHandler:
         """Apply an Alive claim if its incarnation is larger than the known one. A later boot has larger
         incarnations, but is only accepted if `BootVerifier.accept_claim` agrees.
         """
-        known = self._core.table.members.get(claim.id)
-        if known is not None:
+        if (known := self._core.table.members.get(claim.id)) is not None:
             if claim.incarnation <= known.incarnation:
                 if claim.incarnation == known.incarnation:
                     self.check_address(known, claim.address, now)
@@ -99,8 +98,7 @@ class ClaimHandler:
         A repeated suspicion is passed on while its accuser still counts. Raises Malformed also if the sender
         has used up its allowance.
         """
-        known = self._find_same_boot(claim.id, claim.boot, claim.incarnation)
-        if known is None:
+        if (known := self._find_same_boot(claim.id, claim.boot, claim.incarnation)) is None:
             return
         if known.state is MemberState.SUSPECT and known.incarnation == claim.incarnation:
             self._confirm_suspicion(claim, now)

@@ -3,6 +3,8 @@
 The decoder skips messages of unknown kinds and reads the rest of the packet (`gossip.versions`).
 """
 
+from typing import Annotated
+
 import msgspec
 
 from gossip.errors import Malformed
@@ -32,13 +34,17 @@ class _RawPacket(msgspec.Struct, frozen=True, array_like=True):
     messages: list[msgspec.Raw]
 
 
-_encoder = msgspec.msgpack.Encoder()
+class _TaggedMessage(msgspec.Struct, frozen=True, array_like=True):
+    """Any message, of which only the tag is read."""
+
+    kind: Annotated[int, msgspec.Meta(ge=1)]
+
+
 _decoder = msgspec.msgpack.Decoder(Packet)
 _raw_decoder = msgspec.msgpack.Decoder(_RawPacket)
 _message_decoder: "msgspec.msgpack.Decoder[Message]" = msgspec.msgpack.Decoder(Message)
-_array_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
-_tag_decoder = msgspec.msgpack.Decoder(int)
-encode = _encoder.encode
+_tag_decoder = msgspec.msgpack.Decoder(_TaggedMessage)
+encode = msgspec.msgpack.Encoder().encode
 
 
 def encode_header(boot: Boot, incarnation: int, address: str) -> bytes:
@@ -71,20 +77,9 @@ def _decode_known_messages(payload: bytes, reason: msgspec.ValidationError) -> P
     """Decode the packet without its messages of unknown kinds. Raises Malformed with `reason` if there are none."""
     try:
         raw = _raw_decoder.decode(memoryview(payload)[1:])
-        known = [part for part in raw.messages if _read_tag(part) <= NEWEST_KIND]
+        known = [part for part in raw.messages if _tag_decoder.decode(part).kind <= NEWEST_KIND]
         if len(known) == len(raw.messages):
             raise Malformed(str(reason)) from None
         return Packet(raw.boot, raw.incarnation, raw.address, [_message_decoder.decode(part) for part in known])
     except (ValueError, RecursionError) as error:
         raise Malformed(str(error)) from None
-
-
-def _read_tag(message: msgspec.Raw) -> int:
-    """Return the tag of a message. Raises ValueError."""
-    parts = _array_decoder.decode(message)
-    if not parts:
-        raise ValueError("a message without a kind")
-    kind = _tag_decoder.decode(parts[0])
-    if kind < 1:
-        raise ValueError(f"a message of kind {kind}")
-    return kind

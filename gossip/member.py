@@ -76,16 +76,15 @@ class Member(msgspec.Struct, frozen=True):
     since: float
 
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Meta)
 
 
 def encode_meta(meta: Meta) -> bytes:
     """Encode the metadata. Raises MetaTooLarge, which names the longest field, if the result exceeds META_BYTES."""
-    encoded = _encoder.encode(meta)
+    encoded = msgspec.msgpack.encode(meta)
     if len(encoded) <= META_BYTES:
         return encoded
-    field = max(meta.__struct_fields__, key=lambda name: len(_encoder.encode(getattr(meta, name))))
+    field = max(meta.__struct_fields__, key=lambda name: len(msgspec.msgpack.encode(getattr(meta, name))))
     value = repr(getattr(meta, field))
     raise MetaTooLarge(
         f"the node's meta takes {len(encoded)} bytes, {META_BYTES} are allowed; "

@@ -1,5 +1,6 @@
 """Checks whether the next member answers: pings it, pings again directly and through helpers, then accuses it."""
 
+import itertools
 from dataclasses import dataclass, field
 
 from gossip.claims import ClaimHandler
@@ -50,7 +51,7 @@ class Prober:
     def __init__(self, core: SwimContext, claims: ClaimHandler) -> None:
         self._core = core
         self._claims = claims
-        self._sequence = 0
+        self._sequences = itertools.count(1)
         self._probe: Probe | None = None
         self._relays: dict[int, Relay] = {}
 
@@ -60,7 +61,7 @@ class Prober:
             core.timers.set(("probe", ""), now + core.config.probe_interval)
             return
         timeout, allowed_time = core.config.probe_timeout, core.config.probe_interval * (core.health.score + 1)
-        self._probe = Probe(self._next_sequence(), target.id, now, (allowed_time - timeout) / MAX_PING_RETRIES)
+        self._probe = Probe(next(self._sequences), target.id, now, (allowed_time - timeout) / MAX_PING_RETRIES)
         core.timers.set(("indirect", ""), now + timeout, span=timeout)
         core.timers.set(("verdict", ""), now + allowed_time, span=allowed_time)
         self._send_ping(self._probe, target)
@@ -137,16 +138,19 @@ class Prober:
 
     def handle_nack(self, sender: NodeId, nack: Nack) -> None:
         probe = self._probe
-        if probe is None or nack.sequence != probe.sequence:
-            return
-        if sender in probe.helpers and sender not in probe.nacks:
+        if (
+            probe is not None
+            and nack.sequence == probe.sequence
+            and sender in probe.helpers
+            and sender not in probe.nacks
+        ):
             probe.nacks.append(sender)
 
     def handle_ping_request(self, sender: NodeId, address: str, request: PingRequest, now: float) -> None:
         core = self._core
         if len(self._relays) >= MAX_RELAYS or request.target in core.forgotten or request.target == core.me:
             return
-        sequence = self._next_sequence()
+        sequence = next(self._sequences)
         self._relays[sequence] = Relay(sender, address, request.sequence, request.target)
         core.timers.set(("relay", sequence), now + core.config.nack_share * core.config.probe_timeout)
         accusation = self.encode_accusation(core.table.members.get(request.target))
@@ -176,7 +180,3 @@ class Prober:
         self._probe = None
         for kind in ("indirect", "repeat", "verdict"):
             self._core.timers.cancel((kind, ""))
-
-    def _next_sequence(self) -> int:
-        self._sequence += 1
-        return self._sequence

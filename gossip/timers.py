@@ -1,6 +1,7 @@
 """Keeps the timers and returns the next due timer. Setting a timer again replaces it."""
 
 import heapq
+import itertools
 from typing import NamedTuple
 
 TimerKey = tuple[str, str | int]
@@ -23,12 +24,10 @@ class Timers:
     def __init__(self) -> None:
         self._heap: list[Timer] = []
         self._current: dict[TimerKey, Timer] = {}
-        self._order = 0
+        self._order = itertools.count(1)
 
     def set(self, key: TimerKey, due: float, *, span: float = 0.0, postponed: bool = False) -> None:
-        self._order += 1
-        timer = Timer(due, self._order, key, span, postponed)
-        self._current[key] = timer
+        timer = self._current[key] = Timer(due, next(self._order), key, span, postponed)
         heapq.heappush(self._heap, timer)
 
     def cancel(self, key: TimerKey) -> None:

@@ -63,8 +63,7 @@ def derive_batch_name(digest: bytes) -> str:
 
 def parse_task_id(text: str) -> TaskId | None:
     """Return the parts of a task id, or None if the text is not a task id."""
-    match = _ID.match(text)
-    if match is None:
+    if (match := _ID.match(text)) is None:
         return None
     region, slot, batch, index = match.groups()
     return TaskId(make_slot(region, int(slot, 16)), batch, int(index, 16))

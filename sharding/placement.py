@@ -84,8 +84,7 @@ class Placement:
 
     def get_replicas(self, slot: int) -> tuple[NodeId, ...]:
         """Return the replicas of the slot, the preferred one first. Fewer than R if there are not enough members."""
-        replicas = self._cache.get(slot)
-        if replicas is None:
+        if (replicas := self._cache.get(slot)) is None:
             columns = self._by_region.get(get_region(slot), self._columns)
             replicas = self._cache[slot] = self._spread_over_zones(_rank_for_slot(columns, slot))
         return replicas
@@ -103,8 +102,7 @@ class Placement:
 
     def get_holders(self, slot: int) -> tuple[NodeId, ...]:
         """Return all nodes that store the slot: its replicas, then the node with the asynchronous copy."""
-        holders = self._holders.get(slot)
-        if holders is None:
+        if (holders := self._holders.get(slot)) is None:
             copy = self.get_remote_copy(slot)
             holders = self._holders[slot] = self.get_replicas(slot) + (() if copy is None else (copy,))
         return holders
@@ -120,9 +118,7 @@ class Placement:
             if not zone or zone not in zones:
                 chosen.append(node)
                 zones.add(zone)
-        for node in ranked:
-            if len(chosen) < self.replicas and node not in chosen:
-                chosen.append(node)
+        chosen += [node for node in ranked if node not in chosen][: self.replicas - len(chosen)]
         return tuple(node for node in ranked if node in chosen)
 
 

@@ -1,7 +1,6 @@
 """Computes unions, gaps and overlaps of half-open ranges `[from, to)`.
 
-order: maps a bound to a comparable value, since instants and numbers may come as strings. Default: the bound
-itself.
+order: maps a bound to a comparable value, since instants and numbers may come as strings.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -10,16 +9,15 @@ from typing import Any
 Interval = tuple[Any, Any]
 
 
-def _identity(value: Any) -> Any:
-    return value
+def _sort_nonempty(ranges: Iterable[Interval], order: Callable[[Any], Any]) -> list[Interval]:
+    nonempty = ((start, end) for start, end in ranges if order(start) < order(end))
+    return sorted(nonempty, key=lambda part: (order(part[0]), order(part[1])))
 
 
-def merge_ranges(ranges: Iterable[Interval], order: Callable[[Any], Any] = _identity) -> list[Interval]:
+def merge_ranges(ranges: Iterable[Interval], order: Callable[[Any], Any]) -> list[Interval]:
     """Return the union of the ranges as sorted, disjoint ranges. Touching ranges are merged and empty ones dropped."""
     result: list[Interval] = []
-    for start, end in sorted(ranges, key=lambda r: (order(r[0]), order(r[1]))):
-        if not order(start) < order(end):
-            continue
+    for start, end in _sort_nonempty(ranges, order):
         if result and order(start) <= order(result[-1][1]):
             if order(end) > order(result[-1][1]):
                 result[-1] = (result[-1][0], end)
@@ -28,9 +26,7 @@ def merge_ranges(ranges: Iterable[Interval], order: Callable[[Any], Any] = _iden
     return result
 
 
-def find_gaps(
-    wanted: Sequence[Interval], covered: Iterable[Interval], order: Callable[[Any], Any] = _identity
-) -> list[Interval]:
+def find_gaps(wanted: Sequence[Interval], covered: Iterable[Interval], order: Callable[[Any], Any]) -> list[Interval]:
     """Return the parts of `wanted` that no range covers."""
     merged = merge_ranges(covered, order)
     result: list[Interval] = []
@@ -47,13 +43,11 @@ def find_gaps(
     return result
 
 
-def find_overlaps(covered: Iterable[Interval], order: Callable[[Any], Any] = _identity) -> list[Interval]:
+def find_overlaps(covered: Iterable[Interval], order: Callable[[Any], Any]) -> list[Interval]:
     """Return the parts that more than one range covers."""
     result: list[Interval] = []
     max_end: Any = None
-    for start, end in sorted(covered, key=lambda r: (order(r[0]), order(r[1]))):
-        if not order(start) < order(end):
-            continue
+    for start, end in _sort_nonempty(covered, order):
         if max_end is not None and order(start) < order(max_end):
             result.append((start, end if order(end) < order(max_end) else max_end))
         if max_end is None or order(end) > order(max_end):

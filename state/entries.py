@@ -56,10 +56,9 @@ class TaskFacts:
         return {(name, letter.id): letter for name, by_id in (*old, *new) for letter in by_id.values()}
 
     def ensure_run(self, name: str) -> RunFacts:
-        run = self.runs.get(name)
-        if run is None:
-            run = self.runs[name] = RunFacts()
-        return run
+        if name not in self.runs:
+            self.runs[name] = RunFacts()
+        return self.runs[name]
 
 
 class BulkOutcome(NamedTuple):
@@ -145,10 +144,9 @@ class TaskGroup:
         submits[content] = min(submits.get(content, (created_ms, origin)), (created_ms, origin))
 
     def ensure_task(self, index: int) -> TaskFacts:
-        task = self.tasks.get(index)
-        if task is None:
-            task = self.tasks[index] = TaskFacts()
-        return task
+        if index not in self.tasks:
+            self.tasks[index] = TaskFacts()
+        return self.tasks[index]
 
     def count_outcomes(self, indices: BitMap) -> dict[str, int]:
         """Count these tasks by how their first run ended. Covers only bulk outcomes, and counts each task once."""

@@ -409,8 +409,7 @@ def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) 
 
     check: called with the fact. It raises ValueError if no node could use the fact.
     """
-    decoder = _decoders.get(key[:1])
-    if decoder is None:
+    if (decoder := _decoders.get(key[:1])) is None:
         raise ValueError(f"fact of unknown kind: {key[:40]!r}")
     fact = decoder.decode(value)
     check(fact)

@@ -139,8 +139,7 @@ class Ledger:
         self._hash = None
 
     def _open_segment(self, author: Writer) -> SegmentId:
-        segment = self._open_segments.get(author)
-        if segment is not None:
+        if (segment := self._open_segments.get(author)) is not None:
             stored_segment = self._segments[segment]
             if stored_segment.bytes < MAX_SEGMENT_BYTES and stored_segment.tasks < MAX_SEGMENT_TASKS:
                 return segment
@@ -150,10 +149,9 @@ class Ledger:
         return segment
 
     def _ensure_segment(self, segment: SegmentId) -> _Segment:
-        stored_segment = self._segments.get(segment)
-        if stored_segment is None:
-            stored_segment = self._segments[segment] = _Segment(Document(self._client_id()))
-        return stored_segment
+        if segment not in self._segments:
+            self._segments[segment] = _Segment(Document(self._client_id()))
+        return self._segments[segment]
 
     # ---- merging
 
@@ -261,9 +259,10 @@ class Ledger:
 
     def _iter_current_facts(self) -> Iterable[tuple[str, bytes]]:
         """Yield every key once, with its newest value. Erased records and the facts of pruned runs are left out."""
-        erased: dict[str | None, set[tuple[int, str]]] = {}
-        for name, batch in self.batches.items():
-            erased[name] = {(index, letter) for index, task in batch.tasks.items() for letter in task.erased}
+        erased: dict[str | None, set[tuple[int, str]]] = {
+            name: {(index, letter) for index, task in batch.tasks.items() for letter in task.erased}
+            for name, batch in self.batches.items()
+        }
         pruned = {name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries}
         for key, value in self._iter_stored_facts():
             if pruned and parse_batch_name(key) in pruned and self._index.is_summarized(key):
@@ -430,11 +429,9 @@ class Ledger:
 
     def get_part_specs(self, batch: str, start: int) -> list[bytes]:
         """Return the specs of the part that begins at `start`. The last part that was read stays decoded."""
-        location = self.batches[batch].parts[start]
-        key = location.key
-        specs = self._spec_cache.get(key)
-        if specs is None:
-            stored_segment = self._segments.get(location.segment)
+        _, _, key, segment = self.batches[batch].parts[start]
+        if (specs := self._spec_cache.get(key)) is None:
+            stored_segment = self._segments.get(segment)
             value = (stored_segment and stored_segment.document.get(key)) or self._snapshot_values[key]
             check = model.skip_validation if self._validated.get(key) == hash(value) else self._check
             specs = decode_specs(key, value, check)

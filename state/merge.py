@@ -218,14 +218,13 @@ def pick_plan(run: RunFacts) -> RunPlan | None:
     return min(run.plans.values(), key=lambda plan: plan.token, default=None)
 
 
-def pick_run_fact(facts: Mapping[Any, RunFact] | Iterable[RunFact]) -> RunFact | None:
+def pick_run_fact(facts: Mapping[Any, RunFact]) -> RunFact | None:
     """Return the fact that determines the state of a run. None if no steward has started it."""
-    if type(facts) is dict and len(facts) == 1:  # the usual case, called for each run that is kept
-        only: RunFact
-        (only,) = facts.values()
-        return only
-    values = facts.values() if isinstance(facts, Mapping) else facts
-    return max(values, key=lambda fact: (_FINALITY.get(fact.state, 0), fact.token, fact.finished_ms), default=None)
+    if len(facts) == 1:  # the usual case, called for each run that is kept
+        return next(iter(facts.values()))
+    return max(
+        facts.values(), key=lambda fact: (_FINALITY.get(fact.state, 0), fact.token, fact.finished_ms), default=None
+    )
 
 
 def merge_live_shards(run: RunFacts) -> dict[str, ShardProgress]:

@@ -39,8 +39,7 @@ class LogReplayer(Generic[LocationT]):
 
     def replay_record(self, data: bytes, location: LocationT) -> None:
         """Apply one record of the log, or hold it back. Raises BadEnvelope."""
-        name = self._load(data)
-        if name is None:
+        if (name := self._load(data)) is None:
             item = envelope.decode_envelope(data)
             self._deferred.setdefault((item.slot, item.author), {})[item.seq] = (data, location)
             return
@@ -73,7 +72,6 @@ class LogReplayer(Generic[LocationT]):
         """Return the envelopes that are held back beyond `head(slot, author)`."""
         waiting = []
         for (slot, author), deferred in sorted(self._deferred.items()):
-            later = [seq for seq in deferred if seq > head(slot, author)]
-            if later:
+            if later := [seq for seq in deferred if seq > head(slot, author)]:
                 waiting.append(LogGap(slot, author, min(later), len(later)))
         return waiting

@@ -53,12 +53,11 @@ class BadSnapshot(ValueError):
     """The bytes are not a snapshot that this node can read. Nothing was changed."""
 
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Snapshot)
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
-    return _encoder.encode(snapshot)
+    return msgspec.msgpack.encode(snapshot)
 
 
 def decode_snapshot(data: bytes) -> Snapshot:

@@ -137,10 +137,6 @@ class Core:
         ledger = self.replicator.ledgers.get(slot)
         return self.ownership.find_steward(slot, ledger.get_claim() if ledger else NO_TOKEN, self.now)
 
-    def list_stewards(self) -> list[NodeId | None]:
-        """Return the steward of each slot of this node's region, by slot number."""
-        return self.list_region_stewards(self.config.region)
-
     def list_region_stewards(self, region: str) -> list[NodeId | None]:
         """Return the steward of each slot of the region, by slot number."""
         first = make_slot(region, 0)
@@ -187,8 +183,8 @@ class Core:
     def update_members(self, members: Mapping[NodeId, Member], now: float, wall_ms: int) -> None:
         """Apply the current member list from gossip."""
         self._set_time(now, wall_ms)
-        lost_nodes = [node for node, boot in self._boots.items() if not _is_same_live_boot(members.get(node), boot)]
-        self._boots = {node: m.boot for node, m in members.items() if m.state in LIVE}
+        before, self._boots = self._boots, {node: m.boot for node, m in members.items() if m.state in LIVE}
+        lost_nodes = [node for node, boot in before.items() if self._boots.get(node) != boot]
         self.ownership.members = members
         self.ownership.damping.observe_members(members, now)
         self.ownership.regions.observe_members(members, now)
@@ -394,7 +390,3 @@ class Core:
                 out.append(effect)
             if not local:
                 return out
-
-
-def _is_same_live_boot(member: Member | None, boot: Boot) -> bool:
-    return member is not None and member.boot == boot and member.state in LIVE

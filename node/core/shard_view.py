@@ -37,7 +37,7 @@ class ShardReader:
     def sum_totals(self) -> Totals:
         if self._final_fact and self._final_fact.published:
             return self._final_fact.totals
-        summed = self.live.sum_totals() if self.live else merge.sum_totals(self._facts)
+        summed = self.live.shards.sum_totals() if self.live else merge.sum_totals(self._facts)
         if not self._final_fact:
             return summed
         return max(summed, self._final_fact.totals, key=lambda totals: (totals.written, totals.read))

@@ -32,6 +32,7 @@ from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
 from node.spec.effective import EffectiveSpec, apply_changes
 from sharding.ids import TaskId
+from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
 from state.entries import RunFacts, TaskFacts, TaskGroup
@@ -41,6 +42,7 @@ from state.merge import DesiredState, RunRequest
 from state.summaries import is_pruned
 
 NO_FACTS, NO_RUN = TaskFacts(), RunFacts()
+_NOT_STARTED = ShardProgress(NO_TOKEN, "pending")
 FAILING = "failing"
 """How a scheduled task is counted after a failed run. Users see it among the failed tasks, but it has not ended."""
 
@@ -323,26 +325,23 @@ class TaskReader:
             ][page]  # fmt: skip
         shards = []
         for state, plan, status in self._open_shards(run).read_page(page, by_state=by_state):
-            totals = status.totals if status is not None else Totals()
+            known = status or _NOT_STARTED
             low, high = plan.covers if plan.covers is not None else (plan.start, plan.end)
-            shards.append(
-                Shard(
-                    id=plan.key,
-                    run=run,
-                    state=state,
-                    node=(status.node or None) if status is not None else None,
-                    token=list(status.token) if status is not None else None,
-                    attempt=status.attempt if status is not None else 1,
-                    from_=low,
-                    to=high,
-                    position=status.position if status is not None else None,
-                    records=totals_to_records(totals),
-                    error=(status.error or None) if status is not None else None,
-                    seconds={
-                        stage: ms / 1000 for stage, ms in zip(STAGES, status.spent if status else (), strict=False)
-                    },
-                )
+            shard = Shard(
+                id=plan.key,
+                run=run,
+                state=state,
+                node=known.node or None,
+                token=list(status.token) if status else None,
+                attempt=known.attempt,
+                from_=low,
+                to=high,
+                position=known.position,
+                records=totals_to_records(known.totals),
+                error=known.error or None,
+                seconds={stage: ms / 1000 for stage, ms in zip(STAGES, known.spent, strict=False)},
             )
+            shards.append(shard)
         return shards
 
     def compute_coverage(self) -> Coverage:

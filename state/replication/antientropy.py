@@ -66,9 +66,7 @@ class SyncSchedule:
         if near:
             self._next_near = now + NEAR_INTERVAL
         peers = []
-        for peer in sorted(live):
-            if peer == self.me:
-                continue
+        for peer in sorted(set(live) - {self.me}):
             if peer not in self.far:
                 if near:
                     peers.append(peer)

@@ -135,8 +135,7 @@ class CopyTracker:
                 continue
             self._confirmed.pop(slot, None)
             old_owners = old_placement.get_replicas(slot) if old_placement.is_valid_slot(slot) else ()
-            new = {n for n in owners if n != self._me and n in live and not (n in old_owners and n in old_live)}
-            if new:
+            if new := {n for n in owners if n != self._me and n in live and not (n in old_owners and n in old_live)}:
                 self._unconfirmed.setdefault(slot, set()).update(new)
 
     def tick(self, now: float) -> None:
@@ -183,11 +182,11 @@ class CopyTracker:
         self._pending_replies.append((self._replicator.add_barrier(), sender, answer))
 
     def on_appended(self, batch: int) -> None:
-        if not self._pending_replies:
-            return
-        ready = [item for item in self._pending_replies if item[0] <= batch]
-        self._pending_replies = [item for item in self._pending_replies if item[0] > batch]
-        self._effects.extend(Send(sender, answer) for _, sender, answer in ready)
+        if self._pending_replies:
+            self._effects += [
+                Send(sender, reply) for barrier, sender, reply in self._pending_replies if barrier <= batch
+            ]
+            self._pending_replies = [item for item in self._pending_replies if item[0] > batch]
 
     def handle_reply(self, sender: NodeId, answer: messages.CopyReply) -> None:
         number, slots = self._pending_queries.get(sender, (0, {}))

@@ -161,8 +161,7 @@ class Replicator:
     # ---- writing
 
     def ensure_ledger(self, slot: int) -> Ledger:
-        ledger = self.ledgers.get(slot)
-        if ledger is None:
+        if (ledger := self.ledgers.get(slot)) is None:
             ledger = self.ledgers[slot] = Ledger(slot, self._client_id, self._check)
         return ledger
 
@@ -404,8 +403,8 @@ class Replicator:
         local_digests = self._collect_shared_digests(sender)
         if antientropy.hash_digests(local_digests) == root:
             self.synced.add(sender)
-            return
-        self._effects.append(Send(sender, messages.SlotDigests(local_digests)))
+        else:
+            self._effects.append(Send(sender, messages.SlotDigests(local_digests)))
 
     def _compare_slots(self, sender: NodeId, slots: Mapping[int, bytes]) -> None:
         holders = self.placement.get_holders

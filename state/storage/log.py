@@ -244,8 +244,7 @@ class Log:
             if scan.is_intact() or (last and scan.has_torn_tail() and self._is_tail_disposable(scan)):
                 break
             damages.append(LogDamaged(path, scan.end, "checksum or framing", before + len(kept)))
-            next_offset = scan.find_next_record(scan.end)
-            if next_offset is None:
+            if (next_offset := scan.find_next_record(scan.end)) is None:
                 break
             scan.end = next_offset
         if damages:
@@ -359,8 +358,7 @@ class Log:
             return self._read_record(location)
 
     def _read_record(self, location: LogLocation) -> bytes:
-        fd = self._read_fds.get(location.file)
-        if fd is None:
+        if (fd := self._read_fds.get(location.file)) is None:
             fd = self._read_fds[location.file] = os.open(self._file_path(location.file), os.O_RDONLY | os.O_CLOEXEC)
         header = os.pread(fd, _RECORD.size, location.offset)
         if len(header) == _RECORD.size:

@@ -62,7 +62,7 @@ class Bench:
         self.members = self.members | {member.id: member for member in changed}
         self.core.update_members(self.members, *self.time)
         self.flush()
-        self.core.list_stewards()
+        self.core.list_region_stewards(self.core.config.region)
 
     def submit_tasks(self, specs: list[bytes], key: str, name: str | None = None) -> None:
         core, slots = self.core, self.core.config.slots
@@ -133,7 +133,7 @@ def measure_mesh_size(nodes: int) -> Column:
     column, before = Column(), _read_rss()
     bench = Bench(nodes)
     column["memory of the placement, MB"] = (_read_rss() - before) / 1e6
-    stewards = bench.core.list_stewards()
+    stewards = bench.core.list_region_stewards(bench.core.config.region)
     column["slots of the busiest steward, times the mean"] = max(map(stewards.count, bench.members)) * nodes / SLOTS
     bench.wait_for_voters()
     bench.sent = 0

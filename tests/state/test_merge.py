@@ -141,7 +141,7 @@ def test_ends_runs_and_plans_join_alike_in_any_order(
     folded = ends[0]
     for end in ends[1:]:
         folded = merge.pick_shard_outcome(folded, end)
-    expected_run = merge.pick_run_fact(runs)
+    expected_run = merge.pick_run_fact(dict(enumerate(runs)))
     assert expected_run is not None
     for _ in range(3):
         rng.shuffle(ends)
@@ -150,7 +150,7 @@ def test_ends_runs_and_plans_join_alike_in_any_order(
         for end in ends[1:]:
             again = merge.pick_shard_outcome(end, again)
         assert again == folded
-        assert merge.pick_run_fact(runs) == expected_run
+        assert merge.pick_run_fact(dict(enumerate(runs))) == expected_run
     if any(fact.state in merge.TERMINAL for fact in runs):
         assert expected_run.state in merge.TERMINAL
     if any(fact.state == "succeeded" for fact in runs):

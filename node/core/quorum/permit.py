@@ -58,8 +58,7 @@ class RunPermits:
             self._permits[key].owner = owner
 
     def is_waiting(self, key: JobKey) -> bool:
-        permit = self._permits.get(key)
-        return permit is not None and permit.waits
+        return key in self._permits and self._permits[key].waits
 
     def remove(self, key: JobKey) -> None:
         self._permits.pop(key, None)

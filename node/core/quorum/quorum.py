@@ -41,7 +41,6 @@ class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
         return cls(ttl=5.0, stable_after=1.0)
 
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder: "msgspec.msgpack.Decoder[VoterRecord]" = msgspec.msgpack.Decoder(VoterRecord)
 
 
@@ -92,13 +91,13 @@ class QuorumLeases:
         """Load one item from the file of promises; call it in order. Raises msgspec.DecodeError."""
         item = _decoder.decode(data)
         if isinstance(item, Promise):
-            self.voter.load_promise(item)
+            self.voter.promises[item.name] = item
         else:
             self.electorates.load_state(item)
 
     def encode_state(self) -> list[bytes]:
         """Encode everything that must be on disk, in as few items as possible."""
-        return [_encoder.encode(item) for item in (self.electorates.dump_state(), *self.voter.promises.values())]
+        return [msgspec.msgpack.encode(item) for item in (self.electorates.dump_state(), *self.voter.promises.values())]
 
     def on_promises_saved(self, batch: int) -> None:
         self._saved_batch = max(self._saved_batch, batch)
@@ -253,8 +252,7 @@ class QuorumLeases:
         if seen is not None and request.retries < MAX_TRIES and self.now < request.deadline:
             self._retry_round(request, seen)
             return
-        result = request.decide_result(self.now)
-        if result is None:
+        if (result := request.decide_result(self.now)) is None:
             return
         del self._rounds[request.number]
         if request.kind == "take" and not result.won:
@@ -299,10 +297,8 @@ class QuorumLeases:
     # ---- electorates
 
     def _update_electorates(self) -> None:
-        if self.founded and self.electorates.bootstrap_mesh():
-            self._dirty = True
-        if self.electorates.add_if_stable(self._present, self.live, self.now, self.config.stable_after):
-            self._dirty = True
+        self._dirty |= self.founded and self.electorates.bootstrap_mesh()
+        self._dirty |= self.electorates.add_if_stable(self._present, self.live, self.now, self.config.stable_after)
         self._settle_electorates()
 
     def _settle_electorates(self) -> None:
@@ -365,7 +361,7 @@ class QuorumLeases:
             self._dirty = False
             self.voter.changed = {}
             self._batch += 1
-            out.append(SavePromises(self._batch, [_encoder.encode(item) for item in items]))
+            out.append(SavePromises(self._batch, [msgspec.msgpack.encode(item) for item in items]))
         self._deferred_replies.extend((self._batch, answer) for answer in self._replies)
         self._replies = []
         out += [send for batch, send in self._deferred_replies if batch <= self._saved_batch]

@@ -26,9 +26,6 @@ class Voter:
         """Lease name -> the request that was granted last."""
         self.changed: dict[str, Promise] = {}
 
-    def load_promise(self, promise: Promise) -> None:
-        self.promises[promise.name] = promise
-
     def start(self, now: float) -> None:
         """Count every grant from now, because after a restart the time at which it was given is unknown."""
         for name, promise in self.promises.items():
@@ -37,8 +34,7 @@ class Voter:
     def handle_request(self, sender: NodeId, request: VoteRequest, now: float) -> VoteReply:
         match request.kind:
             case "take":
-                granted = self._try_grant(request, now)
-                if granted:
+                if granted := self._try_grant(request, now):
                     self._last_granted[request.name] = (sender, request.round)
                 return self._build_reply(request, now, ok=granted)
             case "undo":
@@ -101,8 +97,7 @@ class Voter:
             self.promises[name] = msgspec.structs.replace(promise, grant=None)
 
     def _build_reply(self, request: VoteRequest, now: float, *, ok: bool) -> VoteReply:
-        promise = self.promises.get(request.name)
-        if promise is None:
+        if (promise := self.promises.get(request.name)) is None:
             return VoteReply(request.round, ok, self.get_promised_epoch(request.name))
         left = self._expires_at.get(request.name, now) - compute_margin(promise.ttl) - now
         grant = promise.grant if left > 0 else None

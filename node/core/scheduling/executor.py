@@ -153,8 +153,7 @@ class Executor:
         if isinstance(jobs, JobBundle) and self._accept_bundle(owner, jobs, now):
             return
         for job in jobs:
-            lease = self._find_lease(job.key)
-            if lease is not None:
+            if (lease := self._find_lease(job.key)) is not None:
                 if job.token >= lease.token:
                     lease.renew(job, owner)
                     self.permits.set_owner(job.key, owner)
@@ -256,8 +255,7 @@ class Executor:
 
     def handle_report(self, report: JobReport, now: float) -> None:
         """Pass the runner's report on a job to its steward."""
-        lease = self._find_lease(report.key)
-        if lease is None:
+        if (lease := self._find_lease(report.key)) is None:
             return
         if (report.token, report.attempt) != (lease.token, lease.job.attempt):
             report = msgspec.structs.replace(report, token=lease.token, attempt=lease.job.attempt)

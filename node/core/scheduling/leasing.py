@@ -1,5 +1,7 @@
 """Leases waiting work to executors, and takes it back: by eligibility, credit and load."""
 
+from collections import Counter
+
 import msgspec
 
 from collect_node.schema.tasks import NO_NODE
@@ -52,7 +54,7 @@ class Leasing:
         self._executor = executor
         self._own_credit = Credit(0, 0)
         """The credit of this node's executor. `assign_jobs` reads it before each lease."""
-        self._loads: dict[NodeId, float] | None = None
+        self._loads: Counter[NodeId] | None = None
         self._still_parking = False
         """The last `assign_jobs` parked items, and ran out of turns."""
         self._waiting_since: dict[str, float] = {}
@@ -113,8 +115,8 @@ class Leasing:
         run = live_task.run if live_task is not None else None
         if run is None or run.name != key.run:
             return False
-        wanted = run.find_shard(key)
-        return any(shard is wanted and shard.node == node for shard in run.list_leased())
+        shard = run.find_shard(key)
+        return shard is not None and shard.node == node and shard.state in LEASED_STATES
 
     def _can_start_in_slot(self, slot: int) -> bool:
         """Check whether this node holds the slot's lease, and all lost executors must have stopped
@@ -193,9 +195,8 @@ class Leasing:
             return shard.node
         if speeds is not None:
             nodes = speeds.pick_preferred(nodes)
-        counted = self._count_shard_loads()
-        loads = {node: counted.get(node, 0.0) for node in nodes}
-        return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", loads)
+        loads = self._count_shard_loads()
+        return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", {node: loads[node] for node in nodes})
 
     # ---- assigning
 
@@ -258,15 +259,11 @@ class Leasing:
                 if task.run is not None:
                     self.scheduler.effects.append(Send(node, messages.Rates(rates, task.run.token)))
 
-    def _count_shard_loads(self) -> dict[NodeId, float]:
+    def _count_shard_loads(self) -> Counter[NodeId]:
         """Count the shards that each node runs for this steward, at most once per call of `assign_jobs`."""
         if self._loads is None:
-            self._loads = {}
-            for task in self.scheduler.tasks.values():
-                if task.run is not None and not task.run.solo:
-                    for shard in task.run.list_leased():
-                        if shard.node is not None:
-                            self._loads[shard.node] = self._loads.get(shard.node, 0.0) + 1
+            runs = (task.run for task in self.scheduler.tasks.values() if task.run is not None and not task.run.solo)
+            self._loads = Counter(shard.node for run in runs for shard in run.list_leased() if shard.node is not None)
         return self._loads
 
     def _assign_item(self, item: BacklogItem) -> int:
@@ -281,7 +278,7 @@ class Leasing:
             self.scheduler.backlog.charge_tenant(item, assigned)
             self._waiting_since.pop(item.tenant, None)
         if empty:
-            self.scheduler.backlog.dequeue_item(item)
+            self.scheduler.backlog.remove(item)
             if isinstance(item, LiveTask) and (at := item.next_retry_time(self.scheduler.now)) is not None:
                 self.scheduler.schedule_wakeup(item, at)
         elif not assigned:
@@ -330,9 +327,7 @@ class Leasing:
             set_starting_point(self.scheduler, task, run)  # again: the other side of a partition may have begun it
             run.facts_dirty |= before != (run.since, run.ranges)
             shard = task.find_leasable(self.scheduler.now)
-        if run is None or shard is None or not self._can_lease(task):
-            return 0
-        if (node := self._pick_node(task, shard)) is None:
+        if run is None or shard is None or not self._can_lease(task) or (node := self._pick_node(task, shard)) is None:
             return 0
         self._lease_shard(task, run, shard, node)
         self._spend_credit(node, short=int(task.is_short), long=int(not task.is_short))
@@ -349,7 +344,7 @@ class Leasing:
         shard.state, shard.node, shard.leased_at = "leased", node, self.scheduler.now
         self.scheduler.unrecorded[task.id] = task
         if self._loads is not None:
-            self._loads[node] = self._loads.get(node, 0.0) + 1
+            self._loads[node] += 1
         run.maybe_published |= run.phase == "publish"
         shard.rate = None if shard is run.step else task.get_rate_share()
         nodes = len(self.scheduler.ownership.get_live_nodes())
@@ -358,10 +353,9 @@ class Leasing:
     def _send_jobs(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.scheduler.me:
             self._executor.accept_jobs(node, jobs, self.scheduler.now)
-        elif isinstance(jobs, JobBundle):
-            self.scheduler.effects.append(Send(node, messages.LeaseBundle(jobs)))
         else:
-            self.scheduler.effects.append(Send(node, messages.LeaseJobs(jobs)))
+            lease = messages.LeaseBundle(jobs) if isinstance(jobs, JobBundle) else messages.LeaseJobs(jobs)
+            self.scheduler.effects.append(Send(node, lease))
 
     # ---- taking back
 
@@ -445,8 +439,7 @@ class Leasing:
         """Stop the job, or lease it to the node again, if it runs there without a lease."""
         if task_id.slot not in self.scheduler.owned_slots:
             return
-        live_task = self.scheduler.tasks.get(task_id)
-        if live_task is None:
+        if (live_task := self.scheduler.tasks.get(task_id)) is None:
             if self._is_bulk_job_needed(node, task_id):
                 return
         elif live_task.run is not None and live_task.run.name == key.run and (shard := live_task.run.find_shard(key)):

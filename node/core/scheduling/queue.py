@@ -174,7 +174,7 @@ class Backlog:
         while (item := self._pick_head(short=short, long=long)) is not None:
             if self._positions[id(item)] == (_get_level(item), item.is_short):
                 return item
-            self.dequeue_item(item)
+            self.remove(item)
             self.push(item)
         return None
 
@@ -200,11 +200,6 @@ class Backlog:
         tenant = item.tenant
         self._lanes[self._positions[id(item)][1]].advance_clock(tenant, units / self.weights.get(tenant, 1.0))
         self.track_leases(item)
-
-    def dequeue_item(self, item: BacklogItem) -> None:
-        """Remove the item from the head of its queue: it has no more work to lease now."""
-        self._remove_from_lane(item)
-        item.queued = False
 
     def park_item(self, item: BacklogItem) -> None:
         """Move the item from the head of its queue aside until `unpark_all`: no node can take it now."""
@@ -256,12 +251,12 @@ class BulkGroup:
         self.leased.update(dict.fromkeys(taken, (node, now)))
         return taken
 
-    def remove(self, index: int) -> NodeId | None:
-        """Remove a task from the group. Returns the node to which it is leased, if any."""
+    def remove(self, index: int) -> tuple[NodeId, float] | None:
+        """Remove a task from the group. Returns its lease, if it has one."""
         lease = self.leased.pop(index, None)
         if lease is None and index in self.pending:
             self.pending.remove(index)
-        return lease[0] if lease else None
+        return lease
 
     def mark_succeeded(self, indices: list[int], counts: JobCounts) -> None:
         """Record that the runs of these leased tasks have succeeded, with nothing unusual to store."""

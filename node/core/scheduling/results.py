@@ -122,8 +122,7 @@ class ResultRecorder:
         task_id = parse_task_id(report.key.task)
         if task_id is None or task_id.slot not in self.scheduler.owned_slots:
             return
-        live_task = self.scheduler.tasks.get(task_id)
-        if live_task is None:
+        if (live_task := self.scheduler.tasks.get(task_id)) is None:
             if (group := self.scheduler.find_bulk_group(task_id)) is not None:
                 self._handle_bulk_report(group, task_id.group_index, report, sender)
             return
@@ -199,8 +198,7 @@ class ResultRecorder:
         run.throughput.add_records(0 if read is None else max(0, shard.totals.read - read), self.scheduler.wall_ms)
 
     def _update_progress(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
-        counts, base = report.counts, shard.base
-        before = shard.totals
+        counts, base, before = report.counts, shard.base, shard.totals
         written = base.written + counts.written if report.held is None else report.held + counts.written
         if report.state == "progress" and written < before.written:
             return  # a later report has arrived first
@@ -331,7 +329,7 @@ class ResultRecorder:
         """After a shard has ended, publish the run if that is possible; fail it if no shard is left to run."""
         run.advance_phase()
         self.scheduler.rates_changed[task.id] = task
-        if run.phase == "shards" and not run.open_count:
+        if run.phase == "shards" and not run.shards.open_count:
             self.finish_run(task, run, "failed", error=_describe_failure(run))
         else:
             self.scheduler.schedule_wakeup(task, self.scheduler.now)
@@ -339,7 +337,7 @@ class ResultRecorder:
     def finish_if_complete(self, task: LiveTask) -> None:
         """End a run whose last steward was lost between the end of the last shard and the end of the run."""
         run = task.run
-        if run is None or run.phase != "shards" or run.open_count:
+        if run is None or run.phase != "shards" or run.shards.open_count:
             return
         if run.list_failed() or (not run.solo and run.explain_unpublishable()):
             self.finish_run(task, run, "failed", error=_describe_failure(run))
@@ -454,7 +452,9 @@ def _pick_success_state(task: LiveTask, run: LiveRun) -> str:
     is partial while any dead letter of the task is left.
     """
     replay = run.request.kind == "letters"
-    has_letters = run.sum_totals().dead or merge.list_dead_letters(task.facts, run.name) if replay else run.letter_count
+    has_letters = (
+        run.shards.sum_totals().dead or merge.list_dead_letters(task.facts, run.name) if replay else run.letter_count
+    )
     return "partial" if has_letters else "succeeded"
 
 

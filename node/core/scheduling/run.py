@@ -170,8 +170,10 @@ class ShardSet(dict[str, LiveShard]):
     def list_in_states(self, *states: str) -> list[LiveShard]:
         return [shard for state in states for shard in self._by_state[state].values()]
 
-    def count_in_states(self, *states: str) -> int:
-        return sum(len(self._by_state[state]) for state in states)
+    @property
+    def open_count(self) -> int:
+        """How many shards have not ended."""
+        return sum(len(self._by_state[state]) for state in OPEN_STATES)
 
     def find_leasable(self, now: float) -> LiveShard | None:
         """Return the first shard that waits for a node, and not for its retry."""
@@ -255,7 +257,7 @@ class LiveRun:
         """Move on to publishing when every shard has ended. All must have succeeded. In a run over ranges, it is enough
         that all shards of one part have.
         """
-        if self.phase != "shards" or self.solo or self.open_count or self.explain_unpublishable():
+        if self.phase != "shards" or self.solo or self.shards.open_count or self.explain_unpublishable():
             return
         # The ledger still has a repeated shard as succeeded. If it has failed, its range must not count as covered.
         if not self.list_failed() or (self.ranges and self.list_publishable() and not self.repeats):
@@ -281,7 +283,7 @@ class LiveRun:
     def explain_unpublishable(self) -> str:
         """Return why the collected records may not be published; "" if they may."""
         max_cursor = next((shard.max_cursor for shard in self.shards.values() if shard.max_cursor is not None), None)
-        totals = self.sum_totals()
+        totals = self.shards.sum_totals()
         refused = explain_unusable(totals.read, totals.written, totals.drops, min_records=self.min_records)
         return refused or explain_missing_cursor(self.lower_bound, max_cursor, totals.written)
 
@@ -302,11 +304,6 @@ class LiveRun:
         """The cursor from which an incremental run reads."""
         section = self.effective.spec.incremental
         return Since(section.field if section else "", *self.since) if self.since else None
-
-    @property
-    def open_count(self) -> int:
-        """How many shards have not ended."""
-        return self.shards.count_in_states(*OPEN_STATES)
 
     def list_failed(self) -> list[LiveShard]:
         return self.shards.list_in_states("failed", "cancelled")
@@ -346,9 +343,6 @@ class LiveRun:
         self.reported_fields = model.merge_fields(self.reported_fields, new)
         return new
 
-    def sum_totals(self) -> Totals:
-        return self.shards.sum_totals()
-
     def can_cancel(self, now: float) -> bool:
         """Check whether a cancelled run can end as cancelled now.
 
@@ -373,7 +367,7 @@ class LiveRun:
             origin=self.origin,
             revision=self.effective.revision,
             generation=self.generation,
-            totals=self.sum_totals(),
+            totals=self.shards.sum_totals(),
             error=error,
             cursor=cursor,
             ranges=self.ranges,
@@ -381,7 +375,7 @@ class LiveRun:
             since=self.since,
             published=self.published,
             crashes=self.crashes,
-            streams=trim_profiles(self.streams, self.sum_totals().read) if finished_ms and self.streams else {},
+            streams=trim_profiles(self.streams, self.shards.sum_totals().read) if finished_ms and self.streams else {},
             checked=True,
             sink_generation=self.sink_generation,
         )

@@ -207,7 +207,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         positions=tuple(hash_position(run.shards[key].position) for key in finished),
         past=summarize_past(task, run, mesh_id) if run.solo or shard is run.step else None,
         complete=not publishes or not run.list_failed(),
-        records=run.sum_totals().written if publishes else 0,
+        records=run.shards.sum_totals().written if publishes else 0,
         replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
         origin=run.origin,
         known=run.known_fields,
@@ -236,7 +236,7 @@ def _count_committed_letters(run: LiveRun) -> int:
     """Count the dead letters that the checkpoints include. The ledger may have more; the next attempt finds and
     counts those again.
     """
-    return run.letter_count and min(run.letter_count, run.sum_totals().dead)
+    return run.letter_count and min(run.letter_count, run.shards.sum_totals().dead)
 
 
 def _encode_spec_with_rate(effective: EffectiveSpec, key: str | None, rate: float | None) -> bytes:

@@ -3,7 +3,7 @@
 import heapq
 import random
 from collections.abc import Callable, Iterator
-from itertools import chain
+from itertools import chain, count
 
 from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
@@ -74,12 +74,8 @@ class SchedulerState:
         """Tasks whose rate must be divided among the shards again."""
         self._facts: dict[int, list[tuple[str | None, str, Fact]]] = {}
         self._timers: list[tuple[float, int, TaskKey]] = []
-        self._serial = 0
-
-    def next_serial(self) -> int:
-        """Return a number that this writer has not used yet. It makes the key of an immutable fact unique."""
-        self._serial += 1
-        return self._serial
+        self.next_serial = count(1).__next__
+        """Returns a number that this writer has not used yet. It makes the key of an immutable fact unique."""
 
     def iter_items(self) -> Iterator[BacklogItem]:
         """Iterate over all live tasks and bulk groups."""
@@ -182,8 +178,7 @@ class SchedulerState:
         """Look at the task again at the time `at`."""
         if not task.wake_at or at < task.wake_at:
             task.wake_at = at
-            self._serial += 1
-            heapq.heappush(self._timers, (at, self._serial, task.id))
+            heapq.heappush(self._timers, (at, self.next_serial(), task.id))
 
     def pop_due_tasks(self) -> list[LiveTask]:
         """Return the tasks whose wakeup time has come."""

@@ -358,8 +358,7 @@ class Steward:
             return
         facts = task_group.tasks.get(index)
         desired = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED
-        task = self.scheduler.tasks.get(key)
-        if task is None:
+        if (task := self.scheduler.tasks.get(key)) is None:
             task = self._create_live_task(key, task_group, desired)
         elif task.desired != desired or task_group.conflicting_submits:
             before, task.desired = task.priority, desired
@@ -377,8 +376,7 @@ class Steward:
         task = LiveTask(TaskId(slot, name, index), task_group, apply_changes(raw, desired), desired)
         self.scheduler.tasks[key] = task
         for group in self.scheduler.bulk.get((slot, name), ()):
-            lease = group.leased.get(index)
-            if group.remove(index) is not None and lease is not None:
+            if lease := group.remove(index):
                 run = self._start_run(task, merge.build_first_request(task_group))
                 shard = run.shards["0"]
                 shard.state, (shard.node, shard.leased_at) = "leased", lease
@@ -471,21 +469,19 @@ class Steward:
 
 def offer_to_preferred(scheduler: SchedulerState) -> list[Send]:
     """Offer slots to preferred replicas that are stable and have all data of this node."""
-    offered = []
-    for slot in sorted(scheduler.owned_slots):
-        node = scheduler.ownership.find_successor(slot, scheduler.now)
-        if node is not None and scheduler.can_take_over(slot, node):
-            offered.append((node, slot))
+    successors = (
+        (scheduler.ownership.find_successor(slot, scheduler.now), slot) for slot in sorted(scheduler.owned_slots)
+    )
+    offered = [(node, slot) for node, slot in successors if node is not None and scheduler.can_take_over(slot, node)]
     return _build_handovers(offered, MAX_HANDOVER_SLOTS)
 
 
 def offer_all_slots(scheduler: SchedulerState) -> list[Send]:
     """Offer each slot to its next ready replica at once, because this node leaves the mesh."""
-    ready = scheduler.ownership.is_ready
     offered = []
     for slot in sorted(scheduler.owned_slots):
         owners = scheduler.ownership.placement.get_replicas(slot)
-        node = next((node for node in owners if node != scheduler.me and ready(node)), None)
+        node = next((node for node in owners if node != scheduler.me and scheduler.ownership.is_ready(node)), None)
         if node is not None:
             offered.append((node, slot))
     return _build_handovers(offered, len(offered))

@@ -287,7 +287,7 @@ class LiveTask:
         if run is None or not self.effective.limits.rate:
             return None
         running = sum(shard is not run.step for shard in run.list_leased())
-        return compute_rate_share(self.effective.limits, run.open_count, running)
+        return compute_rate_share(self.effective.limits, run.shards.open_count, running)
 
     def update_shard_rates(self) -> dict[NodeId, list[tuple[JobKey, float]]]:
         """Update the shards whose share of the rate has changed enough. Returns the new rates of the jobs, by node."""

@@ -113,8 +113,8 @@ class StallDetector:
         if leased and _follows_stream(run) and all(map(_is_caught_up, leased)):
             return None
         positions = hash(repr([shard.position for shard in begun if shard.position is not None]))
-        step = (run.name, run.phase, run.open_count, positions, bool(leased or error))
-        seconds = self._track_progress(task.id, step, run.sum_totals().read)
+        step = (run.name, run.phase, run.shards.open_count, positions, bool(leased or error))
+        seconds = self._track_progress(task.id, step, run.shards.sum_totals().read)
         if not (leased or error):
             return self._explain_queue(task.tenant, seconds)
         between_records = max((1 / shard.rate for shard in leased if shard.rate), default=0)

@@ -109,7 +109,7 @@ class HealthReport:
                 yield Concern(id=f"unready {node}", what=f"node {name} is not ready{reason}", effect="it takes no work")
 
     def _check_mesh(self) -> Iterator[Concern]:
-        stewards = self._core.list_stewards()
+        stewards = self._core.list_region_stewards(self._core.config.region)
         if None in stewards:
             yield Concern(
                 id="stewards",

@@ -35,7 +35,7 @@ def test_reopening_gives_every_record_in_order(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("step", ["open", "pread"])
-@pytest.mark.parametrize(("removal", "number"), [("drop", 2), ("retire", 1)])
+@pytest.mark.parametrize(("removal", "number"), [("delete_files", 2), ("quarantine_file", 1)])
 def test_a_file_is_removed_while_another_thread_reads_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, removal: str, number: int
 ) -> None:

@@ -68,7 +68,7 @@ def score_detection(series: Iterable[Series], holidays: set[dt.date]) -> Detecti
                 false.append(alarm)
                 for factor in MIN_DETECTION_PERCENT:
                     copy = pickle.loads(before)
-                    detections[factor].append(copy.add(season, round(value * factor)) is not None)
+                    detections[factor].append(copy.check_and_record(season, round(value * factor)) is not None)
     shares = {factor: round(100 * mean(hits), 1) for factor, hits in detections.items()}
     return DetectionScore(len(false), shares, 30 * mean(false), mean(inside))
 

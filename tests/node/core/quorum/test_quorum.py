@@ -39,7 +39,7 @@ def test_a_voter_waits_ttl_and_margin_and_a_restarted_one_again() -> None:
     assert not voter.handle_request(NodeId("b"), make_take_request(2, "b"), 100.0 + TTL + MARGIN - 0.01).ok
     assert voter.handle_request(NodeId("b"), make_take_request(2, "b"), 100.0 + TTL + MARGIN).ok
     again = Voter()
-    again.load_promise(voter.promises["x"])
+    again.promises["x"] = voter.promises["x"]
     again.start(500.0)
     assert not again.handle_request(NodeId("c"), make_take_request(3, "c"), 500.0 + TTL + MARGIN - 0.01).ok
     assert again.handle_request(NodeId("c"), make_take_request(3, "c"), 500.0 + TTL + MARGIN).ok

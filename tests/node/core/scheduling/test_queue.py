@@ -30,7 +30,7 @@ def drain_backlog(backlog: Backlog, max_units: int = 10_000) -> list[FakeWorkIte
         item.leased_count += 1
         backlog.charge_tenant(item, 1)
         if item.units == 0:
-            backlog.dequeue_item(item)
+            backlog.remove(item)
     return served
 
 
@@ -202,7 +202,7 @@ def test_an_item_without_credit_of_its_kind_keeps_its_place_and_blocks_no_other_
     assert backlog.peek_next(short=False) is long
     assert backlog.peek_next(long=False) is small
     assert backlog.peek_next(short=False, long=False) is None
-    backlog.dequeue_item(long)
+    backlog.remove(long)
     assert backlog.peek_next(short=False) is None
     assert drain_backlog(backlog) == [small, low]
 
