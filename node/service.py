@@ -149,7 +149,7 @@ class ServiceHost:
         await run_enrollment(self.membership, lambda enrollment: enrollment.share_records(commons, *records))
 
     def get_shared_records(self, kind: type[C]) -> C:
-        """Return the records of a kind that a service names in `commons`."""
+        """Return the records of a kind that a service names in `shared_records`."""
         return cast("C", self.commons[kind])
 
 

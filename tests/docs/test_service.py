@@ -34,7 +34,10 @@ async def test_the_route_metric_check_and_permit_examples_work_in_a_node(tmp_pat
     route, metric, check = read_blocks(ROOT / "docs" / "developing.md", "python")
     names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "build_refusal": build_refusal, "count": 7}
     names |= {"get": get, "PageSize": PageSize, "Note": Note}
-    exec(f"def found():\n    {metric}\n{check}\n    async def metrics(self):\n        return found()", names)
+    exec(
+        f"def list_metrics():\n    {metric}\n{check}\n    async def collect_metrics(self):\n        return list_metrics()",
+        names,
+    )
     exec(route, names)
     notes = [Note("a", expired=False), Note("a", expired=True), Note("b", expired=False)]
     names["SmallTasks"] = type("Notes", (names["SmallTasks"],), {"list_notes": names["list_notes"], "notes": notes})

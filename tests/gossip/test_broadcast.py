@@ -11,7 +11,7 @@ Plain = dict[NodeId, tuple[int, int, int, bytes, bool]]
 
 
 def take_naively(news: Plain, room: int, limit: int, dead: NodeId | None) -> list[bytes]:
-    """A slow reference implementation of `Broadcasts.take`."""
+    """A slow reference implementation of `BroadcastQueue.take_messages`."""
     taken = []
     for about, (times, length, age, encoded, accuses) in sorted(news.items(), key=lambda item: item[1][:3]):
         if room < MIN_MESSAGE_BYTES:

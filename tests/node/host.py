@@ -107,8 +107,8 @@ async def open_host(
     wait: Callable[[], None] | None = None,
     retire: Callable[[NodeId], None] | None = None,
 ) -> AsyncIterator[ServiceHost]:
-    """`folder`: the root of its tasks. `wait`: see `HarnessDriver`; by default time passes. `retire`: called for each
-    node that membership is to retire; membership itself needs sockets, so the host has none.
+    """`folder`: the root of its tasks. `wait`: see `HarnessDriver`; by default time passes. `retire_member`: called for
+    each node that membership is to retire; membership itself needs sockets, so the host has none.
     """
     config = load_config(None, {}, {"node.data_dir": str(folder / f".{desk.name}")}, cwd=folder)
     with closing(DataDirectory(config.node.data_dir)) as data:
