@@ -15,7 +15,6 @@ from plugins.files.reading.lines import find_resume_offset
 from plugins.files.reading.shards import Segment, pin_segment
 from plugins.files.stores.inputs import InputFile, compute_fingerprint, hash_content, hash_text
 
-_COMPRESSED_NAME = re.compile(r"(?P<name>.*?)(?P<compression>\.(?:gz|bz2|xz)|)")
 _ROTATED_NAME = re.compile(r"(?P<name>.+?)(?P<sign>[._-])(?P<number>\d[\d._-]*)(?P<suffix>(?:\.[A-Za-z]\w*)?)")
 
 OffsetToPosition = Callable[[InputFile, int], int | None]
@@ -87,8 +86,8 @@ def _list_earlier_names(name: str) -> Iterator[tuple[str, bool]]:
     A log may also be copied and then truncated.
     """
     yield name, False
-    match = _COMPRESSED_NAME.fullmatch(name)
-    plain, compression_suffix = (match["name"], match["compression"]) if match else (name, "")
+    compression_suffix = next(filter(name.endswith, (".gz", ".bz2", ".xz")), "")
+    plain = name.removesuffix(compression_suffix)
     if compression_suffix:
         yield plain, False
     if match := _ROTATED_NAME.fullmatch(plain):
