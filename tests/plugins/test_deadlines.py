@@ -195,8 +195,9 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
     assert set(working.keepalive) == {True}
 
     patch = request.getfixturevalue("monkeypatch").setattr
-    for module in ("rabbitmq.connection", "rabbitmq.source", "rabbitmq.sink", "redis.connection"):
-        patch(f"plugins.{module}.PATIENCE", DEADLINE)
+    for module in ("connection", "source", "sink"):
+        patch(f"plugins.rabbitmq.{module}.RESPONSE_TIMEOUT", DEADLINE)
+    patch("plugins.redis.connection.SOCKET_TIMEOUT", DEADLINE)
     patch("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 1000 * DEADLINE)
     patch("plugins.files.stores.bucket.REQUEST_TIMEOUT", timedelta(seconds=DEADLINE))
     async with contextlib.AsyncExitStack() as relays:
