@@ -18,9 +18,7 @@ ROOT_WARNING = (
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Run the console script. Exit codes: 0 after an orderly stop, 1 after a failure, 2 when
-    the node refuses to start.
-    """
+    """Run the console script. Exit codes: 0 after an orderly stop, 1 after a failure, 2 if the node cannot start."""
     flags = parse_flags(sys.argv[1:] if argv is None else argv)
     if flags.join is not None and argv is None:
         os.environ[JOIN_VARIABLE] = flags.join
@@ -43,8 +41,6 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
 
     import uvloop
 
-    from node.api.auth import ExposureError
-    from node.api.certificate import TlsError
     from node.files import CannotStart
     from node.membership.join_server import JoinFailed
     from node.security.join_tokens import BadToken
@@ -54,18 +50,7 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
     from node.transport.gate import InsecureLibzmq
     from state.storage.log import LogDamaged, UnreadableStorage
 
-    refusals = (
-        CannotStart,
-        ExposureError,
-        TlsError,
-        BadKey,
-        BadRoster,
-        BadToken,
-        CannotBind,
-        JoinFailed,
-        InsecureLibzmq,
-        UnreadableStorage,
-    )
+    refusals = (CannotStart, BadKey, BadRoster, BadToken, CannotBind, JoinFailed, InsecureLibzmq, UnreadableStorage)
     try:
         check_open_file_limit()
         token = read_join_token(flags, os.environ)

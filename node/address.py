@@ -6,7 +6,6 @@ IPv6 hosts are written in brackets: `[::1]:8701`.
 import contextlib
 import ipaddress
 import socket
-from urllib.parse import urlsplit
 
 import psutil
 
@@ -87,8 +86,10 @@ def _find_route_source(family: socket.AddressFamily, destination: str) -> str:
 
 def _find_interface_address(family: socket.AddressFamily) -> str:
     """Return the address of an interface that is up, or "". Assigned addresses come before link-local ones."""
-    addresses = [ipaddress.ip_address(each) for each in list_local_addresses(family) if "%" not in each]
-    usable = sorted((each for each in addresses if not each.is_loopback), key=lambda each: each.is_link_local)
+    addresses = [ipaddress.ip_address(text) for text in list_local_addresses(family) if "%" not in text]
+    usable = sorted(
+        (address for address in addresses if not address.is_loopback), key=lambda address: address.is_link_local
+    )
     return str(usable[0]) if usable else ""
 
 
@@ -96,16 +97,8 @@ def list_local_addresses(*families: socket.AddressFamily) -> list[str]:
     """Return the addresses of all interfaces that are up. Link-local IPv6 addresses end in `%interface`."""
     up = {name for name, state in psutil.net_if_stats().items() if state.isup}
     return [
-        each.address
+        address.address
         for name, addresses in psutil.net_if_addrs().items()
-        for each in addresses
-        if name in up and each.family in families
+        for address in addresses
+        if name in up and address.family in families
     ]
-
-
-def parse_host(authority: str) -> str:
-    """Return the host in `host:port` without IPv6 brackets, or "" if the text cannot be parsed."""
-    try:
-        return urlsplit(f"//{authority}").hostname or ""
-    except ValueError:
-        return ""

@@ -23,7 +23,7 @@ from gossip.member import Member, MemberState
 from node.address import choose_advertised_address, shift_port
 from node.api.access import TokenClients
 from node.api.app import create_app
-from node.api.auth import ApiToken, check_exposure
+from node.api.auth import ApiToken
 from node.api.server import BoundApi, bind_http
 from node.clock import read_boottime
 from node.config.config import Config
@@ -103,7 +103,7 @@ class NodeApp:
         self.quotas = Quotas()
 
     async def start(self) -> StartDecision:
-        """Raise CannotStart, or the error of a part. Everything started so far is then stopped again."""
+        """Start the node. If a part raises CannotStart or another error, all that was started is stopped again."""
         try:
             return await self._start_parts(self._exit_stack)
         except BaseException:
@@ -115,7 +115,6 @@ class NodeApp:
         config = self.config
         self._data = DataDirectory(config.node.data_dir)
         stack.callback(self._data.close)
-        check_exposure(str(config.http.bind), tls=config.http.tls_cert is not None, insecure=config.http.insecure)
         start = await self._found_or_join(self._data)
         self._registry, self._roots = Registry.from_entry_points(), build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
@@ -137,19 +136,20 @@ class NodeApp:
         config, folder = self.config, self._data.path
         self._keys, self.roster = load_keys(folder), Roster.load(folder / ROSTER_FILE)
         self.me, self._boot = self._keys.id, peek_next_boot(folder, compute_boot_floor(time.time()))
-        self.access, self._revisions = (
-            _load_shared_records(AccessTokens, folder),
-            _load_shared_records(Revisions, folder),
-        )
-        self._commons = {
+        self.access = _load_shared_records(AccessTokens, folder)
+        self._revisions = _load_shared_records(Revisions, folder)
+        self._shared_records = {
             kind: _load_shared_records(kind, folder) for service in self._services for kind in service.shared_records
         }
         self._secrets, self._storage = _open_data(config, salvage=self._salvage)
         self.core = _build_core(config, self.me, self._boot, self._registry, self._storage, founded=start.founded)
         self.core.scheduler.mesh_id = start.cluster.mesh_id
         self.events = EventStream()
+        compaction = CompactionPolicy(retention=config.state.retention)
+        if config.gossip.profile == "local":
+            compaction = CompactionPolicy(quiet=3.0, settled=3.0, retention=config.state.retention)
         self.driver = CoreDriver(
-            self.core, self._storage, _build_compaction_pace(config), send=self._send_to_peer, on_notice=self._on_notice
+            self.core, self._storage, compaction, send=self._send_to_peer, on_notice=self._on_notice
         )
         self.driver.load_state(folder)
         self._data.record_version(self.version, upgraded=False)
@@ -217,16 +217,16 @@ class NodeApp:
                 boot=self._boot,
                 ring=self._ring,
                 roster=self.roster,
-                shared_records=(self._revisions, self.access, *self._commons.values()),
+                shared_records=(self._revisions, self.access, *self._shared_records.values()),
             ),
-            self._build_membership_settings(),
+            self._build_membership_config(),
             on_change=self._on_member_changed,
             on_conflict=self.stop_conditions.handle_conflict,
         )
         stack.push_async_callback(self.membership.stop)
         await self.membership.start()
         self.driver.update_members(self.membership.get_members())
-        self.seeds = SeedDiscovery(self.config.mesh.seeds, rng=random.Random(chance.randbits(64)))
+        self.seeds = SeedDiscovery(self.config.mesh.seeds, rng=random.Random())
         self._create_network_checks(start)
 
     def _build_host(self, start: StartDecision, runner: Runner) -> ServiceHost:
@@ -250,10 +250,10 @@ class NodeApp:
             roots=self._roots,
             secrets=self._secrets,
             access=self.access,
-            commons=self._commons,
+            shared_records=self._shared_records,
             rules=self._rules,
             quotas=self.quotas,
-            count_refused=self._count_refused,
+            count_refused=lambda: self._gate.refused + self._plane.unlisted_drops + self.membership.refused,
             notices=self._list_notices,
             run_in_worker=runner.run_in_worker,
             plugin_counts=runner.get_plugin_counts,
@@ -288,7 +288,7 @@ class NodeApp:
             raise CannotStart(start.message)
         return start
 
-    def _build_membership_settings(self) -> MembershipConfig:
+    def _build_membership_config(self) -> MembershipConfig:
         mesh = self.config.mesh
         advertise = str(mesh.advertise) if mesh.advertise else None
         return MembershipConfig(
@@ -310,22 +310,19 @@ class NodeApp:
                 self.api_token.authorize_request,
                 *(guard for service in host.services for guard in service.guards),
             ],
-            response_hooks=[witness for service in host.services for witness in service.response_hooks],
+            response_hooks=[hook for service in host.services for hook in service.response_hooks],
         )
         await web.server.serve(app)
 
     def _create_network_checks(self, start: StartDecision) -> None:
-        mesh, others = self.config.mesh, [each for each in self.roster.list_entries() if each.id != self.me]
+        mesh, others = self.config.mesh, [entry for entry in self.roster.list_entries() if entry.id != self.me]
         self.isolation = IsolationCheck(
             read_boottime(),
-            names=[each.name for each in others if not each.revoked],
+            names=[entry.name for entry in others if not entry.revoked],
             seeds=(*start.addresses, *mesh.seeds),
             address=self.membership.address,
         )
         self._address = AddressCheck(self.membership.address, bind=mesh.bind.host, advertise=mesh.advertise is not None)
-
-    def _count_refused(self) -> int:
-        return self._gate.refused + self._plane.unlisted_drops + self.membership.refused
 
     def _list_notices(self) -> Iterable[str]:
         if "default" not in self.config.roots:
@@ -335,8 +332,8 @@ class NodeApp:
 
     def _start_discovery(self, start: StartDecision) -> None:
         """Look for other members: at the given addresses, at their last known ones, and on the local network."""
-        rng, background = random.Random(chance.randbits(64)), self._background
-        addresses = [each.join for each in self.roster.list_entries() if each.join and each.id != self.me]
+        rng, background = random.Random(), self._background
+        addresses = [entry.join for entry in self.roster.list_entries() if entry.join and entry.id != self.me]
         former = FormerAddresses(addresses, rng=rng, is_needed=lambda: not self.isolation.has_met_peer)
         background.spawn_task(
             SeedDiscovery(start.addresses, rng=rng, exact=True).run(self.membership.propose_addresses)
@@ -362,15 +359,8 @@ class NodeApp:
 
     def _on_member_changed(self, member: Member, before: MemberState | None) -> None:
         self.driver.update_members(self.membership.get_members())
-        self.events.publish(
-            "member",
-            {
-                "node": member.id,
-                "name": member.meta.name,
-                "state": str(member.state),
-                "before": str(before or ""),
-            },
-        )
+        change = {"node": member.id, "name": member.meta.name, "state": str(member.state), "before": str(before or "")}
+        self.events.publish("member", change)
         entry = self.roster.get_entry(member.id)
         if member.state is MemberState.LEFT and entry is not None and entry.revoked:
             self.core.leases.forget_nodes(frozenset([member.id]))
@@ -407,20 +397,17 @@ class NodeApp:
     # ---- end
 
     async def stop(self, *, leave: bool = True) -> None:
-        """`leave`: first let jobs commit, hand the slots to others, and tell the members. A node leaves only once."""
+        """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once."""
         leave, self._stopping = leave and not self._stopping, True
         if leave:
             self.core.executor.set_paused(paused=True)
             self.core.steward.hand_over_all()
             self.driver.flush()
-            await self._wait_for_jobs(LEAVE_TIMEOUT / 2)
+            deadline = read_boottime() + LEAVE_TIMEOUT / 2
+            while self.core.executor.running_count and read_boottime() < deadline:
+                await asyncio.sleep(0.02)
             await self.membership.leave_mesh(LEAVE_TIMEOUT / 2)
         await self._exit_stack.aclose()
-
-    async def _wait_for_jobs(self, timeout: float) -> None:
-        deadline = read_boottime() + timeout
-        while self.core.executor.running_count and read_boottime() < deadline:
-            await asyncio.sleep(0.02)
 
 
 def _open_data(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
@@ -428,10 +415,8 @@ def _open_data(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
     data = config.node.data_dir
     keys = DataKeys(data, config.encryption)
     keys.save()
-    secrets, storage = (
-        Secrets(data / "secrets", cipher=keys.secrets),
-        Storage(data, salvage=salvage, cipher=keys.state),
-    )
+    secrets = Secrets(data / "secrets", cipher=keys.secrets)
+    storage = Storage(data, salvage=salvage, cipher=keys.state)
     if config.encryption.key:
         secrets.encrypt_all()
     if keys.needs_rewrite:
@@ -461,19 +446,9 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
             ),
             leases=LeaseConfig.local() if local else LeaseConfig(),
         ),
-        rng=random.Random(chance.randbits(64)),
+        rng=random.Random(),
         client_id=lambda: chance.randbits(52),
-        sharded=lambda collector: (source := registry.find_source(collector)) is None or source.sharded,
+        sharded=lambda name: (source := registry.find_source(name)) is None or source.sharded,
         load_archived=storage.batches.take_intact_facts,
         founded=founded,
-    )
-
-
-def _build_compaction_pace(config: Config) -> CompactionPolicy:
-    retention = config.state.retention
-    quick = config.gossip.profile == "local"
-    return (
-        CompactionPolicy(quiet=3.0, settled=3.0, retention=retention)
-        if quick
-        else CompactionPolicy(retention=retention)
     )

@@ -8,16 +8,14 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
-from node.api.auth import ExposureError, read_token
-from node.api.certificate import TlsError, load_tls
+from node.api.auth import read_token
+from node.api.certificate import load_tls
 from node.config.config import Config
 from node.files import CannotStart, require_usable
 from node.membership.bootstrap import describe_mesh_mismatch
 from node.security.data_keys import DataKeys
 from node.security.join_tokens import BadToken, parse_token
 from node.security.keys import BadKey, read_cluster_key
-
-REFUSALS = (CannotStart, ExposureError, TlsError, BadKey, BadToken)
 
 
 def find_startup_problems(config: Config, join: str | None) -> list[str]:
@@ -34,13 +32,13 @@ def find_startup_problems(config: Config, join: str | None) -> list[str]:
     for check in checks:
         try:
             check()
-        except REFUSALS as error:
+        except (CannotStart, BadKey, BadToken) as error:
             problems.append(str(error))
     return problems
 
 
 def _require_key(config: Config) -> None:
-    """A systemd credential is not checked, because only the service can read it."""
+    """Check the encryption keys. A systemd credential is skipped, because only the service can read it."""
     keys = config.encryption
     if not any(key.startswith("credential:") for key in (keys.key, keys.old_key)):
         with contextlib.suppress(OSError):  # `require_usable` reports it

@@ -44,6 +44,5 @@ def _describe_attempts(group: list[ErrorEntry]) -> str:
     """Say how often the shards were tried, and when the first of them is tried again."""
     attempt = max(entry.attempt for entry in group)
     next_retry = min((entry.retry_at for entry in group if entry.retry_at), default=None)
-    return (f" (attempt {attempt})" if attempt else "") + (
-        f"; the next attempt is at {next_retry}" if next_retry else ""
-    )
+    retry = f"; the next attempt is at {next_retry}" if next_retry else ""
+    return f" (attempt {attempt}){retry}" if attempt else retry

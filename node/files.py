@@ -1,8 +1,8 @@
 """Locks and checks the node's data directory.
 
 One process at a time uses a data directory. Its file `format` names the layout (log, roster, keys) and the version
-that last wrote it. A version that changes the layout so that older
-versions cannot read it must raise `FORMAT`. An older version then refuses the directory and changes nothing.
+that last wrote it. A version that changes the layout so that older versions cannot read it must raise `FORMAT`.
+An older version then refuses the directory and changes nothing.
 A directory gets the new format when the whole mesh is upgraded, so a node can be downgraded until then.
 """
 
@@ -96,7 +96,7 @@ def require_usable(path: Path) -> None:
     Does not check whether another process uses it.
     """
     try:
-        nearest = next(each for each in (path, *path.parents) if each.is_symlink() or each.exists())
+        nearest = next(folder for folder in (path, *path.parents) if folder.is_symlink() or folder.exists())
         if not nearest.is_dir():
             raise _build_unusable_error(path, "it is not a folder" if nearest == path else f"{nearest} is not a folder")
         if not os.access(nearest, os.W_OK | os.X_OK):

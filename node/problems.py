@@ -29,9 +29,7 @@ class Refused(Exception):
 
 PROBLEM_TYPE_PREFIX = "urn:collect-node:problem:"
 MAX_ERRORS = 100
-"""Errors reported per request. Finding the nearest known word for each of 60,000 keys blocked the event loop
-for 5 seconds.
-"""
+"""Errors reported per request. Suggesting a known word for each of 60,000 keys blocked the event loop for 5 s."""
 
 
 def build_problem(
@@ -55,12 +53,7 @@ def build_problem(
 
 
 def build_refusal(
-    status: int,
-    kind: str,
-    detail: str,
-    *,
-    errors: Sequence[ProblemItem] = (),
-    retry_after: float | None = None,
+    status: int, kind: str, detail: str, *, errors: Sequence[ProblemItem] = (), retry_after: float | None = None
 ) -> Refused:
     """Build a `Refused` to raise. `retry_after`: seconds until a retry makes sense."""
     return Refused(build_problem(status, kind, detail, errors=errors), retry_after=retry_after)

@@ -96,7 +96,7 @@ class ServiceHost:
     roots: FolderRoots
     secrets: Secrets
     access: AccessTokens
-    commons: Mapping[type[SharedRecords[Any]], SharedRecords[Any]]
+    shared_records: Mapping[type[SharedRecords[Any]], SharedRecords[Any]]
     rules: NetworkRules
     count_refused: Callable[[], int]
     """How many connections and messages from outsiders were refused."""
@@ -130,27 +130,27 @@ class ServiceHost:
     async def collect_outcomes(self, call: Call[T], *, within: float) -> list[tuple[str, T | Exception]]:
         """Send a call to all live nodes, and list each node's name with its answer or error. Names may repeat."""
 
-        async def ask(node: NodeId) -> tuple[str, T | Exception]:
+        async def ask_node(node: NodeId) -> tuple[str, T | Exception]:
             name = self.core.ownership.members[node].meta.name
             try:
                 return name, await self.rpc.call_node(node, call, timeout=within)
             except (NoAnswer, Refused) as error:
                 return name, error
 
-        return await asyncio.gather(*map(ask, sorted(self.core.ownership.get_live_nodes())))
+        return await asyncio.gather(*map(ask_node, sorted(self.core.ownership.get_live_nodes())))
 
     def list_dead_nodes(self) -> list[str]:
         """List the names of the members that are dead."""
         members = self.core.ownership.members.values()
         return [member.meta.name for member in members if member.state is MemberState.DEAD]
 
-    async def share_records(self, commons: SharedRecords[R], *records: R) -> None:
+    async def share_records(self, store: SharedRecords[R], *records: R) -> None:
         """Change records on all live members and save them here. Raises Refused if the node stops or cannot write."""
-        await run_enrollment(self.membership, lambda enrollment: enrollment.share_records(commons, *records))
+        await run_enrollment(self.membership, lambda enrollment: enrollment.share_records(store, *records))
 
     def get_shared_records(self, kind: type[C]) -> C:
         """Return the records of a kind that a service names in `shared_records`."""
-        return cast("C", self.commons[kind])
+        return cast("C", self.shared_records[kind])
 
 
 class Service:
@@ -196,7 +196,7 @@ class Service:
         return ()
 
     async def run(self) -> None:
-        """The service's background work. Cancelled when the node stops; a failure is logged."""
+        """Do the service's background work. It is cancelled when the node stops; a failure is logged."""
 
 
 def make_services(kinds: Iterable[type[Service]], host: ServiceHost) -> None:

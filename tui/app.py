@@ -6,11 +6,13 @@ import re
 import sys
 import termios
 import tty
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from operator import attrgetter
 from time import monotonic
+from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 from rich.console import Console, RenderableType
 from rich.live import Live
 
@@ -43,6 +45,8 @@ KEY_NAMES = {
     "\x7f": "backspace",
     "\b": "backspace",
 }
+_get_query_state = attrgetter("mesh", "screen", "ref", "filter", "sort", "tenant", "page")
+"""Returns the parts of a `UiState` that decide what is fetched."""
 _KEY = re.compile(r"\x1b(?:\[\[?|O)[0-9;]*[A-Za-z~]|.", re.DOTALL)
 
 
@@ -54,28 +58,27 @@ async def print_once(meshes: Sequence[Mesh], console: Console) -> int:
             await watcher.refresh_snapshot(ui, rows=100)
         for index, watcher in enumerate(mesh_watchers):
             if watcher.snapshot.fetched is None:
-                sys.stderr.write(f"{_format_mesh_prefix(watcher, mesh_watchers)}{watcher.snapshot.trouble}\n")
+                _print_trouble(watcher, named=ui.meshes > 1)
             else:
-                selected = msgspec.structs.replace(ui, mesh=index)
-                console.print(_render_screen(mesh_watchers, selected, max(24, console.height)))
+                console.print(_render_screen(mesh_watchers, replace(ui, mesh=index), max(24, console.height)))
         return 4 if any(watcher.snapshot.fetched is None for watcher in mesh_watchers) else 0
 
 
 async def run_live_view(meshes: Sequence[Mesh], console: Console, *, readonly: bool) -> int:
     """Run until q is pressed. Returns 4 if no mesh answers at the start."""
     async with open_watchers(meshes) as mesh_watchers:
-        await asyncio.gather(*[watcher.refresh_summary() for watcher in mesh_watchers])
+        await asyncio.gather(*[watcher.refresh_snapshot() for watcher in mesh_watchers])
         if all(watcher.snapshot.fetched is None for watcher in mesh_watchers):
             for watcher in mesh_watchers:
-                sys.stderr.write(f"{_format_mesh_prefix(watcher, mesh_watchers)}{watcher.snapshot.trouble}\n")
+                _print_trouble(watcher, named=len(meshes) > 1)
             return 4
         with open_keyboard() as read, Live(console=console, screen=True, auto_refresh=False) as screen:
             await TopApp(mesh_watchers, screen, UiState(readonly=readonly, meshes=len(mesh_watchers))).run(read)
     return 0
 
 
-def _format_mesh_prefix(watcher: MeshWatcher, mesh_watchers: Sequence[MeshWatcher]) -> str:
-    return f"{watcher.name}: " if len(mesh_watchers) > 1 else ""
+def _print_trouble(watcher: MeshWatcher, *, named: bool) -> None:
+    sys.stderr.write(f"{f'{watcher.name}: ' if named else ''}{watcher.snapshot.trouble}\n")
 
 
 def _render_screen(mesh_watchers: Sequence[MeshWatcher], ui: UiState, height: int) -> RenderableType:
@@ -107,23 +110,23 @@ class TopApp:
     async def run(self, read: Callable[[], list[str] | None]) -> None:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin.fileno(), self.handle_keys, read)
-        loops = [
+        loops: list[Coroutine[Any, Any, object]] = [
             self.refresh_forever(),
             self.refresh_summaries(),
             self.redraw_forever(),
             *[watcher.follow_events() for watcher in self.watchers],
+            self.done.wait(),
         ]
-        background = [asyncio.create_task(loop) for loop in loops]
-        stop = asyncio.create_task(self.done.wait())
+        background = [asyncio.create_task(coroutine) for coroutine in loops]
         try:
-            ended, _ = await asyncio.wait([*background, stop], return_when=asyncio.FIRST_COMPLETED)
+            ended, _ = await asyncio.wait(background, return_when=asyncio.FIRST_COMPLETED)
             for task in ended:
                 task.result()
         finally:
             loop.remove_reader(sys.stdin.fileno())
-            for task in [*background, stop, *self.controls]:
+            for task in [*background, *self.controls]:
                 task.cancel()
-            await asyncio.gather(*background, stop, *self.controls, return_exceptions=True)
+            await asyncio.gather(*background, *self.controls, return_exceptions=True)
 
     async def refresh_forever(self) -> None:
         """Fetch repeatedly, for at most a quarter of the time, because listing many tasks is costly for the nodes."""
@@ -137,8 +140,7 @@ class TopApp:
     async def refresh_summaries(self) -> None:
         """Fetch the summaries of the meshes that are not on the screen."""
         while True:
-            shown = self.watcher
-            await asyncio.gather(*[other.refresh_summary() for other in self.watchers if other is not shown])
+            await asyncio.gather(*[other.refresh_snapshot() for other in self.watchers if other is not self.watcher])
             await asyncio.sleep(SUMMARY_INTERVAL)
 
     async def redraw_forever(self) -> None:
@@ -169,22 +171,9 @@ class TopApp:
 
     async def send_control(self, watcher: MeshWatcher, command: ControlCommand) -> None:
         message = await watcher.control_tasks(command.action, *command.refs)
-        self.ui = msgspec.structs.replace(self.ui, message=message)
+        self.ui = replace(self.ui, message=message)
         self.wake.set()
         self.draw_screen()
-
-
-def _get_query_state(ui: UiState) -> tuple[object, ...]:
-    """Return the parts of the UI state that decide what is fetched."""
-    return (
-        ui.mesh,
-        ui.screen,
-        ui.ref,
-        ui.filter,
-        ui.sort,
-        ui.tenant,
-        ui.page,
-    )
 
 
 def parse_keys(data: bytes) -> list[str]:

@@ -7,8 +7,6 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
-from collect_node.schema.cluster import Node
-from collect_node.schema.tasks import Task
 from tui import view
 from tui.panels import (
     BORDER_LINES,
@@ -48,45 +46,28 @@ def render_frame(
 def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
     member_rows = view.build_member_rows(snapshot)
     lines = max(1, min(len(member_rows), lines_left // 3 - BORDER_LINES))
-    yield render_members(member_rows, height=lines, cursor=_clamp_cursor(ui, "members", len(member_rows)))
+    yield render_members(member_rows, ui, height=lines)
     lines_left -= lines + BORDER_LINES
     below = min(6, lines_left // 3) + 2 if lines_left > SMALL_SCREEN_LINES else 0
     rows = view.build_task_rows(snapshot, ui)
-    yield render_tasks(
-        rows,
-        height=max(1, lines_left - below - BORDER_LINES),
-        cursor=_clamp_cursor(ui, "tasks", len(rows)),
-        title=view.format_list_title(snapshot, len(rows)),
-        marks=ui.marks,
-    )
+    title = view.format_list_title(snapshot, len(rows))
+    yield render_tasks(rows, ui, height=lines_left - below - BORDER_LINES, title=title)
     if below:
         yield render_events(snapshot.events, height=below - 2)
 
 
 def _render_nodes(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
-    member_rows = view.build_member_rows(snapshot)
-    yield render_members(
-        member_rows, height=max(1, lines_left - BORDER_LINES), cursor=_clamp_cursor(ui, "members", len(member_rows))
-    )
+    yield render_members(view.build_member_rows(snapshot), ui, height=lines_left - BORDER_LINES)
 
 
 def _render_page(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
-    """Long lines are wrapped, because errors end with their remedy."""
+    """Render a page of text. Long lines are wrapped, because errors end with their remedy."""
     assert ui.page is not None
     name, ref = ui.page
     visible = view.get_page_lines(snapshot, ui.page)[ui.scroll :][:lines_left]
     title = render_plain(f"{name}  {view.describe_tasks(snapshot, [ref])}".strip())
-    yield Panel(
-        Text("\n").join(map(render_plain, visible)),
-        title=title,
-        title_align="left",
-        height=lines_left,
-        border_style="cyan",
-    )
-
-
-def _clamp_cursor(ui: UiState, focus: str, rows: int) -> int | None:
-    return min(ui.cursor, max(0, rows - 1)) if ui.focus == focus else None
+    text = Text("\n").join(map(render_plain, visible))
+    yield Panel(text, title=title, title_align="left", height=lines_left, border_style="cyan")
 
 
 def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
@@ -94,19 +75,6 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     if node is None:
         yield Text(f"node {ui.ref} is not in the mesh any more", style="yellow")
         return
-    yield _render_node_details(node)
-    rows = view.build_task_rows(snapshot, ui)
-    height = max(1, lines_left - 9 - BORDER_LINES)
-    yield render_tasks(
-        rows,
-        height=height,
-        cursor=_clamp_cursor(ui, "tasks", len(rows)),
-        title="tasks stewarded here",
-        marks=ui.marks,
-    )
-
-
-def _render_node_details(node: Node) -> Panel:
     facts = {
         "id": node.id,
         "state": render_state(node.state),
@@ -116,7 +84,9 @@ def _render_node_details(node: Node) -> Panel:
         "plugins": " ".join(sorted({name.rpartition(":")[2] for name in node.plugins})),
         "note": node.reason or "-",
     }
-    return _render_details(node.name, facts)
+    yield _render_details(node.name, facts)
+    height = lines_left - len(facts) - 2 - BORDER_LINES
+    yield render_tasks(view.build_task_rows(snapshot, ui), ui, height=height, title="tasks stewarded here")
 
 
 def _render_details(title: str, facts: Mapping[str, object]) -> Panel:
@@ -132,23 +102,9 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     if task is None or task.id != ui.ref:
         yield Text(f"{ui.ref}: asking…", style="bright_black")
         return
-    facts = _collect_task_details(task, snapshot)
-    yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
-    rows = view.build_shard_rows(snapshot)
-    cursor = min(ui.cursor, max(0, len(rows) - 1))
-    yield render_shards(
-        rows,
-        task.run.shards if task.run else {},
-        height=max(1, lines_left - len(facts) - 2 - BORDER_LINES),
-        cursor=cursor,
-    )
-
-
-def _collect_task_details(task: Task, snapshot: Snapshot) -> dict[str, object]:
-    names = snapshot.node_names
-    row = view.build_task_row(task, names)
+    row = view.build_task_row(task, snapshot.node_names)
     lag = "" if task.lag_s is None else f"   lag {view.format_duration(task.lag_s)}"
-    return {
+    facts = {
         "state": render_state(row.state),
         "progress": render_bar(row.progress, 40),
         "records": f"{row.records}   rate {row.rate}   eta {row.eta}{lag}",
@@ -156,3 +112,7 @@ def _collect_task_details(task: Task, snapshot: Snapshot) -> dict[str, object]:
         "kind": f"{row.mode}   priority {row.priority}   tenant {task.tenant}   steward {row.steward}",
         "note": row.note or "-",
     }
+    yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
+    height = lines_left - len(facts) - 2 - BORDER_LINES
+    states = task.run.shards if task.run else {}
+    yield render_shards(view.build_shard_rows(snapshot), states, height=height, cursor=ui.cursor)

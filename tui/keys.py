@@ -38,10 +38,10 @@ class Quit(NamedTuple):
 
 
 def handle_key(ui: UiState, key: str, snapshot: Snapshot) -> tuple[UiState, Quit | ControlCommand | None]:
-    """`key`: one character, or the name of a key as in `tui.app`. Keys without a meaning do nothing."""
+    """Return the new state and the action. `key`: one character, or a name from `tui.app`. Unknown keys do nothing."""
     ui = replace(ui, message="")
     if ui.unconfirmed is not None:
-        return _handle_confirmation(ui, key)
+        return _handle_confirmation(ui, ui.unconfirmed, key)
     if ui.typing is not None:
         return _handle_filter_key(ui, ui.typing, key), None
     if ui.command is not None:
@@ -73,17 +73,14 @@ def get_selected_task(ui: UiState, snapshot: Snapshot) -> str | None:
     if ui.screen == "task":
         return ui.ref
     rows = view.build_task_rows(snapshot, ui)
-    if ui.focus == "members":
-        return None
-    return rows[min(ui.cursor, len(rows) - 1)].id if rows else None
+    return rows[min(ui.cursor, len(rows) - 1)].id if rows and ui.focus == "tasks" else None
 
 
-def _handle_confirmation(ui: UiState, key: str) -> tuple[UiState, ControlCommand | None]:
-    assert ui.unconfirmed is not None
-    action = ui.unconfirmed.action
+def _handle_confirmation(ui: UiState, command: ControlCommand, key: str) -> tuple[UiState, ControlCommand | None]:
+    action = command.action
     if key not in ("y", "Y"):
         return replace(ui, unconfirmed=None, message=f"did not {'set ' * ('=' in action)}{action}"), None
-    return replace(ui, unconfirmed=None, marks=frozenset(), message=f"{action}…"), ui.unconfirmed
+    return replace(ui, unconfirmed=None, marks=frozenset(), message=f"{action}…"), command
 
 
 def _edit_text(typed: str, key: str) -> str:
@@ -98,7 +95,7 @@ def _handle_filter_key(ui: UiState, typed: str, key: str) -> UiState:
 
 
 def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -> UiState:
-    """A prefix of a view's name is enough."""
+    """Edit or run the command after `:`. A prefix of a view's name is enough."""
     if key != "enter":
         return replace(ui, command=None if key == "esc" else _edit_text(typed, key))
     ui, (word, _, value) = replace(ui, command=None), typed.strip().partition(" ")
@@ -188,11 +185,9 @@ def _count_rows(ui: UiState, snapshot: Snapshot) -> int:
 def _open_selection(ui: UiState, snapshot: Snapshot) -> UiState:
     if ui.focus == "members":
         rows = view.build_member_rows(snapshot)
-        if rows:
-            ref = rows[min(ui.cursor, len(rows) - 1)].id
-            return replace(ui, screen="node", ref=ref, focus="tasks", cursor=0)
-        return ui
-    ref = get_selected_task(ui, snapshot) or ""
+        ref = rows[min(ui.cursor, len(rows) - 1)].id if rows else None
+        return replace(ui, screen="node", ref=ref, focus="tasks", cursor=0) if ref else ui
+    ref = get_selected_task(ui, snapshot)
     if ui.screen == "task" or not ref:
         return ui
     before = ui.cursor if ui.screen == "cluster" else 0

@@ -34,13 +34,14 @@ async def _fetch_failures(client: Client, _: str) -> list[str]:
 async def _fetch_diagnoses(client: Client, _: str) -> list[str]:
     diagnoses = await client.diagnose_nodes()
     return [
-        f"{each.state:<8} {each.check:<13} {'; '.join(filter(None, (each.what, each.remedy)))}" for each in diagnoses
+        f"{result.state:<8} {result.check:<13} {'; '.join(filter(None, (result.what, result.remedy)))}"
+        for result in diagnoses
     ]
 
 
 async def _fetch_alerts(client: Client, _: str) -> list[str]:
     alerts = await client.list_alerts()
-    return [f"{each.id}  {'silenced' if each.silenced else each.state:<8}  {each.summary}" for each in alerts]
+    return [f"{alert.id}  {'silenced' if alert.silenced else alert.state:<8}  {alert.summary}" for alert in alerts]
 
 
 async def _fetch_tenants(client: Client, _: str) -> list[str]:

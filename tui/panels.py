@@ -7,8 +7,9 @@
 - the latest events, the help, and the bottom line
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 
 from rich.console import Console, ConsoleOptions, Group, JustifyMethod, RenderableType, RenderResult
 from rich.panel import Panel
@@ -29,6 +30,8 @@ from tui.view import (
     format_counts,
 )
 
+Row = TypeVar("Row")
+Cells = list[Text | str]
 COLOURS = {
     "alive": "green",
     "suspect": "yellow",
@@ -62,9 +65,9 @@ def render_state(word: str) -> Text:
     return Text(word, style=COLOURS.get(word, ""))
 
 
-def render_plain(text: str) -> Text:
-    """Render untrusted text, without markup or control characters that the terminal would interpret."""
-    return Text("".join(c if c.isprintable() else "·" for c in text))
+def render_plain(text: str, **options: Any) -> Text:
+    """Render untrusted text, without markup or control characters. `options` are those of `Text`."""
+    return Text("".join(c if c.isprintable() else "·" for c in text), **options)
 
 
 def render_bar(share: float | None, width: int = 16) -> Text:
@@ -76,11 +79,9 @@ def render_bar(share: float | None, width: int = 16) -> Text:
 
 
 def render_tabs(mesh_tabs: Sequence[Tab]) -> RenderableType:
-    line = Text("  ", no_wrap=True, overflow="ellipsis").join(
+    return Text("  ", no_wrap=True, overflow="ellipsis").join(
         Text.assemble(render_plain(f" {mesh_tab.title} "), style=_choose_tab_style(mesh_tab)) for mesh_tab in mesh_tabs
     )
-    line.no_wrap, line.overflow = True, "ellipsis"
-    return line
 
 
 def _choose_tab_style(mesh_tab: Tab) -> str:
@@ -102,50 +103,49 @@ def render_header(row: Header) -> RenderableType:
     )
     second = Table.grid(Column(no_wrap=True, ratio=1), Column(no_wrap=True), expand=True)
     second.add_row(Text(row.spark, style="cyan"), Text(row.source, style="bright_black"))
-    lines: list[RenderableType] = [line, second]
-    lines.append(Text(row.states or " ", no_wrap=True))
-    for warning in row.warnings[:3]:
-        text = render_plain("! " + warning)
-        text.stylize("yellow")
-        text.no_wrap = True
-        lines.append(text)
-    return Group(*lines)
+    warnings = [render_plain(f"! {warning}", style="yellow", no_wrap=True) for warning in row.warnings[:3]]
+    return Group(line, second, Text(row.states or " ", no_wrap=True), *warnings)
 
 
 @dataclass
-class Listing:
-    """A framed list with room for `height` rows. Each row has its number and its cells.
+class Listing(Generic[Row]):
+    """A framed list that shows `height` of its rows, and at least one.
 
     The column without a name takes the remaining width. Its text for the marked row is also shown in the lower border.
     `cursor`: the row to mark, None if this list does not have the focus.
     """
 
     columns: Sequence[str]
-    rows: Sequence[tuple[int, Sequence[Text | str]]]
+    rows: Sequence[Row]
+    render_cells: Callable[[Row], Cells]
     cursor: int | None
     title: str
     height: int
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        widths = self._compute_widths(options.max_width)
+        height = max(1, self.height)
+        cursor = self.cursor and min(self.cursor, len(self.rows) - 1)
+        indexes = find_visible_rows(len(self.rows), cursor or 0, height)
+        rows = {index: self.render_cells(self.rows[index]) for index in indexes}
+        widths = self._compute_widths(rows.values(), options.max_width)
         table = Table(box=None, pad_edge=False, header_style="bold")
         for position, width in widths.items():
             justify: JustifyMethod = "right" if self.columns[position] in NUMERIC_COLUMNS else "left"
             table.add_column(self.columns[position], justify=justify, no_wrap=True, width=width)
-        for index, cells in self.rows:
+        for index, cells in rows.items():
             visible = (cells[position] if position else _shorten_middle(cells[0], widths[0]) for position in widths)
-            table.add_row(*visible, style="reverse" if index == self.cursor else "")
-        note = Text.assemble(*(cells[-1] for index, cells in self.rows if index == self.cursor))
+            table.add_row(*visible, style="reverse" if index == cursor else "")
+        note = Text.assemble(rows[cursor][-1] if cursor in rows else "")
         note.truncate(options.max_width - 6, overflow="ellipsis")
         yield Panel(
             table, title=render_plain(self.title), title_align="left", subtitle=note, subtitle_align="left",
-            border_style="" if self.cursor is None else "cyan", height=self.height + BORDER_LINES,
+            border_style="" if self.cursor is None else "cyan", height=height + BORDER_LINES,
         )  # fmt: skip
 
-    def _compute_widths(self, screen: int) -> dict[int, int]:
+    def _compute_widths(self, rows: Collection[Cells], screen: int) -> dict[int, int]:
         """Map each column to its width. Long names are shortened, so that states and numbers stay whole."""
         widths = {
-            position: max([len(name), *(len(cells[position]) for _, cells in self.rows)])
+            position: max([len(name), *(len(cells[position]) for cells in rows)])
             for position, name in enumerate(self.columns)
             if name and (screen >= WIDE_SCREEN or name not in OPTIONAL_COLUMNS)
         }
@@ -159,76 +159,47 @@ def _shorten_middle(name: Text | str, width: int) -> Text | str:
     return name if len(name) <= width else Text.assemble(name[: (width - 1) // 2], "…", name[-(width // 2) :])
 
 
-def render_members(rows: Sequence[MemberRow], *, height: int, cursor: int | None) -> Listing:
+def render_members(rows: Sequence[MemberRow], ui: UiState, *, height: int) -> Listing[MemberRow]:
     columns = ("name", "state", "region", "cpu", "memory", "slots", "running", "queued", "records/s", "")
-    visible = [
-        (position, _render_member_cells(rows[position]))
-        for position in find_visible_rows(len(rows), cursor or 0, height)
-    ]
-    return Listing(
-        columns, visible, height=height, cursor=cursor, title=f"members  {format_counts(row.state for row in rows)}"
-    )
+    title = f"members  {format_counts(row.state for row in rows)}"
+    return Listing(columns, rows, _render_member_cells, ui.cursor if ui.focus == "members" else None, title, height)
 
 
-def _render_member_cells(row: MemberRow) -> list[Text | str]:
-    load = (row.memory, row.slots, row.running, row.queued, row.rate)
-    return [
-        render_plain(row.name),
-        render_state(row.state),
-        render_plain(row.region),
-        render_bar(row.cpu, 8),
-        *load,
-        render_plain(row.note),
-    ]
+def _render_member_cells(row: MemberRow) -> Cells:
+    load = (render_bar(row.cpu, 8), row.memory, row.slots, row.running, row.queued, row.rate)
+    return [render_plain(row.name), render_state(row.state), render_plain(row.region), *load, render_plain(row.note)]
 
 
-def render_tasks(
-    rows: Sequence[TaskRow], *, height: int, cursor: int | None, title: str, marks: frozenset[str]
-) -> Listing:
+def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: str) -> Listing[TaskRow]:
     columns = ("task", "state", "mode", "pr", "progress", "records", "rate", "eta", "steward", "")
-    visible = [
-        (position, _render_task_cells(rows[position], marks))
-        for position in find_visible_rows(len(rows), cursor or 0, height)
-    ]
-    return Listing(columns, visible, height=height, cursor=cursor, title=title)
+    cursor = ui.cursor if ui.focus == "tasks" else None
+    return Listing(columns, rows, lambda row: _render_task_cells(row, ui.marks), cursor, title, height)
 
 
-def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> list[Text | str]:
-    facts = (
-        row.mode,
-        row.priority,
-        render_state(row.trouble) if row.trouble else render_bar(row.progress, 8),
-        row.records,
-        row.rate,
-        row.eta,
-    )
+def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
+    progress = render_state(row.trouble) if row.trouble else render_bar(row.progress, 8)
+    facts = (row.mode, row.priority, progress, row.records, row.rate, row.eta)
     name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), render_plain(row.name))
     return [name, render_state(row.state), *facts, render_plain(row.steward), render_plain(row.note)]
 
 
-def render_shards(rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int) -> Listing:
-    """`states`: the counts over all shards. `rows` may hold only the first shards."""
+def render_shards(
+    rows: Sequence[ShardRow], states: Mapping[str, int], *, height: int, cursor: int
+) -> Listing[ShardRow]:
+    """Render the list of shards. `states`: the counts over all shards. `rows` may hold only the first shards."""
     columns = ("shard", "state", "node", "attempt", "from .. to", "position", "records", "")
-    visible = [
-        (position, _render_shard_cells(rows[position])) for position in find_visible_rows(len(rows), cursor, height)
-    ]
     title = "  ".join(["shards", *(f"{count:,} {name}" for name, count in states.items())])
-    return Listing(columns, visible, height=height, cursor=cursor, title=title)
+    return Listing(columns, rows, _render_shard_cells, cursor, title, height)
 
 
-def _render_shard_cells(row: ShardRow) -> list[Text | str]:
+def _render_shard_cells(row: ShardRow) -> Cells:
     details = (render_plain(row.node), row.attempt, render_plain(row.span), render_plain(row.position))
     return [render_plain(row.id), render_state(row.state), *details, row.records, render_plain(row.error)]
 
 
 def render_events(lines: Sequence[str], *, height: int) -> Panel:
-    visible = (
-        Text("\n").join(render_plain(line) for line in lines[-height:])
-        if lines
-        else Text("none yet", style="bright_black")
-    )
-    visible.no_wrap = True
-    visible.overflow = "ellipsis"
+    texts = [render_plain(line) for line in lines[-height:]] or [Text("none yet", style="bright_black")]
+    visible = Text("\n", no_wrap=True, overflow="ellipsis").join(texts)
     return Panel(visible, title="events", title_align="left", height=height + 2)
 
 
@@ -240,9 +211,8 @@ def render_help() -> Panel:
 
 
 def render_status_line(ui: UiState, snapshot: Snapshot) -> Text:
-    line = render_plain(_format_status_line(ui, snapshot))
-    line.no_wrap, line.overflow, line.style = True, "ellipsis", "bold yellow" if ui.unconfirmed else ""
-    return line
+    style = "bold yellow" if ui.unconfirmed else ""
+    return render_plain(_format_status_line(ui, snapshot), style=style, no_wrap=True, overflow="ellipsis")
 
 
 def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
@@ -255,11 +225,6 @@ def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
         return f"/{ui.typing}▏"
     if ui.command is not None:
         return f":{ui.command}▏"
-    chosen = {
-        "sort": ui.sort,
-        "filter": ui.filter,
-        "tenant": ui.tenant,
-        "marked": len(ui.marks),
-    }
+    chosen = {"sort": ui.sort, "filter": ui.filter, "tenant": ui.tenant, "marked": len(ui.marks)}
     parts = ["Esc back"] if ui.page else [f"{name}: {value}" for name, value in chosen.items() if value]
     return ui.message or "   ".join([*parts, "? help", "q quit", "w why", "/ filter", ": views"])

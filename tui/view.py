@@ -66,7 +66,7 @@ class UiState(msgspec.Struct, frozen=True, kw_only=True):
     """What the user looks at. `ref`: the node or task drilled into; `focus`: the list that arrows move in.
 
     `typing`: the filter as it is being typed, None when it is not. `command`: the same for what follows `:`.
-    `unconfirmed`: what the user must confirm. `page`: covers the place; `scroll` is its first line. `marks`: ids of
+    `unconfirmed`: what the user must confirm. `page`: covers the screen; `scroll` is its first line. `marks`: ids of
     tasks. `mesh`: which of the `meshes` is shown. `cursor_before`: the row of the list to which Esc returns.
     """
 
@@ -161,7 +161,9 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
     cluster, nodes = snapshot.cluster, snapshot.nodes
     age = None if snapshot.fetched is None else max(0.0, now - snapshot.fetched)
     alive = sum(node.state == "alive" for node in nodes)
-    unhealthy = cluster is None or alive < sum(node.state != "left" for node in nodes) or not are_all_ready(nodes)
+    unhealthy = cluster is None or any(
+        node.state != "left" and not (node.state == "alive" and node.ready) for node in nodes
+    )
     verdict = f", {cluster.health.state}" if cluster and cluster.health and cluster.health.state != "good" else ""
     return Header(
         health=f"{alive}/{len(nodes)} nodes{verdict}" if cluster else "no answer yet",
@@ -180,14 +182,10 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
 
 
 def build_tab(number: int, name: str, snapshot: Snapshot, now: float, *, active: bool) -> Tab:
-    """`number`: the key that selects the mesh."""
+    """Build the tab of a mesh. `number`: the key that selects it."""
     row = build_header(snapshot, now)
     warned = f", {len(row.warnings)} warnings" if row.warnings else ""
     return Tab(f"{number} {name}: {row.health}{warned}", row.unhealthy or row.stale, active)
-
-
-def are_all_ready(nodes: Iterable[Node]) -> bool:
-    return all(node.ready for node in nodes if node.state == "alive")
 
 
 def _format_backlog_eta(cluster: Cluster | None) -> str:
@@ -212,7 +210,7 @@ def _describe_drain(node: Node) -> str | None:
 
 def _build_member_row(node: Node) -> MemberRow:
     load = node.load
-    notes = [
+    remarks = [
         _describe_drain(node),
         "paused" if node.paused else None,
         None if node.ready else "not ready",
@@ -229,7 +227,7 @@ def _build_member_row(node: Node) -> MemberRow:
         running=format_number(load.get("running")),
         queued=format_number(load.get("queued")),
         rate=format_number(load.get("records_per_s", 0)),
-        note=", ".join(filter(None, notes)),
+        note=", ".join(filter(None, remarks)),
     )
 
 
@@ -370,11 +368,10 @@ def find_visible_rows(total: int, cursor: int, height: int) -> range:
     return range(start, min(total, start + height))
 
 
-def format_sparkline(values: Sequence[float], width: int = HISTORY_LENGTH) -> str:
-    """Draw the last `width` values as blocks, the highest of them full."""
-    last = list(values)[-width:]
-    top = max(last, default=0)
-    return "".join(SPARKS[round(value / top * 8) if top > 0 else 0] for value in last)
+def format_sparkline(values: Sequence[float]) -> str:
+    """Draw the values as blocks, the highest of them full."""
+    top = max(values, default=0)
+    return "".join(SPARKS[round(value / top * 8) if top > 0 else 0] for value in values)
 
 
 def format_number(value: float | None) -> str:

@@ -4,7 +4,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from time import monotonic
 from typing import Any
 
@@ -33,24 +33,14 @@ class MeshWatcher:
         self.snapshot = Snapshot()
         self.events: deque[str] = deque(maxlen=MAX_EVENTS)
 
-    async def refresh_snapshot(self, ui: UiState, rows: int) -> None:
-        """Fetch what `ui` needs, and `rows` tasks below the cursor. If no node answers, the old data stays."""
+    async def refresh_snapshot(self, ui: UiState | None = None, rows: int = 0) -> None:
+        """Fetch the summary, what `ui` needs, and `rows` tasks below its cursor. After an error, the old data stays."""
         try:
             cluster = await self.client.get_cluster()
-            fields = await self._fetch_visible(ui, cluster, rows)
+            visible = await self._fetch_visible(ui, cluster, rows) | {"events": tuple(self.events)} if ui else {}
         except (Unreachable, ProblemError) as error:
             self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
             return
-        self._update_snapshot(cluster, events=tuple(self.events), **fields)
-
-    async def refresh_summary(self) -> None:
-        """Fetch only the summary of a mesh that is not on the screen."""
-        try:
-            self._update_snapshot(await self.client.get_cluster())
-        except (Unreachable, ProblemError) as error:
-            self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
-
-    def _update_snapshot(self, cluster: Cluster, **more: Any) -> None:
         self.snapshot = msgspec.structs.replace(
             self.snapshot,
             cluster=cluster,
@@ -58,11 +48,11 @@ class MeshWatcher:
             fetched=self.clock(),
             url=self.client.url,
             trouble=None,
-            **more,
+            **visible,
         )
 
     async def _fetch_tasks(self, ui: UiState, cluster: Cluster, rows: int) -> tuple[list[Task], bool]:
-        """The nodes filter by state, name and tenant, and sort. Also returns whether they had too many to sort all.
+        """Fetch the tasks, and whether there were too many to sort. The nodes filter by state, name and tenant.
 
         They cannot filter by id or steward, so a whole page of tasks is fetched and searched here.
         """
@@ -139,13 +129,11 @@ class MeshWatcher:
     async def follow_events(self) -> None:
         """Collect events forever, from whichever node answers."""
         while True:
-            try:
+            with suppress(Unreachable, ProblemError):
                 async for event in self.client.stream_events():
                     subject = next(filter(None, map(event.data.get, ("name", "task", "node", "id"))), "")
                     parts = (time.strftime("%X"), event.kind, subject, *map(event.data.get, ("state", "error")))
                     self.events.append("  ".join(map(str, filter(None, parts))))
-            except (Unreachable, ProblemError):
-                pass
             await asyncio.sleep(RECONNECT_DELAY)
 
 

@@ -2,10 +2,10 @@
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 from urllib.parse import quote
 
-from collect_node.client.connection import NDJSON, Connection, ProblemError, Query, QueryValue, T
+from collect_node.client.connection import NDJSON, Connection, ProblemError, Query, QueryValue, RequestOptions, T
 from collect_node.schema.access import (
     AccessToken,
     AuditCheck,
@@ -120,8 +120,7 @@ class Client(Connection):
 
     async def plan_task(self, spec: Any, *, force: bool = False) -> list[SubmitPlan]:
         """Report what submitting the spec would do. A spec with `sinks` gets one plan for each sink."""
-        query = {"force": force}
-        return await self.request("POST", "/v1/tasks/plan", list[SubmitPlan], json=spec, query=query)
+        return await self.request("POST", "/v1/tasks/plan", list[SubmitPlan], json=spec, query={"force": force})
 
     # ---- reading tasks
 
@@ -149,8 +148,7 @@ class Client(Connection):
 
         """
         filters: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run}
-        query = {**filters, "sort": sort, "limit": limit, "cursor": cursor}
-        return await self.request("GET", "/v1/tasks", TaskPage, query=query)
+        return await self._get(TaskPage, "tasks", **filters, sort=sort, limit=limit, cursor=cursor)
 
     async def iter_tasks(
         self, *, state: Iterable[str] = (), tenant: str | None = None, name: str | None = None
@@ -161,8 +159,7 @@ class Client(Connection):
             page = await self.list_tasks(state=states, tenant=tenant, name=name, limit=1000, cursor=cursor)
             for task in page.items:
                 yield task
-            cursor = page.next
-            if cursor is None:
+            if (cursor := page.next) is None:
                 return
 
     async def get_task(self, ref: str, *, tenant: str | None = None) -> Task:
@@ -217,8 +214,7 @@ class Client(Connection):
         self, ref: str, *, tenant: str | None = None, cursor: str | None = None, limit: int = 1000
     ) -> DeadLetterPage:
         """Return up to `limit` rejected records of a task. `cursor` is the field `next` of the previous page."""
-        query: Query = {"tenant": tenant, "cursor": cursor, "limit": limit}
-        return await self._get(DeadLetterPage, "tasks", ref, "dead-letters", **query)
+        return await self._get(DeadLetterPage, "tasks", ref, "dead-letters", tenant=tenant, cursor=cursor, limit=limit)
 
     async def summarize_failures(self) -> FailureSummary:
         """Group the 1000 most recently failed tasks by the cause of their failure."""
@@ -256,8 +252,8 @@ class Client(Connection):
         """
         if action == "delete":
             return await self.delete_task(ref, tenant=tenant, if_match=if_match)
-        path, query = _build_path("tasks", ref, action), {"tenant": tenant}
-        return await self.request("POST", path, Task, json=arguments or {}, query=query, if_match=if_match)
+        body = arguments or {}
+        return await self._change("POST", Task, "tasks", ref, action, tenant=tenant, json=body, if_match=if_match)
 
     async def control_tasks(
         self,
@@ -274,41 +270,36 @@ class Client(Connection):
 
         Without a filter you must pass `all=True`, so that a forgotten filter cannot affect every task.
         """
-        filters: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run}
-        path, query = f"/v1/tasks:{action}", {**filters, "all": all}
-        return (await self.request("POST", path, MatchCount, json=arguments or {}, query=query)).told
+        query: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run, "all": all}
+        return (await self.request("POST", f"/v1/tasks:{action}", MatchCount, json=arguments or {}, query=query)).told
 
     async def control_tenant(self, tenant: str, action: str) -> int:
         """Run, pause, resume, retry or cancel all tasks of a tenant. Return their number."""
-        return (await self.request("POST", _build_path("tenants", tenant, action), MatchCount, json={})).told
+        return (await self._change("POST", MatchCount, "tenants", tenant, action, json={})).told
 
     async def update_task(
         self, ref: str, changes: dict[str, Any], *, tenant: str | None = None, if_match: int | None = None
     ) -> Task:
         """Change `priority`, `limits` or `retry` of a task, even while it runs: `{"limits": {"rate": "50/s"}}`."""
-        path, query = _build_path("tasks", ref), {"tenant": tenant}
-        return await self.request("PATCH", path, Task, json=changes, query=query, if_match=if_match)
+        return await self._change("PATCH", Task, "tasks", ref, tenant=tenant, json=changes, if_match=if_match)
 
     async def replace_task(
         self, ref: str, spec: Any, *, tenant: str | None = None, if_match: int | None = None
     ) -> Task:
         """Replace the whole spec of a task. The new spec applies from the next run."""
-        path, query = _build_path("tasks", ref), {"tenant": tenant}
-        return await self.request("PUT", path, Task, json=spec, query=query, if_match=if_match)
+        return await self._change("PUT", Task, "tasks", ref, tenant=tenant, json=spec, if_match=if_match)
 
     async def delete_task(self, ref: str, *, tenant: str | None = None, if_match: int | None = None) -> Task:
         """Delete a task and its history, and return it as it was. Its published records stay in the sink."""
-        path, query = _build_path("tasks", ref), {"tenant": tenant}
-        return await self.request("DELETE", path, Task, query=query, if_match=if_match)
+        return await self._change("DELETE", Task, "tasks", ref, tenant=tenant, if_match=if_match)
 
     async def set_cursor(self, ref: str, cursor: Any, *, tenant: str | None = None) -> Task:
         """Move the cursor of an incremental task. Its next run continues from that value."""
-        path = _build_path("tasks", ref, "state")
-        return await self.request("PUT", path, Task, json={"cursor": cursor}, query={"tenant": tenant})
+        return await self._change("PUT", Task, "tasks", ref, "state", json={"cursor": cursor}, tenant=tenant)
 
     async def reset_state(self, ref: str, *, tenant: str | None = None) -> Task:
         """Make a task forget its cursor and coverage. Its next run collects everything and replaces the result."""
-        return await self.request("DELETE", _build_path("tasks", ref, "state"), Task, query={"tenant": tenant})
+        return await self._change("DELETE", Task, "tasks", ref, "state", tenant=tenant)
 
     async def mark_run_normal(
         self, ref: str, *, run: str | None = None, undo: bool = False, tenant: str | None = None
@@ -318,8 +309,7 @@ class Client(Connection):
 
     async def discard_dead_letters(self, ref: str, *, tenant: str | None = None) -> Task:
         """Delete all dead letters of a task without delivering them."""
-        path = _build_path("tasks", ref, "dead-letters")
-        return await self.request("DELETE", path, Task, query={"tenant": tenant})
+        return await self._change("DELETE", Task, "tasks", ref, "dead-letters", tenant=tenant)
 
     # ---- nodes
 
@@ -339,24 +329,23 @@ class Client(Connection):
 
     async def control_node(self, node: str, action: str) -> Node:
         """Apply "pause" or "resume" to a node. A paused node runs no shards, but still stores tasks."""
-        return await self.request("POST", _build_path("nodes", node, action), Node, json={})
+        return await self._change("POST", Node, "nodes", node, action, json={})
 
     async def drain_node(self, node: str, *, cancel: bool = False) -> Node:
         """Start moving all work and data away from a node, so that it can be stopped. `cancel` undoes this."""
-        return await self.request("POST", _build_path("nodes", node, "drain"), Node, json={"cancel": cancel})
+        return await self._change("POST", Node, "nodes", node, "drain", json={"cancel": cancel})
 
     async def forget_node(self, node: str) -> Node:
         """Give up on a dead node, so that other nodes replace its copies of the data at once."""
-        return await self.request("DELETE", _build_path("nodes", node), Node)
+        return await self._change("DELETE", Node, "nodes", node)
 
     async def revoke_node(self, node: str, *, keep_key: bool = False) -> Revocation:
         """Ban a node from the mesh. The key of the mesh is rotated too, unless you pass `keep_key`."""
-        path = _build_path("nodes", node, "revoke")
-        return await self.request("POST", path, Revocation, json={"keep_key": keep_key})
+        return await self._change("POST", Revocation, "nodes", node, "revoke", json={"keep_key": keep_key})
 
     async def readmit_node(self, node: str) -> Revocation:
         """Allow a revoked node to join again."""
-        return await self.request("POST", _build_path("nodes", node, "readmit"), Revocation, json={})
+        return await self._change("POST", Revocation, "nodes", node, "readmit", json={})
 
     async def list_revoked_nodes(self) -> list[Revocation]:
         """List the nodes that are banned from the mesh."""
@@ -425,26 +414,20 @@ class Client(Connection):
 
     async def create_tenant(self, name: str, policy: Mapping[str, Any]) -> Tenant:
         """Create a tenant. `policy` has fields of `TenantPolicy`, such as `{"weight": 3, "storage": "50GB"}`."""
-        return await self.request("POST", _build_path("tenants", name), Tenant, json=policy)
+        return await self._change("POST", Tenant, "tenants", name, json=policy)
 
     async def update_tenant(self, name: str, changes: Mapping[str, Any]) -> Tenant:
         """Change the given fields of a tenant's `TenantPolicy`. The value None removes a quota."""
-        return await self.request("PATCH", _build_path("tenants", name), Tenant, json=changes)
+        return await self._change("PATCH", Tenant, "tenants", name, json=changes)
 
     async def delete_tenant(self, name: str) -> Tenant:
         """Delete a tenant that has no tasks, and revoke its tokens."""
-        return await self.request("DELETE", _build_path("tenants", name), Tenant)
+        return await self._change("DELETE", Tenant, "tenants", name)
 
     # ---- locks and shared limits
 
     async def acquire_lock(
-        self,
-        name: str,
-        *,
-        ttl: float = 30.0,
-        holder: str = "",
-        token: int | None = None,
-        tenant: str | None = None,
+        self, name: str, *, ttl: float = 30.0, holder: str = "", token: int | None = None, tenant: str | None = None
     ) -> Lock:
         """Acquire a mesh-wide lock without waiting for it, or renew a lock that you hold.
 
@@ -460,7 +443,7 @@ class Client(Connection):
 
         """
         body = {"ttl": ttl, "holder": holder, **({} if token is None else {"token": token})}
-        return await self.request("PUT", _build_path("locks", name), Lock, json=body, query={"tenant": tenant})
+        return await self._change("PUT", Lock, "locks", name, json=body, tenant=tenant)
 
     async def get_lock(self, name: str, *, tenant: str | None = None) -> Lock:
         """Return whether a lock is held, and by whom."""
@@ -468,8 +451,7 @@ class Client(Connection):
 
     async def release_lock(self, name: str, token: int, *, tenant: str | None = None) -> Lock:
         """Release a lock. `token` is the one that `acquire_lock` returned."""
-        query: Query = {"tenant": tenant, "token": token}
-        return await self.request("DELETE", _build_path("locks", name), Lock, query=query)
+        return await self._change("DELETE", Lock, "locks", name, tenant=tenant, query={"token": token})
 
     async def list_resources(self) -> list[ResourceUse]:
         """List the limits of nodes, tenants, tasks and remote systems, and how much of each is used."""
@@ -480,13 +462,13 @@ class Client(Connection):
 
         `holder` is your name for the permit. It expires after `ttl` seconds. If none is free, the status is 409.
         """
-        path = _build_path("resources", key, "permits", holder)
-        return await self.request("PUT", path, Allocation, json={"ttl": ttl}, query={"tenant": tenant})
+        return await self._change(
+            "PUT", Allocation, "resources", key, "permits", holder, json={"ttl": ttl}, tenant=tenant
+        )
 
     async def release_permit(self, key: str, holder: str, *, tenant: str | None = None) -> Allocation:
         """Give back a permit of `acquire_permit` before it expires."""
-        path = _build_path("resources", key, "permits", holder)
-        return await self.request("DELETE", path, Allocation, query={"tenant": tenant})
+        return await self._change("DELETE", Allocation, "resources", key, "permits", holder, tenant=tenant)
 
     # ---- alerts
 
@@ -495,12 +477,7 @@ class Client(Connection):
         return await self._get(list[AlertStatus], "alerts")
 
     async def send_alert(
-        self,
-        text: str,
-        *,
-        severity: Severity = "warning",
-        tenant: str | None = None,
-        expires: Duration = "1h",
+        self, text: str, *, severity: Severity = "warning", tenant: str | None = None, expires: Duration = "1h"
     ) -> AlertStatus:
         """Raise an alert of your own, about a tenant or the whole mesh. It resolves itself after `expires`."""
         body = {"text": text, "severity": severity, "tenant": tenant, "expires": expires}
@@ -508,15 +485,15 @@ class Client(Connection):
 
     async def acknowledge_alert(self, alert_id: str) -> AlertStatus:
         """Stop the repeated messages about an alert. Receivers are still told when it is resolved."""
-        return await self.request("POST", _build_path("alerts", alert_id, "acknowledge"), AlertStatus)
+        return await self._change("POST", AlertStatus, "alerts", alert_id, "acknowledge")
 
     async def resolve_alert(self, alert_id: str) -> AlertStatus:
         """End an alert that was raised with `send_alert`."""
-        return await self.request("POST", _build_path("alerts", alert_id, "resolve"), AlertStatus)
+        return await self._change("POST", AlertStatus, "alerts", alert_id, "resolve")
 
     async def test_receiver(self, name: str) -> ReceiverTest:
         """Send a test message to the receiver in the setting `alerts.receivers.NAME`."""
-        return await self.request("POST", _build_path("alerts", "receivers", name, "test"), ReceiverTest)
+        return await self._change("POST", ReceiverTest, "alerts", "receivers", name, "test")
 
     async def list_silences(self) -> list[Silence]:
         """List the silences that are in force."""
@@ -532,7 +509,7 @@ class Client(Connection):
 
     async def end_silence(self, silence_id: str) -> Silence:
         """End a silence before it expires."""
-        return await self.request("DELETE", _build_path("silences", silence_id), Silence)
+        return await self._change("DELETE", Silence, "silences", silence_id)
 
     # ---- tokens, secrets and the audit log
 
@@ -557,7 +534,7 @@ class Client(Connection):
 
     async def revoke_access_token(self, name: str) -> list[AccessToken]:
         """Revoke the access tokens with this name or id, and return them."""
-        return await self.request("DELETE", _build_path("access-tokens", name), list[AccessToken])
+        return await self._change("DELETE", list[AccessToken], "access-tokens", name)
 
     async def start_login(self, redirect_uri: str) -> LoginStart:
         """Begin a sign-in with OpenID Connect. The provider will send the browser back to `redirect_uri`."""
@@ -573,8 +550,7 @@ class Client(Connection):
 
     async def create_join_token(self, *, expires: Duration, uses: int) -> IssuedToken:
         """Create a token with which up to `uses` new nodes can join the mesh. It is valid for `expires`."""
-        body = {"expires": expires, "uses": uses}
-        return await self.request("POST", "/v1/join-tokens", IssuedToken, json=body)
+        return await self.request("POST", "/v1/join-tokens", IssuedToken, json={"expires": expires, "uses": uses})
 
     async def list_join_tokens(self) -> list[JoinToken]:
         """List the join tokens, without their secret values."""
@@ -582,7 +558,7 @@ class Client(Connection):
 
     async def withdraw_join_token(self, token_id: str) -> JoinToken:
         """Invalidate a join token. Nodes that have joined with it stay in the mesh."""
-        return await self.request("DELETE", _build_path("join-tokens", token_id), JoinToken)
+        return await self._change("DELETE", JoinToken, "join-tokens", token_id)
 
     async def rotate_key(self) -> JoinKey:
         """Replace the key of the mesh. Members stay, but old key files and join tokens stop working."""
@@ -595,11 +571,11 @@ class Client(Connection):
     async def store_secret(self, name: str, value: str, *, hosts: Iterable[str] | None = None) -> SecretChange:
         """Store a secret on all live nodes. If you give `hosts`, tasks can send the secret only to these hosts."""
         body = {"value": value, "hosts": None if hosts is None else list(hosts)}
-        return await self.request("PUT", _build_path("secrets", name), SecretChange, json=body)
+        return await self._change("PUT", SecretChange, "secrets", name, json=body)
 
     async def delete_secret(self, name: str) -> SecretChange:
         """Delete a secret on all live nodes."""
-        return await self.request("DELETE", _build_path("secrets", name), SecretChange)
+        return await self._change("DELETE", SecretChange, "secrets", name)
 
     async def read_audit_log(
         self,
@@ -688,8 +664,15 @@ class Client(Connection):
         body, query = {"field": field, "values": list(values), "task": task, "plan": plan}, {"tenant": tenant}
         return await self.request("POST", "/v1/erasures", list[DeletionReport], json=body, query=query)
 
+    async def _change(
+        self, method: str, shape: type[T], *segments: str, tenant: str | None = None, **options: Unpack[RequestOptions]
+    ) -> T:
+        """Send a request that changes something to the path below /v1 with these segments."""
+        options["query"] = {"tenant": tenant, **options.get("query", {})}
+        return await self.request(method, _build_path(*segments), shape, **options)
+
     async def _get(self, shape: type[T], *segments: str, **query: QueryValue) -> T:
-        return await self.request("GET", _build_path(*segments), shape, query=query)
+        return await self._change("GET", shape, *segments, query=query)
 
 
 def _build_path(*segments: str) -> str:

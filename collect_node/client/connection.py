@@ -210,7 +210,7 @@ class Connection:
             for url in self.urls:
                 try:
                     with _translate_errors():
-                        async with await self._send(method, url + path, headers, body) as response:
+                        async with await self._send_request(method, url + path, headers, body) as response:
                             content = await response.read()
                 except _NoResponse as error:
                     reason = str(error)
@@ -243,7 +243,7 @@ class Connection:
         silent = [url for url in self._urls if url not in not_found]
         raise Unreachable(silent or self._urls, reason + doubt + answers)
 
-    async def _send(
+    async def _send_request(
         self, method: str, url: str, headers: dict[str, str], body: bytes | None = None, *, idle: float = 0.0
     ) -> "aiohttp.ClientResponse":
         """Send a request to one node, and return its open response. Raises ProblemError if the node refuses.
@@ -281,7 +281,9 @@ class Connection:
         for url in self.urls:
             try:
                 with _translate_errors():
-                    async with await self._send("GET", url + path, self._headers, idle=STREAM_TIMEOUT) as response:
+                    async with await self._send_request(
+                        "GET", url + path, self._headers, idle=STREAM_TIMEOUT
+                    ) as response:
                         with file.open("wb") as target:
                             async for chunk in response.content.iter_any():
                                 target.write(chunk)
@@ -299,7 +301,7 @@ class Connection:
         for url in self.urls:
             try:
                 with _translate_errors():
-                    async with await self._send(method, url + path, headers, idle=LINE_TIMEOUT) as response:
+                    async with await self._send_request(method, url + path, headers, idle=LINE_TIMEOUT) as response:
                         self._try_first(url)
                         begun = True
                         async for line in response.content:
@@ -356,12 +358,11 @@ class Connection:
             headers["Last-Event-ID"] = after
         url += "/v1/events" + _format_query({"scope": "cluster", "task": task})
         with _translate_errors():
-            async with await self._send("GET", url, headers, idle=STREAM_TIMEOUT) as response:
+            async with await self._send_request("GET", url, headers, idle=STREAM_TIMEOUT) as response:
                 async for frame in read_frames(response.content.iter_any()):
-                    if frame is None:
-                        yield None
-                    else:
-                        yield Event(id=frame.id, kind=frame.kind, data=_decode_response(frame.data, dict[str, Any]))
+                    yield frame and Event(
+                        id=frame.id, kind=frame.kind, data=_decode_response(frame.data, dict[str, Any])
+                    )
 
     def _try_first(self, url: str) -> None:
         self._urls.remove(url)

@@ -17,9 +17,9 @@ class EventFrame(NamedTuple):
 HEARTBEAT = b": heartbeat\n\n"
 
 
-def encode_frame(frame: EventFrame) -> bytes:
-    """Encode an event for the wire. Its `data` must not contain a line break."""
-    return f"id: {frame.id}\nevent: {frame.kind}\ndata: ".encode() + frame.data + b"\n\n"
+def encode_event(event_id: str, kind: str, data: object) -> bytes:
+    """Encode an event for the wire, with `data` as JSON."""
+    return f"id: {event_id}\nevent: {kind}\ndata: ".encode() + msgspec.json.encode(data) + b"\n\n"
 
 
 async def read_frames(chunks: AsyncIterator[bytes]) -> AsyncIterator[EventFrame | None]:
@@ -40,8 +40,3 @@ def _decode_frame(block: bytes) -> EventFrame | None:
         return None
     kind = fields.get(b"event", b"message").decode(errors="replace")
     return EventFrame(fields.get(b"id", b"").decode(errors="replace"), kind, fields[b"data"])
-
-
-def build_frame(event_id: str, kind: str, data: object) -> EventFrame:
-    """Build an event whose data is `data` encoded as JSON."""
-    return EventFrame(event_id, kind, msgspec.json.encode(data))

@@ -41,9 +41,9 @@ class TaskHistory(msgspec.Struct, forbid_unknown_fields=True):
     facts: str
 
     @classmethod
-    def from_bytes(cls, task: str, packed: bytes) -> Self:
+    def from_bytes(cls, task: str, compressed: bytes) -> Self:
         """Wrap the compressed history of the task with this id, so that it can be sent as JSON."""
-        return cls(task, base64.b64encode(packed).decode())
+        return cls(task, base64.b64encode(compressed).decode())
 
 
 class ImportRequest(msgspec.Struct, forbid_unknown_fields=True):

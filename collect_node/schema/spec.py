@@ -16,7 +16,7 @@ Region = Annotated[str, Meta(pattern=r"^[a-z0-9]{1,9}$(?!\n)")]
 Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 
 
-def _amount(title: str, about: str, pattern: str, **more: float) -> Meta:
+def _describe_amount(title: str, about: str, pattern: str, **more: float) -> Meta:
     """Describe text in this form, or a number."""
     schema = {"type": ["string", "number"], "pattern": pattern, "minimum": 0, **more}
     return Meta(title=title, description=about, extra_json_schema=schema)
@@ -26,11 +26,11 @@ _DURATION = "duration", 'Text such as "250ms", "10m" or "1d", or a number of sec
 _SIZE = "size", 'Text such as "64MiB" or "500kB", or a number of bytes.'
 _RATE = "rate", 'Text such as "50/s" or "600/m", or a number per second.'
 _POSITIVE = r"^[0-9]*[1-9][0-9]*(\.[0-9]+)?"
-Seconds = Annotated[float, _amount(*_DURATION, r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|d|w) *)+$")]
-Timeout = Annotated[float, _amount(*_DURATION, _POSITIVE + " *(ms|s|m|h|d|w)$", exclusiveMinimum=0)]
-Bytes = Annotated[int, Meta(le=1 << 30), _amount(*_SIZE, _POSITIVE + " *([kKMGT]i?)?[bB]?$", minimum=1)]
-PerSecond = Annotated[float, _amount(*_RATE, _POSITIVE + " */ *(ms|s|sec|m|min|h|d)$", exclusiveMinimum=0)]
-Volume = Annotated[int, Meta(ge=0, le=1 << 60), _amount(*_SIZE, r"^[0-9]{1,6}(\.[0-9]+)? *([kKMGT]i?)?[bB]?$")]
+Seconds = Annotated[float, _describe_amount(*_DURATION, r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|d|w) *)+$")]
+Timeout = Annotated[float, _describe_amount(*_DURATION, _POSITIVE + " *(ms|s|m|h|d|w)$", exclusiveMinimum=0)]
+Bytes = Annotated[int, Meta(le=1 << 30), _describe_amount(*_SIZE, _POSITIVE + " *([kKMGT]i?)?[bB]?$", minimum=1)]
+PerSecond = Annotated[float, _describe_amount(*_RATE, _POSITIVE + " */ *(ms|s|sec|m|min|h|d)$", exclusiveMinimum=0)]
+Volume = Annotated[int, Meta(ge=0, le=1 << 60), _describe_amount(*_SIZE, r"^[0-9]{1,6}(\.[0-9]+)? *([kKMGT]i?)?[bB]?$")]
 Bound = Annotated[str | int | float, Meta(title="value", description="An instant (RFC 3339), a number, or text.")]
 Step = Annotated[
     str | int | float,
@@ -106,10 +106,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     ] = None
     timeout: Annotated[
         Timeout | None,
-        about(
-            "How long one attempt of a shard may take. The next attempt continues from the last commit.",
-            "30m",
-        ),
+        about("How long one attempt of a shard may take. The next attempt continues from the last commit.", "30m"),
     ] = None
     batch_records: Annotated[
         Count | None,
@@ -247,10 +244,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     ] = "last"
     on_partition: Annotated[
         Literal["continue", "pause"],
-        about(
-            "In a network partition, `continue` runs on both sides, `pause` only on the majority side.",
-            "pause",
-        ),
+        about("In a network partition, `continue` runs on both sides, `pause` only on the majority side.", "pause"),
     ] = "continue"
     incremental: IncrementalSpec | None = None
     range: RangeSpec | None = None

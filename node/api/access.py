@@ -6,7 +6,6 @@ A tenant's token has its role only in that tenant. It can use a route only if th
 
 import asyncio
 import time
-from typing import Any
 
 from aiohttp import web
 
@@ -14,10 +13,11 @@ from collect_node.schema.access import ROLES
 from node.api.context import Caller, get_caller
 from node.api.route import Route
 from node.problems import Refused, build_refusal
-from node.security.access_tokens import PREFIX, AccessTokens, hash_access_token, is_damaged
+from node.security.access_tokens import PREFIX, AccessTokenRecord, AccessTokens, hash_access_token, is_damaged
 
 CHECK_INTERVAL = 0.25
 """Seconds between two checks for tokens that have become invalid."""
+REMEDY = "An admin makes another with `collect access create NAME`. After `collect login`, sign in again"
 
 
 class TokenClients:
@@ -25,7 +25,7 @@ class TokenClients:
 
     def __init__(self, tokens: AccessTokens) -> None:
         self._tokens = tokens
-        self._connected: dict[Any, bytes] = {}
+        self._connected: dict[web.RequestHandler, bytes] = {}
 
     def forget_connection(self, request: web.Request) -> None:
         """Forget the connection's previous token: a proxy sends the requests of several clients over one connection."""
@@ -38,20 +38,10 @@ class TokenClients:
         now, key = time.time(), hash_access_token(text)
         record = self._tokens.get(key)
         if record is None or not record.is_valid(now):
-            raise self._build_token_error(text)
+            raise build_refusal(401, "unauthorized", f"the access token {_explain_invalid(text, record)}. {REMEDY}")
         self._tokens.uses[key] = int(now)
         self._connected[request.protocol] = key
         return Caller(record.name, record.plain_role, record.tenant, record.expires)
-
-    def _build_token_error(self, text: str) -> Refused:
-        record = self._tokens.get(hash_access_token(text))
-        if record is not None:
-            why = f"{record.name!r} {'was revoked' if record.withdrawn else 'has expired'}"
-        elif is_damaged(text):
-            why = "is damaged (its checksum is wrong): copy the whole token again"
-        else:
-            why = "is not known here: it is for another mesh, or expired long ago"
-        return build_refusal(401, "unauthorized", f"the access token {why}. {REMEDY}")
 
     async def disconnect_invalid_forever(self) -> None:
         """End the connections of invalid tokens, for as long as the node runs."""
@@ -65,11 +55,16 @@ class TokenClients:
                     connection.transport.abort()
 
 
-REMEDY = "An admin makes another with `collect access create NAME`. After `collect login`, sign in again"
+def _explain_invalid(text: str, record: AccessTokenRecord | None) -> str:
+    if record is not None:
+        return f"{record.name!r} {'was revoked' if record.withdrawn else 'has expired'}"
+    if is_damaged(text):
+        return "is damaged (its checksum is wrong): copy the whole token again"
+    return "is not known here: it is for another mesh, or expired long ago"
 
 
 def require_role(caller: Caller, route: Route) -> None:
-    """Raise Refused 403."""
+    """Raise Refused 403 if the caller's role is lower than that of the route."""
     needed = route.role or ROLES[-1]
     if caller.role not in ROLES[ROLES.index(needed) :]:
         raise build_refusal(

@@ -1,6 +1,7 @@
 """Builds the HTTP application from its routes. One middleware runs the guards, and turns errors into problems."""
 
 import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
@@ -33,12 +34,12 @@ ResponseHook = Callable[[web.Request, web.StreamResponse], None]
 def build_middleware(
     limits: ConnectionLimits, guards: Sequence[Guard], response_hooks: Sequence[ResponseHook]
 ) -> Middleware:
-    """Build the only middleware. It runs the guards, turns errors into problems, and calls the witnesses."""
+    """Build the only middleware. It runs the guards, turns errors into problems, and calls the response hooks."""
 
     @web.middleware
     async def handle_request(request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = request.protocol
-        limits.mark_busy.add(connection)
+        limits.busy.add(connection)
         try:
             for guard in guards:
                 await guard(request)
@@ -46,7 +47,7 @@ def build_middleware(
         except Exception as error:  # noqa: BLE001 -- `_answer_error` logs what is unexpected
             response = _answer_error(request, error)
         finally:
-            limits.mark_busy.discard(connection)
+            limits.busy.discard(connection)
         for hook in response_hooks:
             hook(request, response)
         return response
@@ -61,25 +62,16 @@ def _answer_error(request: web.Request, error: Exception) -> web.StreamResponse:
         case web.HTTPException():
             return _convert_http_error(request, error)
         case ConnectionError() | web.RequestPayloadError():
-            return build_problem_response(
-                request, build_problem(400, "broken-body", "the body is incomplete or wrongly encoded")
-            )
+            problem = build_problem(400, "broken-body", "the body is incomplete or wrongly encoded")
         case _:
-            log.error(
-                "request %s failed: %s %s",
-                get_request_id(request),
-                request.method,
-                request.path,
-                exc_info=error,
-            )
-            return build_problem_response(
-                request, build_problem(500, "internal", "the node failed; its log has the request id")
-            )
+            log.error("request %s failed: %s %s", get_request_id(request), request.method, request.path, exc_info=error)
+            problem = build_problem(500, "internal", "the node failed; its log has the request id")
+    return build_problem_response(request, problem)
 
 
 def build_problem_response(request: web.Request, details: Problem, *, retry_after: float | None = None) -> web.Response:
     """Build the response for a problem, with the request's id. `retry_after`: seconds, rounded up."""
-    headers = {} if retry_after is None else {"Retry-After": str(max(1, -int(-retry_after // 1)))}
+    headers = {} if retry_after is None else {"Retry-After": str(max(1, math.ceil(retry_after)))}
     if details.status == 401:
         headers["WWW-Authenticate"] = "Bearer"
     body = ENCODER.encode(msgspec.structs.replace(details, request_id=get_request_id(request)))
@@ -88,26 +80,22 @@ def build_problem_response(request: web.Request, details: Problem, *, retry_afte
 
 def _convert_http_error(request: web.Request, error: web.HTTPException) -> web.StreamResponse:
     """Convert aiohttp's own refusals. OPTIONS on a known path is answered, without any cross-origin permission."""
-    allow = error.headers.get("Allow")
-    if isinstance(error, web.HTTPMethodNotAllowed) and request.method == "OPTIONS":
-        return web.Response(status=204, headers={"Allow": ", ".join(sorted(error.allowed_methods))})
-    details = build_problem(error.status, _KINDS.get(error.status, "http"), _describe_http_error(request, error))
-    response = build_problem_response(request, details)
-    if allow:
+    match error:
+        case web.HTTPMethodNotAllowed():
+            allowed = ", ".join(sorted(error.allowed_methods))
+            if request.method == "OPTIONS":
+                return web.Response(status=204, headers={"Allow": allowed})
+            detail = f"{request.method[:20]} is not allowed here; use {allowed}"
+        case web.HTTPNotFound():
+            detail = f"there is nothing at {request.path[:200]}; /openapi.json lists what there is"
+        case web.HTTPRequestEntityTooLarge():
+            detail = error.text or error.reason
+        case _:
+            detail = error.reason
+    response = build_problem_response(request, build_problem(error.status, _KINDS.get(error.status, "http"), detail))
+    if allow := error.headers.get("Allow"):
         response.headers["Allow"] = allow
     return response
-
-
-def _describe_http_error(request: web.Request, error: web.HTTPException) -> str:
-    match error:
-        case web.HTTPNotFound():
-            return f"there is nothing at {request.path[:200]}; /openapi.json lists what there is"
-        case web.HTTPMethodNotAllowed():
-            return f"{request.method[:20]} is not allowed here; use {', '.join(sorted(error.allowed_methods))}"
-        case web.HTTPRequestEntityTooLarge():
-            return error.text or error.reason
-        case _:
-            return error.reason
 
 
 MAX_BODY = 1024 * 1024

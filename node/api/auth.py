@@ -4,8 +4,6 @@ browser has a session instead, which stands for its token (`node.api.sessions`).
 A node derives the API token from the mesh key. So one token works on all nodes of the mesh, and `collect`
 can switch to another node when one fails. The node writes it to `api.token` in its data directory, which only its own
 user can read. `http.token_file` replaces it. A new mesh key or a changed `http.token_file` takes effect within seconds.
-
-On any address other than loopback, HTTP also needs TLS, or `http.insecure = true` if something else encrypts.
 """
 
 import asyncio
@@ -18,14 +16,13 @@ from pathlib import Path
 
 from aiohttp import web
 
-from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.access import ROLES
-from node.address import parse_host
 from node.api.access import TokenClients, require_role, require_scope
 from node.api.context import CALLER, Caller
 from node.api.route import get_route
 from node.api.sessions import SESSIONS
 from node.clock import read_boottime
+from node.files import CannotStart
 from node.problems import Refused, build_refusal
 from node.security.keys import ClusterKey
 from state.storage.durable import replace_file
@@ -42,13 +39,13 @@ _TOKEN = re.compile(r"[\x21-\x7e]{16,}")
 log = logging.getLogger(__name__)
 
 
-class ExposureError(ValueError):
-    """The node must not serve HTTP like this. The message says why and what to set."""
+class TokenFileError(CannotStart):
+    """`http.token_file` cannot be used. The message says why and what to do."""
 
 
 class ApiToken:
     """The token that clients send. `given`: `http.token_file`; without it the token is made from `key()` and written
-    to the data directory. `bearers`: the clients with other tokens. Raises ExposureError if the given file holds no
+    to the data directory. `bearers`: the clients with other tokens. Raises TokenFileError if the given file holds no
     token.
     """
 
@@ -76,7 +73,7 @@ class ApiToken:
             await asyncio.sleep(REFRESH_INTERVAL)
             try:
                 self._reload_token()
-            except (ExposureError, OSError) as error:
+            except (TokenFileError, OSError) as error:
                 log.warning("the API keeps its old token: %s", error)
 
     async def authorize_request(self, request: web.Request) -> None:
@@ -99,7 +96,7 @@ class ApiToken:
             require_role(request[CALLER], route)
 
     def _identify_caller(self, request: web.Request) -> Caller:
-        """Raise Refused 401."""
+        """Return the owner of the request's token. Raises Refused 401."""
         scheme, _, given = request.app[SESSIONS].get_authorization(request).partition(" ")
         text = given.strip() if scheme.lower() == "bearer" else ""
         if hmac.compare_digest(text.encode("utf-8", "surrogateescape"), self._value.encode()):
@@ -125,25 +122,16 @@ def derive_api_token(key: ClusterKey) -> str:
     return hashlib.blake2b(key.secret, digest_size=24, person=b"api-token").hexdigest()
 
 
-def check_exposure(bind: str, *, tls: bool, insecure: bool) -> None:
-    """Raise ExposureError unless HTTP may be served at `bind` ("host:port")."""
-    if not (is_loopback(parse_host(bind)) or tls or insecure):
-        raise ExposureError(
-            f"http.bind = {bind!r} can be reached from other hosts, and the token would travel unencrypted: set "
-            "http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
-        )
-
-
 def read_token(path: Path) -> str:
-    """Read the token from a file of one line. Raises ExposureError if it is unfit for a header or easy to guess."""
+    """Read the token from a file of one line. Raises TokenFileError if it is unfit for a header or easy to guess."""
     try:
         text = path.read_text("ascii").strip()
     except OSError as error:
-        raise ExposureError(f"http.token_file {path} cannot be read: {error.strerror}") from None
+        raise TokenFileError(f"http.token_file {path} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
         text = ""
     if not _TOKEN.fullmatch(text):
-        raise ExposureError(
+        raise TokenFileError(
             f"http.token_file {path} holds no token: it must be one line of at least 16 visible ASCII characters "
             f"without a space; `openssl rand -hex 32 > {path}` makes one"
         )

@@ -5,6 +5,8 @@ import logging
 import ssl
 from pathlib import Path
 
+from node.files import CannotStart
+
 log = logging.getLogger(__name__)
 
 RELOAD_INTERVAL = 5.0
@@ -16,7 +18,7 @@ FileStamp = tuple[int, int, int]
 MISSING_FILE: FileStamp = (0, 0, 0)
 
 
-class TlsError(ValueError):
+class TlsError(CannotStart):
     """Certificate or key cannot be used; the message names the file and the reason."""
 
 

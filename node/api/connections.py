@@ -7,11 +7,12 @@ complete. Until then it costs one open file, for at most `server.HANDSHAKE_TIMEO
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Iterator
 
 from aiohttp import web
 
-from node.problems import Refused, build_refusal
+from node.problems import build_refusal
 
 FREE_BODY_BYTES = 64 * 1024
 """Bytes of each body that do not count against `MAX_BUFFERED_BYTES`. This is the size of the largest task."""
@@ -21,10 +22,10 @@ RETRY_AFTER = 1.0
 
 
 class ConnectionLimits:
-    """Tracks the connections of one server and the bodies arriving on them. `mark_busy`: those within a request."""
+    """Tracks the connections of one server and the bodies arriving on them. `busy`: those within a request."""
 
     def __init__(self) -> None:
-        self.mark_busy: set[web.RequestHandler] = set()
+        self.busy: set[web.RequestHandler] = set()
         self._reserved = 0
 
     def admit_connection(self, server: web.Server, limit: int) -> asyncio.Protocol:
@@ -35,7 +36,7 @@ class ConnectionLimits:
         open_ = {
             client: transport for client, transport in transports.items() if transport and not transport.is_closing()
         }
-        for victim in sorted(open_, key=self.mark_busy.__contains__)[: max(0, len(open_) + 1 - limit)]:
+        for victim in sorted(open_, key=self.busy.__contains__)[: max(0, len(open_) + 1 - limit)]:
             open_[victim].abort()
         return server()
 
@@ -51,33 +52,25 @@ class ConnectionLimits:
     def reserve_bytes(self, size: int) -> None:
         """Reserve `size` bytes. Raises Refused 503 if arriving bodies already hold too much."""
         if self._reserved + size > MAX_BUFFERED_BYTES:
-            raise _build_busy_error()
+            detail = "too many large bodies are arriving at once: send this one again"
+            # No local may hold the refusal: it would form a cycle with the traceback, and keep the body alive.
+            raise build_refusal(503, "busy", detail, retry_after=RETRY_AFTER)
         self._reserved += size
 
 
+@dataclasses.dataclass
 class BodyReservation:
     """The memory reserved for one request body."""
 
-    def __init__(self, limits: ConnectionLimits) -> None:
-        self._limits = limits
-        self.reserved = 0
+    limits: ConnectionLimits
+    reserved: int = 0
 
     def grow_to(self, size: int) -> None:
         """Record that `size` bytes have arrived so far. Raises Refused 503 if there is no room for them."""
         more = max(0, size - FREE_BODY_BYTES) - self.reserved
         if more > 0:
-            self._limits.reserve_bytes(more)
+            self.limits.reserve_bytes(more)
             self.reserved += more
-
-
-def _build_busy_error() -> Refused:
-    # Do not build this where it is raised: a local there would form a cycle with the traceback and keep the body alive.
-    return build_refusal(
-        503,
-        "busy",
-        "too many large bodies are arriving at once: send this one again",
-        retry_after=RETRY_AFTER,
-    )
 
 
 CONNECTIONS = web.AppKey("connections", ConnectionLimits)

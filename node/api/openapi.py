@@ -1,7 +1,7 @@
 """/openapi.json: the API's own description, made from the routes and the structs that the handlers use."""
 
 import functools
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from http import HTTPStatus
 from typing import Any
 
@@ -23,8 +23,6 @@ SECURITY = {
 BODY_PROBLEMS = (408, 413)
 """Further statuses for an operation with a body: too slow, too large."""
 
-_REF = "#/components/schemas/{name}"
-
 
 class OpenApiRoutes:
     """Serves the description of `routes`, to which it adds its own route."""
@@ -44,13 +42,15 @@ class OpenApiRoutes:
 
 @functools.lru_cache(maxsize=2)
 def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
-    """The OpenAPI 3.1 document of these routes."""
-    shapes = _collect_types(routes)
-    schemas, components = msgspec.json.schema_components(shapes, ref_template=_REF)
-    schema_by_type = dict(zip(map(repr, shapes), schemas, strict=True))
+    """Build the OpenAPI 3.1 document of these routes."""
+    types = {repr(shape): shape for shape in (Problem, *_list_types(routes)) if shape is not None}
+    schemas, components = msgspec.json.schema_components(types.values(), ref_template="#/components/schemas/{name}")
+    schema_by_type = dict(zip(types, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
-        paths.setdefault(_convert_path(route), {})[route.method.lower()] = _describe_operation(route, schema_by_type)
+        # A variable with only one possible value is replaced by that value.
+        path = PATH_VARIABLE.sub(lambda match: match[2] or "{" + match[1] + "}", route.path)
+        paths.setdefault(path, {})[route.method.lower()] = _describe_operation(route, schema_by_type)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -61,29 +61,13 @@ def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
         },
         "servers": [{"url": "/"}],
         "paths": paths,
-        "components": {
-            "schemas": components,
-            "securitySchemes": {"token": SECURITY},
-        },
+        "components": {"schemas": components, "securitySchemes": {"token": SECURITY}},
     }
 
 
-def _collect_types(routes: Sequence[Route]) -> list[Any]:
-    types: dict[str, Any] = {repr(Problem): Problem}
+def _list_types(routes: Sequence[Route]) -> Iterator[Any]:
     for route in routes:
-        for shape in (
-            *route.answers.values(),
-            route.body,
-            *(parameter.shape for parameter in route.parameters),
-        ):
-            if shape is not None:
-                types[repr(shape)] = shape
-    return list(types.values())
-
-
-def _convert_path(route: Route) -> str:
-    """The path in OpenAPI's form. A variable with only one possible value is replaced by that value."""
-    return PATH_VARIABLE.sub(lambda match: match[2] or "{" + match[1] + "}", route.path)
+        yield from (*route.answers.values(), route.body, *(parameter.shape for parameter in route.parameters))
 
 
 def _describe_operation(route: Route, schema_by_type: dict[str, Any]) -> dict[str, Any]:
@@ -115,33 +99,24 @@ def _describe_parameter(parameter: Param, schema_by_type: dict[str, Any]) -> dic
 
 
 def _describe_responses(route: Route, schema_by_type: dict[str, Any]) -> dict[str, Any]:
-    answers: dict[str, Any] = {
-        str(status): {"description": HTTPStatus(status).phrase}
-        | ({} if shape is None else {"content": _describe_content(route, shape, schema_by_type)})
+    answers = {
+        status: {} if shape is None else {"content": _describe_content(route, shape, schema_by_type)}
         for status, shape in route.answers.items()
     }
-    for status in sorted(list_error_statuses(route)):
-        answers[str(status)] = {
-            "description": HTTPStatus(status).phrase,
-            "content": {PROBLEM: {"schema": schema_by_type[repr(Problem)]}},
-        }
-    return answers
+    problem = {"content": {PROBLEM: {"schema": schema_by_type[repr(Problem)]}}}
+    answers |= dict.fromkeys(sorted(list_error_statuses(route)), problem)
+    return {str(status): {"description": HTTPStatus(status).phrase, **content} for status, content in answers.items()}
 
 
 def list_error_statuses(route: Route) -> set[int]:
-    """Statuses of all refusals that the operation may answer."""
+    """List the statuses of all refusals that the operation may answer."""
     if route.open and not route.problems:
         return set()
-    return {
-        *route.problems,
-        *COMMON_PROBLEMS,
-        403,
-        *(BODY_PROBLEMS if route.method in METHODS_WITH_BODY else ()),
-    }
+    return {*route.problems, *COMMON_PROBLEMS, 403, *(BODY_PROBLEMS if route.method in METHODS_WITH_BODY else ())}
 
 
 def _describe_content(route: Route, shape: Any, schema_by_type: dict[str, Any]) -> dict[str, Any]:
-    """NDJSON has no schema of its own: each line is an item of the list."""
+    """Describe the answer in each media type. NDJSON has no schema of its own: each line is an item of the list."""
     return {
         media: {"schema": {"type": "string"} if media == NDJSON else schema_by_type[repr(shape)]}
         for media in route.answer_media

@@ -29,7 +29,7 @@ MAX_LIMIT = 1000
 
 
 async def read_body(request: web.Request) -> bytes:
-    """The whole body, within the application's size limit."""
+    """Read the whole body, within the application's size limit."""
     if request.content.is_eof() and request.content.total_bytes <= FREE_BODY_BYTES:
         return request.content.read_nowait()  # it arrived with the headers
     body = bytearray()
@@ -47,7 +47,7 @@ async def read_body(request: web.Request) -> bytes:
 
 
 def decode_json(body: bytes) -> Any:
-    """The JSON value of a body."""
+    """Decode a body. Raises Refused 400."""
     try:
         return parse_json(body)
     except ValueError as error:
@@ -56,10 +56,8 @@ def decode_json(body: bytes) -> Any:
 
 def decode_task(request: web.Request, body: bytes) -> Any:
     """Decode a task from the body: TOML if the content type says so, otherwise JSON."""
-    if request.content_type != TOML:
-        return decode_json(body)
     try:
-        return parse_toml(body)
+        return parse_toml(body) if request.content_type == TOML else parse_json(body)
     except ValueError as error:
         raise build_refusal(400, "malformed", f"the body is {error}") from None
 
@@ -76,7 +74,7 @@ async def read_typed_body(request: web.Request, shape: type[S]) -> tuple[S, dict
 
 
 def extract_given_fields(section: msgspec.Struct, table: dict[str, Any]) -> dict[str, Any]:
-    """The fields that the sender gave, including defaults and nulls, with their values from `section`."""
+    """Return the fields that the sender gave, including defaults and nulls, with their values from `section`."""
     values: dict[str, Any] = {}
     for field in msgspec.structs.fields(section):
         if field.encode_name in table:
@@ -109,11 +107,10 @@ _IDEMPOTENCY_KEY = Param(
     where="header",
     error="must be 1 to 128 visible ASCII characters",
 )
-NAME_ERROR = "is 1 to 63 of a-z, 0-9 and -"
 
 GivenKey = Annotated[str | None, Meta(pattern=r"^[!-~]{1,128}$"), _IDEMPOTENCY_KEY]
 """The Idempotency-Key that the client sent. Give the argument the default None."""
-NameParam = Annotated[Name, Param(error=NAME_ERROR)]
+NameParam = Annotated[Name, Param(error="is 1 to 63 of a-z, 0-9 and -")]
 """A parameter that holds the name of a tenant, or a name of the same form."""
 PageSize = Annotated[int, Meta(ge=1, le=MAX_LIMIT), Param("The maximum number of items in the answer.")]
 PathId = Annotated[str, Param(name="id")]

@@ -65,10 +65,8 @@ async def respond_stream(request: web.Request, chunks: AsyncIterator[bytes], med
             await response.write(chunk)
         await response.write_eof()
     except Exception:
-        if request.transport is None or request.transport.is_closing():
-            return response  # the reader left
-        # The headers are sent, so only an aborted connection can tell the client that the answer is incomplete.
-        log.exception("request %s broke off", get_request_id(request))
-        if request.transport is not None:
+        if request.transport is not None and not request.transport.is_closing():  # otherwise the reader has left
+            # The headers are sent, so only an aborted connection can tell the client that the answer is incomplete.
+            log.exception("request %s broke off", get_request_id(request))
             request.transport.abort()
     return response

@@ -116,12 +116,12 @@ def declare_route(method: str, path: str, **options: Unpack[RouteOptions]) -> Ca
     `name` and in the summary.
     """
 
-    def decorate(function: E) -> E:
+    def attach_routes(function: E) -> E:
         routes = _expand_actions(_build_route(method, path, function, options))
         vars(function).setdefault("routes", []).extend(routes)
         return function
 
-    return decorate
+    return attach_routes
 
 
 def _bind_method(method: str) -> "_Decorator":

@@ -5,13 +5,15 @@ import contextlib
 import logging
 import resource
 import ssl
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from aiohttp import http_exceptions, web
 
 from node.address import choose_advertised_address, join_address
 from node.api.certificate import Certificate
-from node.api.connections import CONNECTIONS, ConnectionLimits
+from node.api.connections import CONNECTIONS
 from node.config.config import HttpConfig
 from node.files import CannotStart
 
@@ -39,22 +41,24 @@ log.addFilter(MalformedRequestFilter())
 
 
 class HttpServer:
-    """Binds on creation, so that its address is known. Answers requests once `serve` is called."""
+    """Binds first, so that its address is known. Answers requests once `serve` is called."""
 
-    def __init__(self, server: asyncio.Server, factory: "_ProtocolFactory") -> None:
-        self._server, self._factory = server, factory
-        self._runner: web.AppRunner | None = None
-        host, port = server.sockets[0].getsockname()[:2]
-        self.address: tuple[str, int] = (host, port)
+    address: tuple[str, int]
+    _server: asyncio.Server
+    _runner: web.AppRunner | None = None
+    _create_protocol: Callable[[], asyncio.Protocol]
+
+    def __init__(self, max_connections: int) -> None:
+        self._max_connections = max_connections
 
     @classmethod
     async def bind(
         cls, host: str, port: int, *, tls: ssl.SSLContext | None = None, max_connections: int | None = None
     ) -> "HttpServer":
-        """`max_connections`: maximum open connections. Raises OSError if the address cannot be used."""
-        factory = _ProtocolFactory(max_connections or min(MAX_CONNECTIONS, raise_open_file_limit() // 4))
-        server = await asyncio.get_running_loop().create_server(
-            factory.create_protocol,
+        """Bind the address. Raises OSError if it cannot be used."""
+        self = cls(max_connections or min(MAX_CONNECTIONS, raise_open_file_limit() // 4))
+        self._server = await asyncio.get_running_loop().create_server(
+            lambda: self._create_protocol(),  # noqa: PLW0108 -- `serve` sets it
             host,
             port,
             ssl=tls,
@@ -62,14 +66,16 @@ class HttpServer:
             backlog=1024,
             start_serving=False,
         )
-        return cls(server, factory)
+        self.address = self._server.sockets[0].getsockname()[:2]
+        return self
 
     async def serve(self, app: web.Application) -> None:
         self._runner = web.AppRunner(
             app, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT, keepalive_timeout=IDLE_TIMEOUT, logger=log
         )
         await self._runner.setup()
-        self._factory.attach_runner(self._runner, app[CONNECTIONS])
+        assert self._runner.server is not None
+        self._create_protocol = partial(app[CONNECTIONS].admit_connection, self._runner.server, self._max_connections)
         await self._server.start_serving()
 
     async def stop(self) -> None:
@@ -78,22 +84,6 @@ class HttpServer:
         runner, self._runner = self._runner, None
         if runner is not None:
             await runner.cleanup()
-
-
-class _ProtocolFactory:
-    """Makes the protocol of each new connection."""
-
-    def __init__(self, max_connections: int) -> None:
-        self._max_connections = max_connections
-        self._target: tuple[web.Server, ConnectionLimits]
-
-    def attach_runner(self, runner: web.AppRunner, limits: ConnectionLimits) -> None:
-        assert runner.server is not None, "the runner has been set up"
-        self._target = runner.server, limits
-
-    def create_protocol(self) -> asyncio.Protocol:
-        server, limits = self._target
-        return limits.admit_connection(server, self._max_connections)
 
 
 def raise_open_file_limit() -> int:
@@ -115,7 +105,7 @@ class BoundApi(NamedTuple):
 
 
 async def bind_http(http: HttpConfig) -> BoundApi:
-    """Raise CannotStart, TlsError."""
+    """Bind the port of the API. Raises CannotStart."""
     certificate = Certificate(http.tls_cert, http.tls_key) if http.tls_cert and http.tls_key else None
     context = certificate.context if certificate else None
     try:

@@ -83,18 +83,18 @@ AUTHORIZATION = web.RequestKey("authorization", str)
 
 
 def get_cookie_name(request: web.Request) -> str:
-    """Return a name specific to this node, because a browser sends the cookies of all nodes on a host to each."""
+    """Return a name specific to this node, because a browser sends the cookies of all nodes on a host to other."""
     return f"collect-{request.app[CONTEXT].node_id}"
 
 
 def _store_session(sessions: dict[str, Session], session: Session) -> str:
     """Store the session under a new secret, and return the secret."""
     now = read_boottime()
-    for key in [key for key, each in sessions.items() if now >= each.until]:
+    for key in [key for key, other in sessions.items() if now >= other.until]:
         del sessions[key]
     while len(sessions) >= MAX_SESSIONS:
-        greediest = Counter(each.authorization for each in sessions.values()).most_common(1)[0][0]
-        del sessions[next(key for key, each in sessions.items() if each.authorization == greediest)]
+        greediest = Counter(other.authorization for other in sessions.values()).most_common(1)[0][0]
+        del sessions[next(key for key, other in sessions.items() if other.authorization == greediest)]
     secret = secrets.token_urlsafe(32)
     sessions[secret] = session
     return secret

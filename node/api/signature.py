@@ -26,10 +26,7 @@ from node.problems import build_parameter_error
 
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 _SOURCES = {"path": "match_info", "query": "query", "header": "headers"}
-_INJECTED: dict[Any, Callable[[web.Request], Any]] = {
-    web.Request: lambda request: request,
-    Caller: get_caller,
-}
+_INJECTED: dict[Any, Callable[[web.Request], Any]] = {web.Request: lambda request: request, Caller: get_caller}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -93,7 +90,7 @@ class RequestSignature:
                 self.body = shape
             elif isinstance(marker, From):
                 self.nested.append(RequestSignature(marker.function, path_variables))
-                self._computed[name] = self.nested[-1].call
+                self._computed[name] = self.nested[-1].call_function
             elif shape in _INJECTED:
                 self._computed[name] = _INJECTED[shape]
             elif name != "self":
@@ -128,7 +125,7 @@ class RequestSignature:
             arguments[argument] = compute(request)
         return arguments
 
-    def call(self, request: web.Request) -> Any:
+    def call_function(self, request: web.Request) -> Any:
         """Call the function with its arguments from this request."""
         return self.function(**self.read_arguments(request))
 

@@ -7,17 +7,14 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.access import AccessToken, Role
-from node.cli.output import print_result
+from node.cli.output import print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh
 
 
-def create(
+def create_token(
     name: Annotated[str, Parameter(name="name", help="Who or what uses the token.")],
     *,
-    role: Annotated[
-        Role,
-        Parameter(help="viewer reads, operator also changes tasks, admin may do everything."),
-    ],
+    role: Annotated[Role, Parameter(help="viewer reads, operator also changes tasks, admin may do everything.")],
     tenant: Annotated[str | None, Parameter(help="The token sees and changes only this tenant.")] = None,
     expires: Annotated[
         str | None, Parameter(help='How long it is valid, such as "30d". Without it, until you revoke it.')
@@ -53,11 +50,10 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOI
 
         collect access list
     """
-    tokens = call_mesh(endpoint, Client.list_access_tokens)
-    print_result(tokens, [_build_token_row(token) for token in tokens], output)
+    print_items(call_mesh(endpoint, Client.list_access_tokens), _build_token_row, output)
 
 
-def revoke(
+def revoke_token(
     name: Annotated[str, Parameter(name="name", help="The name or id; `collect access list` shows them.")],
     *,
     output: Output = "table",
@@ -69,8 +65,7 @@ def revoke(
 
         collect access revoke deploy
     """
-    revoked = call_mesh(endpoint, lambda client: client.revoke_access_token(name))
-    print_result(revoked, [_build_token_row(token) for token in revoked], output)
+    print_items(call_mesh(endpoint, lambda client: client.revoke_access_token(name)), _build_token_row, output)
 
 
 def _build_token_row(token: AccessToken) -> dict[str, Any]:

@@ -8,8 +8,8 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.alerts import AlertStatus, Severity, Silence
-from node.cli.failures import FAILED, USAGE, CommandError, sanitize_text
-from node.cli.output import format_pairs, print_result
+from node.cli.failures import CommandError, UsageError, sanitize_text
+from node.cli.output import format_pairs, print_item, print_items
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 Id = Annotated[str, Parameter(name="id", help="The alert; `collect alert list` shows the ids.")]
@@ -27,19 +27,19 @@ def list_alerts(*, resolved: Flag = False, output: Output = "table", endpoint: E
         resolved: Also list the alerts that were resolved in the last day.
     """
     alerts = [alert for alert in call_mesh(endpoint, Client.list_alerts) if resolved or alert.state != "resolved"]
-    print_result(alerts, [_build_alert_row(alert) for alert in alerts], output)
+    print_items(alerts, _build_alert_row, output)
 
 
-def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def show_alert(alert: Id, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show an alert with its first tasks, and the delivery status of its messages.
 
     For example:
 
         collect alert show 3f2a9c01b7de
     """
-    status = {each.id: each for each in call_mesh(endpoint, Client.list_alerts)}.get(alert)
+    status = {status.id: status for status in call_mesh(endpoint, Client.list_alerts)}.get(alert)
     if status is None:
-        raise CommandError(f"there is no alert {alert!r}; `collect alert list` shows their ids", FAILED)
+        raise CommandError(f"there is no alert {alert!r}; `collect alert list` shows their ids")
     sent = {
         f"to {name}": f"{last.outcome} {last.error or _format_time(last.at)}"
         for name, last in status.deliveries.items()
@@ -49,7 +49,7 @@ def show(alert: Id, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
         print(sanitize_text(f"  {example.name or 'mesh'}: {example.text}"))
 
 
-def send(
+def send_alert(
     text: str,
     /,
     *,
@@ -71,32 +71,30 @@ def send(
         tenant: The tenant that it is about. By default the whole mesh.
     """
     alert = call_mesh(endpoint, lambda client: client.send_alert(text, severity=severity, tenant=tenant, expires=lasts))
-    print_result(alert, [_build_alert_row(alert)], output)
+    print_item(alert, _build_alert_row, output)
 
 
-def acknowledge(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def acknowledge_alert(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Acknowledge an alert. It is no longer repeated, but receivers are notified when it is resolved.
 
     For example:
 
         collect alert ack 3f2a9c01b7de
     """
-    changed = call_mesh(endpoint, lambda client: client.acknowledge_alert(alert))
-    print_result(changed, [_build_alert_row(changed)], output)
+    print_item(call_mesh(endpoint, lambda client: client.acknowledge_alert(alert)), _build_alert_row, output)
 
 
-def resolve(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def resolve_alert(alert: Id, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """End an alert that was raised with `collect alert send`.
 
     For example:
 
         collect alert resolve 3f2a9c01b7de
     """
-    changed = call_mesh(endpoint, lambda client: client.resolve_alert(alert))
-    print_result(changed, [_build_alert_row(changed)], output)
+    print_item(call_mesh(endpoint, lambda client: client.resolve_alert(alert)), _build_alert_row, output)
 
 
-def normal(
+def mark_run_normal(
     task: str,
     /,
     *,
@@ -117,14 +115,11 @@ def normal(
         undo: Mark the run as unusual again.
         tenant: The tenant of the task.
     """
-    call_mesh(
-        endpoint,
-        lambda client: client.mark_run_normal(task, run=run, undo=undo, tenant=tenant),
-    )
+    call_mesh(endpoint, lambda client: client.mark_run_normal(task, run=run, undo=undo, tenant=tenant))
     print(sanitize_text(f"the run of {task} counts as {'unusual again' if undo else 'normal'}"))
 
 
-def silence(
+def create_silence(
     alert: Id | None = None,
     /,
     *,
@@ -153,23 +148,22 @@ def silence(
     """
     matchers = {"alert": alert, "rule": rule, "tasks": tasks, "tenant": tenant}
     if not (everything or any(matchers.values())):
-        raise CommandError("say what to silence: the id of an alert, --rule, --tasks, --tenant, or --all", USAGE)
+        raise UsageError("say what to silence: the id of an alert, --rule, --tasks, --tenant, or --all")
     created = call_mesh(endpoint, lambda client: client.create_silence(lasts, reason=reason, **matchers))
-    print_result(created, [_build_silence_row(created)], output)
+    print_item(created, _build_silence_row, output)
 
 
-def silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def list_silences(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the silences that are in force.
 
     For example:
 
         collect alert silences
     """
-    active = call_mesh(endpoint, Client.list_silences)
-    print_result(active, [_build_silence_row(each) for each in active], output)
+    print_items(call_mesh(endpoint, Client.list_silences), _build_silence_row, output)
 
 
-def unsilence(
+def end_silence(
     name: Annotated[str, Parameter(name="id", help="The silence; `collect alert silences` shows the ids.")],
     /,
     *,
@@ -197,12 +191,12 @@ def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> 
     """
     result = call_mesh(endpoint, lambda client: client.test_receiver(receiver))
     if result.error:
-        raise CommandError(sanitize_text(f"node {result.node} could not send to {receiver}: {result.error}"), FAILED)
+        raise CommandError(sanitize_text(f"node {result.node} could not send to {receiver}: {result.error}"))
     print(sanitize_text(f"{receiver} took a test message from node {result.node}"))
 
 
 def _build_alert_row(alert: AlertStatus) -> dict[str, Any]:
-    notes = (
+    remarks = (
         "silenced" if alert.silenced else "",
         alert.acknowledged_by and f"acknowledged by {alert.acknowledged_by}",
     )
@@ -213,7 +207,7 @@ def _build_alert_row(alert: AlertStatus) -> dict[str, Any]:
         "rule": alert.rule,
         "tenant": alert.tenant,
         "since": _format_time(alert.since),
-        "note": ", ".join(filter(None, notes)) or None,
+        "note": ", ".join(filter(None, remarks)) or None,
         "summary": alert.summary,
     }
 

@@ -8,13 +8,13 @@ from cyclopts import Parameter
 from collect_node import Client
 from collect_node.schema.access import AuditEntry, AuditPage
 from node.cli.failures import OK, PARTLY, choose_exit_code
-from node.cli.output import format_changes, print_result
+from node.cli.output import format_changes, print_result, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 PAGE_SIZE = 1000
 
 
-def audit(
+def show_audit_log(
     action: Annotated[
         Literal["verify"] | None,
         Parameter(name="verify", help="Check that nobody has changed the logs.", show_choices=False),
@@ -41,20 +41,12 @@ def audit(
     """
     if action == "verify":
         return _verify_logs(output, endpoint)
-    filters = {
-        "who": who,
-        "operation": operation,
-        "on": on,
-        "refused": refused,
-        "since": since,
-        "tenant": tenant,
-    }
+    filters = {"who": who, "operation": operation, "on": on, "refused": refused, "since": since, "tenant": tenant}
     result = call_mesh(endpoint, lambda client: _fetch_entries(client, filters, limit or sys.maxsize))
-    print_result(
-        result if output == "json" else result.entries, [_build_entry_row(entry) for entry in result.entries], output
-    )
+    rows = [_build_entry_row(entry) for entry in result.entries]
+    print_result(result if output == "json" else result.entries, rows, output)
     for node, reason in result.missing.items():
-        print(f"warning: the entries of {node} are missing: {reason}", file=sys.stderr)
+        print_warning(f"the entries of {node} are missing: {reason}")
     return PARTLY if result.missing else OK
 
 
@@ -88,9 +80,9 @@ def _verify_logs(output: Output, endpoint: Endpoint) -> int:
     """Exit code 1: a log was changed. 3: a node did not answer."""
     checks = call_mesh(endpoint, Client.check_audit_logs)
     rows = [
-        {"node": each.node, "entries": each.entries, "result": "sound" if each.sound else each.reason}
-        for each in checks
+        {"node": check.node, "entries": check.entries, "result": "sound" if check.sound else check.reason}
+        for check in checks
     ]
     print_result(checks, rows, output)
-    states = {each.sound for each in checks}
+    states = {check.sound for check in checks}
     return choose_exit_code(failed=False in states, partly=None in states)

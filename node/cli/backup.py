@@ -6,12 +6,11 @@
 import base64
 import datetime as dt
 import os
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from collect_node import Client
 from collect_node.schema.backup import (
@@ -24,8 +23,8 @@ from collect_node.schema.backup import (
     SettingsBackup,
     TaskHistory,
 )
-from node.cli.failures import FAILED, OK, PARTLY, USAGE, CommandError, sanitize_text
-from node.cli.output import format_pairs, print_result
+from node.cli.failures import FAILED, OK, PARTLY, CommandError, UsageError, sanitize_text
+from node.cli.output import format_pairs, print_items, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, ask_confirmation, call_mesh
 from node.clock import read_wall_ms
 
@@ -40,7 +39,7 @@ OVERTAKEN_MESSAGE = (
 )
 
 
-def key(file: Path, /) -> None:
+def create_keys(file: Path, /) -> None:
     """Make the keys of a backup. The private key goes into a file, and the public key is printed for node.toml.
 
     For example:
@@ -57,13 +56,13 @@ def key(file: Path, /) -> None:
         with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as opened:
             opened.write(f"# public key: {keys.recipient}\n{keys.identity}\n")
     except OSError as error:
-        raise CommandError(f"{file} cannot be created: {error.strerror}; choose another name", USAGE) from None
+        raise UsageError(f"{file} cannot be created: {error.strerror}; choose another name") from None
     print(f"# Keep {file} away from the nodes. Without it nobody can read the backup.")
     print("# Add these lines to node.toml on every node, with your folder or s3://bucket/folder:")
     print(f'[backup]\nurl = "/mnt/backup"\nrecipients = ["{keys.recipient}"]')
 
 
-def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
+def show_status(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Show how many seconds the backup of each node is behind, and how its last drill ended.
 
     For example:
@@ -73,7 +72,7 @@ def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -
     return _print_statuses(call_mesh(endpoint, Client.get_backup_status), output)
 
 
-def drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
+def run_drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Have each node read some tasks from the backup, and compare them with its own. Nodes also do it every week.
 
     For example:
@@ -84,18 +83,13 @@ def drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) ->
 
 
 def _print_statuses(backups: list[BackupStatus], output: Output) -> int:
-    rows = [
-        {
-            "node": backup.node,
-            "url": backup.url,
-            "lag_s": backup.lag_s,
-            "drill": backup.url and _describe_drill(backup.drill),
-            "error": backup.error,
-        }
-        for backup in backups
-    ]
-    print_result(backups, rows, output)
+    print_items(backups, _build_status_row, output)
     return FAILED if any(backup.error or (backup.drill and backup.drill.problems) for backup in backups) else OK
+
+
+def _build_status_row(backup: BackupStatus) -> dict[str, Any]:
+    drill = backup.url and _describe_drill(backup.drill)
+    return {"node": backup.node, "url": backup.url, "lag_s": backup.lag_s, "drill": drill, "error": backup.error}
 
 
 def _describe_drill(drill: DrillResult | None) -> str:
@@ -107,9 +101,7 @@ def _describe_drill(drill: DrillResult | None) -> str:
 
 
 class RestoreCandidate(NamedTuple):
-    """A task of the backup, or the `tasks` of one bulk submit. `starts_over`: it must start over to
-    replace its sink.
-    """
+    """A task of the backup, or the `tasks` of one bulk submit. `starts_over`: it must replace what its sink holds."""
 
     label: str
     tasks: int
@@ -119,7 +111,7 @@ class RestoreCandidate(NamedTuple):
     starts_over: bool
 
 
-def restore(
+def restore_backup(
     backup: str,
     /,
     *,
@@ -159,22 +151,25 @@ def restore(
         yes: Do not ask.
     """
     call_mesh(endpoint, Client.list_secrets)  # detect a wrong URL or token before the long read
-    replay = _read_backup(backup, mesh, _read_identities(identity), _parse_restore_time(at))
-    latest = _read_to_end(replay, backup) if at and not prefix and sinks != "restored" else None
+    try:
+        replay = _read_backup(backup, mesh, _read_identities(identity), _parse_restore_time(at))
+        latest = replay.replay_until(_parse_restore_time(None)) if at and not prefix and sinks != "restored" else None
+    except OSError as error:
+        raise CommandError(f"{backup} cannot be read: {error.strerror or error}") from None
     candidates = list(_select_candidates(replay, latest, task, tenant, prefix))
     planned = call_mesh(endpoint, lambda client: _import_candidates(client, candidates, plan=True))
     new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
-    _print_plan(replay, candidates, planned, endpoint, resume=resume, settings=settings)
+    _print_plan(replay, new, _count_results(candidates, planned), endpoint, resume=resume, settings=settings)
     has_problems = _print_problems(replay.problems + _list_refusals(candidates, planned))
     if not candidates and not settings:
         raise CommandError("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
     if sinks is None and not plan and any(candidate.starts_over for candidate in new):
-        raise CommandError(OVERTAKEN_MESSAGE, USAGE)
+        raise UsageError(OVERTAKEN_MESSAGE)
     if not plan and (new or settings):
         if not yes:
             ask_confirmation("restore?")
         if settings:
-            _restore_settings(replay, endpoint)
+            call_mesh(endpoint, lambda client: _restore_settings(client, replay))
         done = call_mesh(endpoint, lambda client: _import_candidates(client, new, resume=resume))
         has_problems |= _print_problems(_list_refusals(new, done))
         counts = _count_results(new, done)
@@ -189,7 +184,7 @@ def _read_identities(file: Path) -> list[str]:
         return parse_identities(file.read_text(encoding="utf-8", errors="replace"))
     except (OSError, ValueError) as error:
         why = getattr(error, "strerror", error)
-        raise CommandError(f"--identity {file}: {why}; name the file that `collect backup key` wrote", USAGE) from None
+        raise UsageError(f"--identity {file}: {why}; name the file that `collect backup key` wrote") from None
 
 
 def _parse_restore_time(text: str | None) -> int:
@@ -205,33 +200,21 @@ def _parse_restore_time(text: str | None) -> int:
             return round(time.timestamp() * 1000)
     except ValueError:
         pass
-    raise CommandError(
-        f"--at {text}: give a time with its zone, such as 2026-03-01T12:00:00Z, or an age such as 2h", USAGE
-    )
+    raise UsageError(f"--at {text}: give a time with its zone, such as 2026-03-01T12:00:00Z, or an age such as 2h")
 
 
 def _read_backup(url: str, mesh: str | None, identities: list[str], at_ms: int) -> "BackupReplay":
     from node.backup.replay import BackupReplay
     from node.backup.stores import BackupStore
 
-    try:
-        store = BackupStore(url)
-        replay = BackupReplay(store, identities, at_ms)
-        replay.read_mesh(_choose_mesh(store, url, mesh))
-    except OSError as error:
-        raise CommandError(f"{url} cannot be read: {error.strerror or error}") from None
+    store = BackupStore(url)
+    replay = BackupReplay(store, identities, at_ms)
+    replay.read_mesh(_choose_mesh(store, url, mesh))
     if not replay.last and replay.problems:
         raise CommandError(f"no object can be read; check --identity. {sanitize_text(replay.problems[0])}")
     if not replay.last:
         raise CommandError(f"the backup in {url} begins after that time; give a later --at")
     return replay
-
-
-def _read_to_end(replay: "BackupReplay", url: str) -> "BackupReplay":
-    try:
-        return replay.replay_until(_parse_restore_time(None))
-    except OSError as error:
-        raise CommandError(f"{url} cannot be read: {error.strerror or error}") from None
 
 
 def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
@@ -241,14 +224,14 @@ def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
     if wanted in meshes or (wanted is None and len(meshes) == 1):
         return wanted or min(meshes)
     if not meshes:
-        raise CommandError(f"{url} has no backup; give the `url` from [backup] in node.toml", USAGE)
+        raise UsageError(f"{url} has no backup; give the `url` from [backup] in node.toml")
     lines = [f"{url} has the backups of these meshes; choose one:"]
     for mesh, days in meshes.items():
         time = min(store.list_folders(f"{mesh}/{days[0]}"), default="000000")
         lines.append(
             sanitize_text(f"  --mesh {mesh}  from {days[0]}T{time[:2]}:{time[2:4]}:{time[4:6]}Z to {days[-1]}")
         )
-    raise CommandError("\n".join(lines), USAGE)
+    raise UsageError("\n".join(lines))
 
 
 def _select_candidates(
@@ -269,9 +252,7 @@ def _select_candidates(
         try:
             history = rename_history(original, prefix + name) if prefix else original
         except ValueError:
-            raise CommandError(
-                f"--prefix {prefix}: {prefix}{name} is not a valid name for a task; try old-", USAGE
-            ) from None
+            raise UsageError(f"--prefix {prefix}: {prefix}{name} is not a valid name for a task; try old-") from None
         if behind := find_overtaken_tasks(history, latest) if latest else {}:
             advance_generations(history, behind)
         label, unfinished = history.group.name or str(history.id), history.list_unfinished()
@@ -279,14 +260,8 @@ def _select_candidates(
             replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
             continue
         secrets = {secret for task_state in unfinished for secret in task_state.needs.secrets}
-        yield RestoreCandidate(
-            label,
-            history.count_tasks(),
-            len(unfinished),
-            secrets,
-            TaskHistory.from_bytes(str(history.id), data),
-            bool(behind),
-        )
+        encoded = TaskHistory.from_bytes(str(history.id), data)
+        yield RestoreCandidate(label, history.count_tasks(), len(unfinished), secrets, encoded, bool(behind))
 
 
 async def _import_candidates(
@@ -304,19 +279,16 @@ async def _import_candidates(
     return answers
 
 
-def _restore_settings(replay: "BackupReplay", endpoint: Endpoint) -> None:
-    async def send_records(client: Client) -> None:
-        for kind, (_, records) in replay.shared.items():
-            for changed in await client.restore_settings(SettingsBackup({kind: base64.b64encode(records).decode()})):
-                print(f"{changed} restored")
-
-    call_mesh(endpoint, send_records)
+async def _restore_settings(client: Client, replay: "BackupReplay") -> None:
+    for kind, (_, records) in replay.shared.items():
+        for changed in await client.restore_settings(SettingsBackup({kind: base64.b64encode(records).decode()})):
+            print(f"{changed} restored")
 
 
 def _print_plan(
     replay: "BackupReplay",
-    candidates: list[RestoreCandidate],
-    planned: list[ImportResult],
+    new: list[RestoreCandidate],
+    counts: Counter[str],
     endpoint: Endpoint,
     *,
     resume: bool,
@@ -324,8 +296,7 @@ def _print_plan(
 ) -> None:
     from node.core.task_view import format_timestamp
 
-    new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
-    counts, unfinished = _count_results(candidates, planned), sum(candidate.unfinished for candidate in new)
+    unfinished = sum(candidate.unfinished for candidate in new)
     existing = {secret.name for secret in call_mesh(endpoint, Client.list_secrets)}
     secrets = ", ".join(sorted({name for candidate in new for name in candidate.secrets} - existing))
     next_step = "they continue at once" if resume else "they wait for `collect resume`"
@@ -352,15 +323,14 @@ def _count_results(candidates: list[RestoreCandidate], answers: list[ImportResul
 
 
 def _list_refusals(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> list[str]:
-    pairs = zip(candidates, answers, strict=True)
     return [
         f"task {candidate.label}: {answer.reason or NAME_TAKEN_MESSAGE}"
-        for candidate, answer in pairs
+        for candidate, answer in zip(candidates, answers, strict=True)
         if answer.result in ("differs", "refused")
     ]
 
 
 def _print_problems(problems: list[str]) -> bool:
     for problem in problems:
-        print(f"warning: {sanitize_text(problem)}", file=sys.stderr)
+        print_warning(problem)
     return bool(problems)

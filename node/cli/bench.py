@@ -3,8 +3,9 @@
 import asyncio
 import random
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from time import perf_counter
 from typing import Any
@@ -14,8 +15,8 @@ import msgspec
 from collect_node import Client, ProblemError
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TERMINAL
-from node.cli.contexts import ConnectionTarget, resolve_target
-from node.cli.failures import FAILED, OK, USAGE, CommandError
+from node.cli.contexts import resolve_target
+from node.cli.failures import FAILED, OK, CommandError, UsageError
 from node.cli.output import format_pairs
 from node.cli.report import measure_seconds
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh
@@ -36,7 +37,7 @@ MAX_RECENT_IDS = 5000
 """Requests go to the newest ids; most older tasks have ended."""
 
 
-def tasks(
+def measure_tasks(
     *,
     tasks: int = 100_000,
     batch: int = 500,
@@ -63,13 +64,11 @@ def tasks(
         seed: Seed for the choice of control requests.
     """
     if min(tasks, batch, connections) < 1:
-        raise CommandError("--tasks, --batch and --connections must be at least 1", USAGE)
-    connection = resolve_target(endpoint.url, endpoint.token_file, endpoint.context)
+        raise UsageError("--tasks, --batch and --connections must be at least 1")
+    token = resolve_target(endpoint.url, endpoint.token_file, endpoint.context).token
+    rng = random.Random(seed)
     return call_mesh(
-        endpoint,
-        lambda client: TaskBenchmark(client, connection, durability, random.Random(seed)).run(
-            tasks, batch, connections, timeout
-        ),
+        endpoint, lambda client: TaskBenchmark(client, token, durability, rng).run(tasks, batch, connections, timeout)
     )
 
 
@@ -80,18 +79,16 @@ def build_task_line(number: int) -> bytes:
     return msgspec.json.encode(spec)
 
 
+@dataclass
 class TaskBenchmark:
     """One measurement of one mesh."""
 
-    def __init__(
-        self, client: Client, connection: ConnectionTarget, durability: int | None, rng: random.Random
-    ) -> None:
-        self.client = client
-        self.connection = connection
-        self.durability = durability
-        self.rng = rng
-        self.ids: list[str] = []
-        self.achieved_durability = 2
+    client: Client
+    token: str | None
+    durability: int | None
+    rng: random.Random
+    ids: list[str] = field(default_factory=list)
+    achieved_durability: int = 2
 
     async def run(self, total: int, batch: int, connections: int, timeout: float) -> int:
         before = await self.client.get_cluster()
@@ -105,19 +102,21 @@ class TaskBenchmark:
                 start = perf_counter()
                 await self._submit_all(bodies, self.client.urls, connections)
                 submitted = perf_counter() - start
-                await self._wait_until_ended(count_ended(before) + len(self.ids))
+                while count_ended(await self.client.get_cluster()) < count_ended(before) + len(self.ids):
+                    await asyncio.sleep(POLL_INTERVAL)
                 completed = perf_counter() - start
         except TimeoutError:
             accepted = f"{len(self.ids):,} tasks were accepted, but some had not ended"
             raise CommandError(f"{accepted} after {timeout:g} s; raise --timeout") from None
-        lost = await self._find_lost()
+        sample = self.rng.sample(self.ids, min(SAMPLE_SIZE, len(self.ids)))
+        lost = [ref for ref in sample if await self._is_lost(ref)]
         rates = {
             "nodes": str(sum(node.state == "alive" for node in before.nodes)),
             "tasks": f"{len(self.ids):,} of {total:,} accepted, on {self.achieved_durability} disks",
             "submit": f"{len(self.ids) / submitted:,.0f} tasks/s ({submitted:.1f} s)",
             "complete": f"{len(self.ids) / completed:,.0f} tasks/s ({completed:.1f} s)",
             **control.summarize_latency(),
-            "check": f"{min(SAMPLE_SIZE, len(self.ids))} ids looked up, {len(lost)} not found or not ended",
+            "check": f"{len(sample)} ids looked up, {len(lost)} not found or not ended",
         }
         print(format_pairs(rates))
         return OK if len(self.ids) == total and not lost else FAILED
@@ -128,7 +127,7 @@ class TaskBenchmark:
 
         async def submit_bodies(first: int) -> None:
             order = [*urls[first % len(urls) :], *urls[: first % len(urls)]]
-            async with Client(order, self.connection.token) as client:
+            async with Client(order, self.token) as client:
                 for body in waiting:
                     answer = await client.submit_batch(body, durability=self.durability)
                     self.ids += [ref for ref in answer.ids if ref is not None]
@@ -136,20 +135,12 @@ class TaskBenchmark:
 
         await asyncio.gather(*map(submit_bodies, range(connections)))
 
-    async def _wait_until_ended(self, wanted: int) -> None:
-        while count_ended(await self.client.get_cluster()) < wanted:
-            await asyncio.sleep(POLL_INTERVAL)
-
-    async def _find_lost(self) -> list[str]:
-        """Return the ids in a sample that no node knows, or whose tasks have not ended."""
-        lost = []
-        for ref in self.rng.sample(self.ids, min(SAMPLE_SIZE, len(self.ids))):
-            try:
-                if (await self.client.get_task(ref)).state not in TERMINAL:
-                    lost.append(ref)
-            except ProblemError:
-                lost.append(ref)
-        return lost
+    async def _is_lost(self, ref: str) -> bool:
+        """Check whether no node knows the task, or it has not ended."""
+        try:
+            return (await self.client.get_task(ref)).state not in TERMINAL
+        except ProblemError:
+            return True
 
 
 def count_ended(cluster: Cluster) -> int:
@@ -159,7 +150,7 @@ def count_ended(cluster: Cluster) -> int:
 @asynccontextmanager
 async def run_control_load(control: "ControlLoad") -> AsyncIterator[None]:
     """Send control requests inside the block. If they fail, the error is raised when the block ends."""
-    task: asyncio.Task[Any] = asyncio.create_task(control.run())
+    task = asyncio.create_task(control.run())
     try:
         yield
     finally:
@@ -168,12 +159,8 @@ async def run_control_load(control: "ControlLoad") -> AsyncIterator[None]:
             await task
 
 
-def records(
-    *,
-    rows: int = 1_000_000,
-    folder: Path = Path(),
-    seed: int = 1,
-    endpoint: Endpoint = DEFAULT_ENDPOINT,
+def measure_records(
+    *, rows: int = 1_000_000, folder: Path = Path(), seed: int = 1, endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> int:
     """Measure one large collection from CSV to JSONL, and control requests meanwhile.
 
@@ -187,7 +174,7 @@ def records(
         seed: Seed for the choice of control requests.
     """
     if rows < 1:
-        raise CommandError("--rows must be at least 1", USAGE)
+        raise UsageError("--rows must be at least 1")
     try:
         with tempfile.TemporaryDirectory(prefix="collect-bench-", dir=folder) as temporary:
             size = write_rows(Path(temporary, "rows.csv"), rows)
@@ -195,7 +182,7 @@ def records(
             print(f"{rows:,} rows, {size / rows:.1f} bytes each", flush=True)
             return call_mesh(endpoint, lambda client: _measure_collection(client, name, rows, random.Random(seed)))
     except OSError as error:
-        raise CommandError(f"{folder}: {error.strerror}", USAGE) from None
+        raise UsageError(f"{folder}: {error.strerror}") from None
 
 
 def write_rows(path: Path, rows: int) -> int:
@@ -232,19 +219,17 @@ async def _measure_collection(client: Client, folder: str, rows: int, rng: rando
     return OK if task.state == "succeeded" and written == rows else FAILED
 
 
+@dataclass
 class ControlLoad:
-    """Sends control requests to random tasks. `live`: ids, a list that grows. `times`: seconds of each call,
-    by name.
+    """Sends control requests to random tasks. `live`: their ids, a list that grows. `may_end_tasks`: whether they may
+    also be paused and cancelled. `times`: the seconds of each call, by its name.
     """
 
-    def __init__(self, client: Client, live: Sequence[str], rng: random.Random, *, may_end_tasks: bool) -> None:
-        """`may_end_tasks`: whether tasks may also be paused and cancelled."""
-        self.client = client
-        self.live = live
-        self.rng = rng
-        self.times: dict[str, list[float]] = {}
-        self.refused = 0
-        self.may_end_tasks = may_end_tasks
+    client: Client
+    live: Sequence[str]
+    rng: random.Random
+    may_end_tasks: bool
+    times: dict[str, list[float]] = field(default_factory=dict)
 
     async def run(self) -> None:
         """Send requests until cancelled."""
@@ -257,25 +242,22 @@ class ControlLoad:
         client = self.client
         match self.rng.randrange(8 if self.may_end_tasks else 6):
             case 0 | 1 | 2:
-                await self._time_call("get", lambda: client.get_task(ref))
+                await self._time_call("get", client.get_task(ref))
             case 3 | 4:
-                priority = self.rng.randrange(10)
-                await self._time_call("priority", lambda: client.update_task(ref, {"priority": priority}))
+                await self._time_call("priority", client.update_task(ref, {"priority": self.rng.randrange(10)}))
             case 5:
-                await self._time_call("list", lambda: client.list_tasks(limit=100))
+                await self._time_call("list", client.list_tasks(limit=100))
             case 6:
-                await self._time_call("pause", lambda: client.control_task(ref, "pause"))
-                await self._time_call("resume", lambda: client.control_task(ref, "resume"))
+                await self._time_call("pause", client.control_task(ref, "pause"))
+                await self._time_call("resume", client.control_task(ref, "resume"))
             case _:
-                await self._time_call("cancel", lambda: client.control_task(ref, "cancel"))
+                await self._time_call("cancel", client.control_task(ref, "cancel"))
 
-    async def _time_call(self, name: str, call: Callable[[], Awaitable[Any]]) -> None:
+    async def _time_call(self, name: str, call: Awaitable[Any]) -> None:
         """Time one call. A refusal counts as an answer: the task may have ended already."""
         start = perf_counter()
-        try:
-            await call()
-        except ProblemError:
-            self.refused += 1
+        with suppress(ProblemError):
+            await call
         self.times.setdefault(name, []).append(perf_counter() - start)
 
     def summarize_latency(self) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """The commands that change what a task does: set, apply."""
 
 import sys
+from collections.abc import Awaitable, Callable
 from typing import Annotated, Any
 
 from cyclopts import Parameter
@@ -8,20 +9,21 @@ from cyclopts import Parameter
 from collect_node import Client, ProblemError
 from collect_node.schema.spec import Limits, Retry
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.control import Yes
-from node.cli.failures import USAGE, CommandError, build_refusal_error, refusal_code, sanitize_text
-from node.cli.output import format_changes
+from node.cli.failures import USAGE, CommandError, UsageError, build_refusal_error, choose_refusal_code, sanitize_text
+from node.cli.output import format_changes, print_warning
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
     Ref,
+    T,
     Tenant,
+    Yes,
     ask_confirmation,
     call_mesh,
-    combine_exit_codes,
     parse_value,
+    report_refusals,
 )
-from node.cli.spec_files import read_specs
+from node.cli.spec_files import Specs, read_spec_files
 from node.problems import build_validation_error
 from node.spec.problems import InvalidSpec, diff_specs
 from node.spec.sinks import split_sinks
@@ -62,7 +64,7 @@ def set_fields(
         _print_changes(before, after)
 
 
-def apply(
+def apply_files(
     *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
     yes: Yes = False,
     endpoint: Endpoint = DEFAULT_ENDPOINT,
@@ -78,31 +80,26 @@ def apply(
     Args:
         files: Task files. Each task needs a name. Use - for standard input.
     """
-    if not files:
-        raise CommandError("name a task file, such as: collect apply task.toml (- reads standard input)", USAGE)
-    specs = [spec for name in files for spec in read_specs(name)]
+    specs = read_spec_files(files, "apply")
     for label, spec in specs:
         if not isinstance(spec.get("name"), str):
-            raise CommandError(f"{label}: the task has no name, so it cannot be found again; add one", USAGE)
+            raise UsageError(f"{label}: the task has no name, so it cannot be found again; add one")
     tasks = [task for label, spec in specs for task in expand_sinks(label, spec)]
     if not yes and (losses := call_mesh(endpoint, lambda client: _list_state_losses(client, tasks))):
         print("\n".join(losses))
         ask_confirmation("forget cursor and coverage, and let the next run replace all that was collected?")
 
     async def apply_specs(client: Client) -> list[CommandError]:
-        refused = await _apply_specs(client, tasks)
+        _, refused = await send_each_spec(tasks, lambda spec: _apply_spec(client, spec))
         for label, spec in specs:
             if "sinks" in spec:
                 await _warn_removed_sinks(client, label, spec)
         return refused
 
-    refused = call_mesh(endpoint, apply_specs)
-    for text in refused:
-        print(text, file=sys.stderr)
-    return combine_exit_codes(refused, len(tasks))
+    return report_refusals(call_mesh(endpoint, apply_specs), len(tasks))
 
 
-def expand_sinks(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+def expand_sinks(label: str, spec: dict[str, Any]) -> Specs:
     """Return one task for each of the spec's `sinks`, with a label that names it."""
     try:
         tasks = split_sinks(spec).values()
@@ -111,7 +108,7 @@ def expand_sinks(label: str, spec: dict[str, Any]) -> list[tuple[str, dict[str, 
     return [(f"{label}: {task['name']}" if "sinks" in spec else label, task) for task in tasks]
 
 
-async def _list_state_losses(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[str]:
+async def _list_state_losses(client: Client, specs: Specs) -> list[str]:
     """List the changes that would make a task lose its cursor or its coverage."""
     lines = []
     for _, spec in specs:
@@ -121,7 +118,7 @@ async def _list_state_losses(client: Client, specs: list[tuple[str, dict[str, An
                 (plan,) = await client.plan_task(spec)
                 lines += [f"{task.name}: {line}" for line in format_changes(plan.changes) if plan.anew]
         except ProblemError as error:
-            if refusal_code(error.problem) != USAGE:  # errors in a file are reported when it is applied
+            if choose_refusal_code(error.problem) != USAGE:  # errors in a file are reported when it is applied
                 raise
     return lines
 
@@ -132,7 +129,7 @@ async def _warn_removed_sinks(client: Client, label: str, spec: dict[str, Any]) 
     for task in page.items:
         if task.name is not None and task.name.partition(".")[2] not in spec["sinks"]:
             remedy = f"`collect delete {task.name}` removes it"
-            print(f"warning: {task.name} is not in {label}, and stays as it is; {remedy}", file=sys.stderr)
+            print_warning(f"{task.name} is not in {label}, and stays as it is; {remedy}")
 
 
 def _build_patch(changes: tuple[str, ...]) -> dict[str, Any]:
@@ -140,31 +137,35 @@ def _build_patch(changes: tuple[str, ...]) -> dict[str, Any]:
     for change in changes:
         key, _, value = change.partition("=")
         if key not in SECTIONS or not value:
-            raise CommandError(f"{change!r}: write key=value, with one of the keys {', '.join(SECTIONS)}", USAGE)
-        section = SECTIONS[key]
-        (patch if section is None else patch.setdefault(section, {}))[key] = (
-            None if value == "none" else parse_value(value)
-        )
+            raise UsageError(f"{change!r}: write key=value, with one of the keys {', '.join(SECTIONS)}")
+        table = patch.setdefault(section, {}) if (section := SECTIONS[key]) else patch
+        table[key] = None if value == "none" else parse_value(value)
     if not patch:
-        raise CommandError("name at least one change, such as: collect set weather priority=9", USAGE)
+        raise UsageError("name at least one change, such as: collect set weather priority=9")
     return patch
 
 
-async def _apply_specs(client: Client, specs: list[tuple[str, dict[str, Any]]]) -> list[CommandError]:
-    """Submit or replace each task. Returns the refusals."""
-    refused: list[CommandError] = []
+async def send_each_spec(
+    specs: Specs, send: Callable[[dict[str, Any]], Awaitable[T]]
+) -> tuple[list[T], list[CommandError]]:
+    """Call `send` for each task, and return the results and the refusals. A refusal does not stop the others."""
+    results, refused = list[T](), list[CommandError]()
     for label, spec in specs:
         try:
-            before = await find_existing_task(client, spec)
-            if before is None:
-                task = await client.submit_task(spec)
-                print(f"{sanitize_text(task.name or task.id)}: submitted")
-                _print_warnings(task)
-            else:
-                _print_changes(before, await client.replace_task(before.id, spec, if_match=before.revision))
+            results.append(await send(spec))
         except ProblemError as error:
             refused.append(build_refusal_error(label, error.problem))
-    return refused
+    return results, refused
+
+
+async def _apply_spec(client: Client, spec: dict[str, Any]) -> None:
+    """Replace the task, or submit it if it is new."""
+    if before := await find_existing_task(client, spec):
+        _print_changes(before, await client.replace_task(before.id, spec, if_match=before.revision))
+    else:
+        task = await client.submit_task(spec)
+        print(f"{sanitize_text(task.name or task.id)}: submitted")
+        print_task_warnings(task)
 
 
 async def find_existing_task(client: Client, spec: dict[str, Any]) -> Task | None:
@@ -181,9 +182,9 @@ def _print_changes(before: Task, after: Task) -> None:
         print(f"{name}: unchanged")
     elif after.state in TERMINAL:
         print(f"{name} is {after.state}; `collect run {name}` runs it again", file=sys.stderr)
-    _print_warnings(after)
+    print_task_warnings(after)
 
 
-def _print_warnings(task: Task) -> None:
+def print_task_warnings(task: Task) -> None:
     for warning in task.warnings:
-        print(f"warning: {sanitize_text(task.name or task.id)}: {sanitize_text(warning)}", file=sys.stderr)
+        print_warning(f"{task.name or task.id}: {warning}")

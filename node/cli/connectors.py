@@ -5,7 +5,6 @@ the link only when it is complete, so a failure leaves the old one working.
 """
 
 import importlib.metadata
-import os
 import shutil
 import subprocess
 import sys
@@ -16,9 +15,9 @@ from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
-from node.cli.failures import USAGE, CommandError
+from node.cli.failures import CommandError, UsageError
 from node.cli.output import print_result
-from node.cli.session import Output, RepeatedOption
+from node.cli.session import Output, RepeatedOption, load_node_config
 
 if TYPE_CHECKING:
     from node.config.config import Config
@@ -30,7 +29,7 @@ MANIFEST_COMMAND = "source-declarative-manifest"
 """The command of airbyte-cdk that runs manifests."""
 
 
-def install(
+def install_connector(
     name: Name,
     /,
     *,
@@ -50,7 +49,7 @@ def install(
         collect connectors install target-jsonl
         collect connectors install tap-mysql --package pipelinewise-tap-mysql==1.5.6
     """
-    settings = _load_config(config, data_dir)
+    settings = load_node_config(config, data_dir)
     link = _locate_link(settings, name)
     try:
         settings.node.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -73,7 +72,7 @@ def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, outp
     """
     from node.execution.programs import find_executables, locate_environments
 
-    settings = _load_config(config, data_dir)
+    settings = load_node_config(config, data_dir)
     folder, installed = locate_environments(settings), find_executables(settings)
     names = {link.name for link in folder.glob("[!.]*")} | settings.exec.programs.keys()
     states = dict.fromkeys(settings.exec.programs, "not installed") | dict.fromkeys(installed, "ready")
@@ -89,18 +88,17 @@ def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, outp
     print_result(rows, rows, output)
 
 
-def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None) -> None:
+def remove_connector(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None) -> None:
     """Remove the environment of a program from this host.
 
     For example:
 
         collect connectors remove target-jsonl
     """
-    link = _locate_link(_load_config(config, data_dir), name)
+    link = _locate_link(load_node_config(config, data_dir), name)
     if not link.is_symlink():
-        raise CommandError(
-            f"{name} is not installed in {link.parent}; `collect connectors list` shows the installed programs",
-            USAGE,
+        raise UsageError(
+            f"{name} is not installed in {link.parent}; `collect connectors list` shows the installed programs"
         )
     try:
         link.unlink()
@@ -110,23 +108,13 @@ def remove(name: Name, /, *, config: ConfigFile = None, data_dir: DataDir = None
     print(f"removed {name}")
 
 
-def _load_config(file: Path | None, data_dir: Path | None) -> "Config":
-    from node.config.config import ConfigError, load_config
-
-    try:
-        return load_config(file, os.environ, {"node.data_dir": str(data_dir)} if data_dir else {})
-    except ConfigError as error:
-        raise CommandError(str(error), USAGE) from None
-
-
 def _locate_link(settings: "Config", name: str) -> Path:
     from node.config.values import PROGRAM
     from node.execution.programs import locate_environments
 
     if not PROGRAM.fullmatch(name):
-        raise CommandError(
-            f"{name!r} is not a valid name: use letters, digits, _ and -, and give a version with --package",
-            USAGE,
+        raise UsageError(
+            f"{name!r} is not a valid name: use letters, digits, _ and -, and give a version with --package"
         )
     return locate_environments(settings) / name
 

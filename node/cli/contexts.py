@@ -14,13 +14,12 @@ import os
 import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
 
 from collect_node.client.tokens import get_login_file
-from node.cli.failures import USAGE, CommandError
+from node.cli.failures import CommandError, UsageError
 
 DEFAULT_URL = "http://127.0.0.1:8700"
 
@@ -43,24 +42,19 @@ class ContextsFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def resolve_target(
-    urls: Sequence[str],
-    token_file: Path | None,
-    context: str | None,
-    environ: Mapping[str, str] | None = None,
+    urls: Sequence[str], token_file: Path | None, context: str | None, environ: Mapping[str, str] = os.environ
 ) -> ConnectionTarget:
-    """Choose the nodes and the token. Raises Failure for an invalid URL, an unreadable token or an unknown context."""
-    environ = os.environ if environ is None else environ
+    """Choose the nodes and the token. Raises UsageError for an invalid URL, token or context."""
     from_environ = environ.get("COLLECT_URL", "").replace(",", " ").split()
     named = tuple(urls) or tuple(from_environ if context is None else ())
     chosen = MeshContext() if named and context is None else _find_context(context, environ)
-    node_urls = named or chosen.urls or (DEFAULT_URL,)
     if token_file is not None:
-        token: str | None = _read_token_file(token_file)
+        token = _read_token_file(token_file)
+    elif context is None and environ.get("COLLECT_TOKEN"):
+        token = _validate_token(environ["COLLECT_TOKEN"], "COLLECT_TOKEN")
     else:
-        token = environ.get("COLLECT_TOKEN") if context is None else None
-        token = _validate_token(token, "COLLECT_TOKEN") if token else None
-        token = token or (_read_token_file(Path(chosen.token_file).expanduser()) if chosen.token_file else None)
-    nodes = tuple(_normalize_url(url) for url in node_urls)
+        token = _read_token_file(Path(chosen.token_file).expanduser()) if chosen.token_file else ""
+    nodes = tuple(map(_normalize_url, named or chosen.urls or (DEFAULT_URL,)))
     return ConnectionTarget(nodes, token or _read_login_token(nodes))
 
 
@@ -81,7 +75,7 @@ def _normalize_url(text: str) -> str:
     except ValueError:
         usable = False
     if not usable:
-        raise CommandError(f"{text!r} is not the URL of a node; use a URL such as {DEFAULT_URL}", USAGE)
+        raise UsageError(f"{text!r} is not the URL of a node; use a URL such as {DEFAULT_URL}")
     return url.rstrip("/")
 
 
@@ -89,30 +83,28 @@ def _read_token_file(path: Path) -> str:
     try:
         token = path.read_text(encoding="utf-8").strip()
     except (OSError, UnicodeDecodeError) as error:
-        raise CommandError(f"token file {path} cannot be read: {error}", USAGE) from None
+        raise UsageError(f"token file {path} cannot be read: {error}") from None
     return _validate_token(token, f"token file {path}")
 
 
 def _validate_token(token: str, where: str) -> str:
     """Return the token if it is valid in an HTTP header. Errors never show it."""
     if not (token and token.isascii() and token.isprintable()) or " " in token:
-        raise CommandError(f"{where} must hold one line with the token and nothing else", USAGE)
+        raise UsageError(f"{where} must hold one line with the token and nothing else")
     return token
 
 
-def get_current_context(environ: Mapping[str, str] | None = None) -> str | None:
-    """Return the name of the current context, or None. Raises Failure if the file is invalid."""
-    return _load_contexts(_locate_contexts_file(os.environ if environ is None else environ)).current
+def get_current_context() -> str | None:
+    """Return the name of the current context, or None. Raises UsageError if the file is invalid."""
+    return _load_contexts(_locate_contexts_file(os.environ)).current
 
 
-def list_contexts(environ: Mapping[str, str] | None = None) -> list[str]:
-    """Return the names of all contexts, the current one first. Raises Failure if there are none."""
-    path = _locate_contexts_file(os.environ if environ is None else environ)
+def list_contexts() -> list[str]:
+    """Return the names of all contexts, the current one first. Raises UsageError if there are none."""
+    path = _locate_contexts_file(os.environ)
     config = _load_contexts(path)
     if not config.contexts:
-        raise CommandError(
-            f"there are no contexts in {path}; add a table [contexts.NAME] with urls for each mesh", USAGE
-        )
+        raise UsageError(f"there are no contexts in {path}; add a table [contexts.NAME] with urls for each mesh")
     return sorted(config.contexts, key=lambda name: (name != config.current, name))
 
 
@@ -129,15 +121,14 @@ def _find_context(name: str | None, environ: Mapping[str, str]) -> MeshContext:
         return MeshContext()
     if wanted not in config.contexts:
         known = ", ".join(sorted(config.contexts)) or "none"
-        raise CommandError(f"no context {wanted!r} in {path} (known: {known})", USAGE)
+        raise UsageError(f"no context {wanted!r} in {path} (known: {known})")
     return config.contexts[wanted]
 
 
 def _load_contexts(path: Path) -> ContextsFile:
     try:
-        table: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
-        return msgspec.convert(table, ContextsFile)
+        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), ContextsFile)
     except (FileNotFoundError, NotADirectoryError):
         return ContextsFile()
     except (OSError, ValueError) as error:
-        raise CommandError(f"{path}: {error}", USAGE) from None
+        raise UsageError(f"{path}: {error}") from None

@@ -5,7 +5,6 @@ anything.
 """
 
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -15,7 +14,7 @@ from cyclopts import Parameter
 
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Task, is_selected
-from node.cli.failures import FAILED, OK, USAGE, CommandError, format_problem, refusal_code
+from node.cli.failures import FAILED, OK, USAGE, UsageError, choose_refusal_code, format_problem
 from node.cli.output import OutputFormat, format_table
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -24,12 +23,14 @@ from node.cli.session import (
     Ids,
     Output,
     RepeatedOption,
+    Yes,
     ask_confirmation,
     call_mesh,
-    combine_exit_codes,
     parse_duration_flag,
+    report_refusals,
 )
 from node.cli.show import RunOutcome, build_short_task_row, print_tasks
+from node.cli.spec_files import read_input
 from state.envelope import chunk_by_size
 
 CONFLICT = 409
@@ -40,12 +41,10 @@ MAX_PREVIEW_TASKS = 10
 MAX_REPLAY_BYTES = 400 << 10
 """Bytes of the dead letters in one request. A node accepts 512 KiB."""
 
-Yes = Annotated[Flag, Parameter(name=["-y", "--yes"], help="Do not ask for confirmation.")]
-
 
 @Parameter(name="*")
 @dataclass(frozen=True, kw_only=True)
-class TaskFilter:
+class TaskSelection:
     """The filter that chooses tasks if none is named."""
 
     state: Annotated[RepeatedOption, Parameter(help="Tasks in this state. Repeat it for several states.")] = ()
@@ -57,12 +56,8 @@ class TaskFilter:
     all: Annotated[Flag, Parameter(help="All tasks.")] = False
     yes: Yes = False
 
-    @property
-    def filtered(self) -> bool:
-        return bool(self.state or self.tenant or self.name or self.last_run or self.all)
 
-
-NO_SELECTION = TaskFilter()
+NO_SELECTION = TaskSelection()
 
 
 @dataclass(frozen=True)
@@ -71,13 +66,13 @@ class ControlRequest:
 
     action: str
     arguments: dict[str, Any]
-    tenant: str | None
+    selection: TaskSelection
     output: OutputFormat
     endpoint: Endpoint
 
 
-def pause(
-    *ids: Ids, selection: TaskFilter = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+def pause_tasks(
+    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> int:
     """Pause tasks. When you resume them, they continue where they stopped.
 
@@ -86,11 +81,11 @@ def pause(
         collect pause weather
         collect pause --state running --tenant sales
     """
-    return _control_tasks(ids, selection, ControlRequest("pause", {}, selection.tenant, output, endpoint))
+    return _control_tasks(ids, ControlRequest("pause", {}, selection, output, endpoint))
 
 
-def resume(
-    *ids: Ids, selection: TaskFilter = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+def resume_tasks(
+    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> int:
     """Resume paused tasks.
 
@@ -99,11 +94,11 @@ def resume(
         collect resume weather
         collect resume --state paused --yes
     """
-    return _control_tasks(ids, selection, ControlRequest("resume", {}, selection.tenant, output, endpoint))
+    return _control_tasks(ids, ControlRequest("resume", {}, selection, output, endpoint))
 
 
-def cancel(
-    *ids: Ids, selection: TaskFilter = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+def cancel_tasks(
+    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> int:
     """Cancel tasks for good.
 
@@ -112,14 +107,14 @@ def cancel(
         collect cancel weather
         collect cancel --state pending --tenant sales
     """
-    return _control_tasks(ids, selection, ControlRequest("cancel", {}, selection.tenant, output, endpoint))
+    return _control_tasks(ids, ControlRequest("cancel", {}, selection, output, endpoint))
 
 
-def run(
+def run_tasks(
     *ids: Ids,
     full_refresh: Flag = False,
     accept_sink: Flag = False,
-    selection: TaskFilter = NO_SELECTION,
+    selection: TaskSelection = NO_SELECTION,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
@@ -137,13 +132,13 @@ def run(
             records stay missing, and a sink without a key may get records twice.
     """
     if full_refresh and accept_sink:
-        raise CommandError("use --full-refresh or --accept-sink, but not both", USAGE)
+        raise UsageError("use --full-refresh or --accept-sink, but not both")
     options = {"full_refresh": full_refresh, "accept_sink": accept_sink}
     given = {name: True for name, chosen in options.items() if chosen}
-    return _control_tasks(ids, selection, ControlRequest("run", given, selection.tenant, output, endpoint))
+    return _control_tasks(ids, ControlRequest("run", given, selection, output, endpoint))
 
 
-def retry(
+def retry_tasks(
     *ids: Ids,
     strategy: Literal["fixed", "linear", "exponential"] | None = None,
     attempts: int | None = None,
@@ -153,7 +148,7 @@ def retry(
     file: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
     code: RepeatedOption = (),
     letter: Annotated[RepeatedOption, Parameter(name="--id")] = (),
-    selection: TaskFilter = NO_SELECTION,
+    selection: TaskSelection = NO_SELECTION,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
@@ -176,25 +171,29 @@ def retry(
         code: Replay the dead letters with this code. Repeat it for several codes.
         letter: Replay the dead letter with this id. Repeat it for several ids.
     """
-    arguments = {
+    arguments: dict[str, Any] = {
         "strategy": strategy,
         "attempts": attempts,
         "delay": None if delay is None else parse_duration_flag("--delay", delay),
         "max_delay": None if max_delay is None else parse_duration_flag("--max-delay", max_delay),
-        **_build_replay_arguments(dead_letters, file, code, letter),
+        "codes": list(code) or None,
+        "ids": list(letter) or None,
     }
+    if file and (code or letter):
+        raise UsageError("use --file, or --code and --id, but not both")
+    if file:
+        arguments["letters"] = _read_letters(file)
+    elif dead_letters and not (code or letter):
+        arguments["dead_letters"] = True
     given = {name: value for name, value in arguments.items() if value is not None}
-    status = _control_tasks(ids, selection, ControlRequest("retry", given, selection.tenant, output, endpoint))
+    status = _control_tasks(ids, ControlRequest("retry", given, selection, output, endpoint))
     if status != FAILED and not given.keys().isdisjoint(("strategy", "attempts", "delay", "max_delay")):
         print("the retry policy has changed for all later runs too", file=sys.stderr)
     return status
 
 
-def delete(
-    *ids: Ids,
-    selection: TaskFilter = NO_SELECTION,
-    output: Output = "table",
-    endpoint: Endpoint = DEFAULT_ENDPOINT,
+def delete_tasks(
+    *ids: Ids, selection: TaskSelection = NO_SELECTION, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> int:
     """Delete tasks and their history. Published rows stay.
 
@@ -205,30 +204,29 @@ def delete(
     """
     if ids and not selection.yes:
         ask_confirmation(f"delete {', '.join(ids)}?")
-    return _control_tasks(ids, selection, ControlRequest("delete", {}, selection.tenant, output, endpoint))
+    return _control_tasks(ids, ControlRequest("delete", {}, selection, output, endpoint))
 
 
-def _control_tasks(ids: tuple[str, ...], selection: TaskFilter, request: ControlRequest) -> int:
-    if ids:
-        if selection.state or selection.name or selection.last_run or selection.all:
-            raise CommandError("name tasks, or choose them with a filter or --all, but not both", USAGE)
-        return _control_by_ids(ids, request)
-    if not selection.filtered:
-        raise CommandError("name at least one task, or choose tasks with --state, --tenant, --name or --all", USAGE)
-    return _control_by_filter(selection, request)
+def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
+    selection = request.selection
+    filtered = selection.state or selection.name or selection.last_run or selection.all
+    if ids and filtered:
+        raise UsageError("name tasks, or choose them with a filter or --all, but not both")
+    if not (ids or filtered or selection.tenant):
+        raise UsageError("name at least one task, or choose tasks with --state, --tenant, --name or --all")
+    return _control_by_ids(ids, request) if ids else _control_by_filter(request)
 
 
 def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
     async def apply_to_each(client: Client) -> tuple[list[Task], list[str]]:
-        done: list[Task] = []
-        refused: list[str] = []
+        done, refused = list[Task](), list[str]()
         for ref in ids:
             try:
                 done += await _apply_action(client, ref, request)
             except ProblemError as error:
-                if refusal_code(error.problem) == USAGE:
+                if choose_refusal_code(error.problem) == USAGE:
                     raise  # the arguments are the same for all tasks
                 refused.append(f"{ref}: {format_problem(error.problem)}")
         return done, refused
@@ -236,16 +234,14 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     done, refused = call_mesh(request.endpoint, apply_to_each)
     if done:
         print_tasks(done, request.output)
-    for text in refused:
-        print(text, file=sys.stderr)
-    return combine_exit_codes(refused, len(ids))
+    return report_refusals(refused, len(ids))
 
 
 async def _apply_action(client: Client, ref: str, request: ControlRequest) -> list[Task]:
     """Apply the action. Of a task with `sinks`, skip those in another state, so a retry affects only failed sinks."""
     done: dict[str, Task] = {}
     refused: ProblemError | None = None
-    for task in await client.find_tasks(ref, tenant=request.tenant):
+    for task in await client.find_tasks(ref, tenant=request.selection.tenant):
         for arguments in _split_arguments(request.arguments):
             try:
                 done[task.id] = await client.control_task(task.id, request.action, arguments)
@@ -256,19 +252,17 @@ async def _apply_action(client: Client, ref: str, request: ControlRequest) -> li
     return list(done.values())
 
 
-def _split_arguments(arguments: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the arguments of each request. Dead letters take as many requests as they need."""
-    letters = arguments.get("letters")
-    if letters is None:
-        yield arguments
-        return
-    for chunk in chunk_by_size(letters, lambda letter: len(msgspec.json.encode(letter)), MAX_REPLAY_BYTES):
-        yield {**arguments, "letters": chunk}
+def _split_arguments(arguments: dict[str, Any]) -> list[dict[str, Any]]:
+    """List the arguments of each request. Dead letters take as many requests as they need."""
+    if "letters" not in arguments:
+        return [arguments]
+    chunks = chunk_by_size(arguments["letters"], lambda letter: len(msgspec.json.encode(letter)), MAX_REPLAY_BYTES)
+    return [{**arguments, "letters": chunk} for chunk in chunks]
 
 
-def _control_by_filter(selection: TaskFilter, request: ControlRequest) -> int:
+def _control_by_filter(request: ControlRequest) -> int:
     """Apply the action to all matching tasks, after a preview and a confirmation."""
-    action, endpoint = request.action, request.endpoint
+    action, selection, endpoint = request.action, request.selection, request.endpoint
     filters: dict[str, Any] = {name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")}
     if not selection.yes:
         page = call_mesh(endpoint, lambda client: client.list_tasks(**filters, limit=1000))
@@ -286,34 +280,14 @@ def _control_by_filter(selection: TaskFilter, request: ControlRequest) -> int:
     return OK
 
 
-def _build_replay_arguments(
-    replay_all: bool,  # noqa: FBT001
-    file: Path | None,
-    codes: tuple[str, ...],
-    ids: tuple[str, ...],
-) -> dict[str, Any]:
-    """Build the arguments of a retry that choose dead letters."""
-    if sum(map(bool, (file, codes or ids))) > 1:
-        raise CommandError("use --file, or --code and --id, but not both", USAGE)
-    if file is not None:
-        return {"letters": _read_letters(file)}
-    if codes or ids:
-        return {"codes": list(codes) or None, "ids": list(ids) or None}
-    return {"dead_letters": True} if replay_all else {}
-
-
 def _read_letters(file: Path) -> list[Any]:
     letters = []
-    try:
-        lines = (sys.stdin.read() if str(file) == "-" else file.read_text(encoding="utf-8")).split("\n")
-    except (OSError, UnicodeDecodeError) as error:
-        raise CommandError(f"{file}: cannot be read: {error}", USAGE) from None
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(read_input(str(file)).split("\n"), 1):
         try:
             letter = msgspec.json.decode(line, type=dict[str, Any]) if line.strip() else {}
         except msgspec.DecodeError as error:
-            raise CommandError(f"{file}:{number}: not a JSON object: {error}", USAGE) from None
+            raise UsageError(f"{file}:{number}: not a JSON object: {error}") from None
         letters += [{"id": letter.get("id"), "record": letter.get("record")}] if letter else []
     if not letters:
-        raise CommandError(f"{file}: there are no dead letters in it", USAGE)
+        raise UsageError(f"{file}: there are no dead letters in it")
     return letters

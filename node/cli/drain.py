@@ -9,12 +9,12 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.cluster import DrainProgress, Node
-from node.cli.failures import USAGE, CommandError, sanitize_text
+from node.cli.failures import CommandError, UsageError, sanitize_text
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, call_mesh
 from node.cli.watch import POLL_INTERVAL, REPRINT_INTERVAL, RESPONSE_TIMEOUT, can_draw_bars, start_progress
 
 
-def drain(
+def drain_node(
     ref: Annotated[str, Parameter(name="node")],
     /,
     *,
@@ -39,7 +39,7 @@ def drain(
         wait: Show progress until the node is empty.
     """
     if cancel and forget:
-        raise CommandError("use --cancel or --forget, but not both", USAGE)
+        raise UsageError("use --cancel or --forget, but not both")
     if forget:
         node = call_mesh(endpoint, lambda client: client.forget_node(ref))
         print(f"node {sanitize_text(node.name)} ({node.id}) is forgotten; if it returns, it joins as a new node")
@@ -47,21 +47,21 @@ def drain(
         node = call_mesh(endpoint, lambda client: client.drain_node(ref, cancel=True))
         print(f"node {sanitize_text(node.name)} is no longer drained and gets its slots back")
     elif wait:
-        call_mesh(endpoint, lambda client: _drain_node(client, ref))
+        call_mesh(endpoint, lambda client: _drain_and_wait(client, ref))
     else:
         node = call_mesh(endpoint, lambda client: client.drain_node(ref))
         print(f"node {sanitize_text(node.name)} is being drained; run `collect cluster` to see its progress")
 
 
-async def _drain_node(client: Client, ref: str) -> None:
+async def _drain_and_wait(client: Client, ref: str) -> None:
     node = await client.drain_node(ref)
     with closing(DrainBar() if can_draw_bars() else DrainLines()) as display:
-        node = await _wait_until_empty(client, node, display)
+        await _wait_until_empty(client, node, display)
     print(f"node {sanitize_text(node.name)} is empty: other nodes hold all its data, and it is safe to stop")
 
 
-async def _wait_until_empty(client: Client, node: Node, display: "DrainBar | DrainLines") -> Node:
-    """Wait until the node is empty. Raises Failure if the node disappears or the drain is cancelled."""
+async def _wait_until_empty(client: Client, node: Node, display: "DrainBar | DrainLines") -> None:
+    """Raise CommandError if the node disappears or the drain is cancelled."""
     last_answer = monotonic()
     while node.drain is None or not node.drain.done:
         if node.drain is not None:
@@ -76,7 +76,7 @@ async def _wait_until_empty(client: Client, node: Node, display: "DrainBar | Dra
         await asyncio.sleep(POLL_INTERVAL)
         current = next((member for member in (await client.get_cluster()).nodes if member.id == node.id), None)
         if current is None or current.state not in ("alive", "suspect"):
-            state = current.state if current is not None else "gone"
+            state = current.state if current else "gone"
             raise CommandError(
                 f"node {node.name} is {state} and was not empty yet; start it again to continue the drain"
             )
@@ -84,7 +84,6 @@ async def _wait_until_empty(client: Client, node: Node, display: "DrainBar | Dra
             raise CommandError(f"the drain of node {node.name} was cancelled")
         node = current
     display.update(sanitize_text(node.name), node.drain)
-    return node
 
 
 def compute_drain_progress(drain: DrainProgress) -> float:
@@ -133,10 +132,8 @@ class DrainBar:
         self.row = self.progress.add_task("", total=1.0, figures="")
 
     def update(self, name: str, drain: DrainProgress) -> None:
-        self.progress.update(
-            self.row, description=name, completed=compute_drain_progress(drain), figures=format_remaining_work(drain)
-        )
-        self.progress.refresh()
+        share, figures = compute_drain_progress(drain), format_remaining_work(drain)
+        self.progress.update(self.row, description=name, completed=share, figures=figures, refresh=True)
 
     def close(self) -> None:
         self.progress.stop()

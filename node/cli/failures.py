@@ -17,6 +17,13 @@ class CommandError(Exception):
         self.code = code
 
 
+class UsageError(CommandError):
+    """Ends the command because an argument or a file is invalid."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, USAGE)
+
+
 def choose_exit_code(*, failed: bool, partly: bool) -> int:
     """Return the exit code for the worse of the two conditions that holds, or OK."""
     if failed:
@@ -24,14 +31,14 @@ def choose_exit_code(*, failed: bool, partly: bool) -> int:
     return PARTLY if partly else OK
 
 
-def refusal_code(problem: Problem) -> int:
+def choose_refusal_code(problem: Problem) -> int:
     """Return the exit code for a refused request. An invalid value is a usage error, even if the node detects it."""
     return USAGE if problem.status in (400, 422) else FAILED
 
 
 def build_refusal_error(label: str, problem: Problem) -> CommandError:
     """Build the error for one refused request among several."""
-    return CommandError(f"{label}: {format_problem(problem)}", refusal_code(problem))
+    return CommandError(f"{label}: {format_problem(problem)}", choose_refusal_code(problem))
 
 
 def format_problem(problem: Problem) -> str:
@@ -39,7 +46,7 @@ def format_problem(problem: Problem) -> str:
     detail = _strip_first_error(problem)
     lines = [f"{problem.title}: {detail}" if detail not in ("", problem.title) else problem.title]
     for item in problem.errors:
-        value = "" if item.value is None else f" = {_to_json(item.value)}"
+        value = "" if item.value is None else f" = {format_json(item.value)}"
         lines.append(f"  {item.pointer or '/'}{value}: {item.message}")
         if item.allowed not in (None, []):
             lines.append(f"      allowed: {_format_allowed(item.allowed)}")
@@ -65,13 +72,10 @@ def sanitize_text(text: str) -> str:
     return "".join(c if c.isprintable() else "·" for c in text)
 
 
-def _format_allowed(value: Any) -> str:
-    return ", ".join(map(_format_value, value)) if isinstance(value, list) else _format_value(value)
+def _format_allowed(allowed: Any) -> str:
+    values = allowed if isinstance(allowed, list) else [allowed]
+    return ", ".join(value if isinstance(value, str) else format_json(value) for value in values)
 
 
-def _format_value(value: Any) -> str:
-    return value if isinstance(value, str) else _to_json(value)
-
-
-def _to_json(value: Any) -> str:
+def format_json(value: Any) -> str:
     return msgspec.json.encode(value).decode()

@@ -23,7 +23,7 @@ LOGIN_TIMEOUT = 300.0
 """Seconds that the user has to sign in."""
 
 
-def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def log_in(*, port: int = 8750, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Sign in with your browser, at the OpenID Connect provider of the mesh. Later commands use that sign-in.
 
     For example:
@@ -45,14 +45,11 @@ def login(*, port: int = 8750, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
             replace_file(file, created.token.encode())
     except OSError as error:
         raise CommandError(f"cannot keep the token: {error}; set XDG_STATE_HOME to another folder") from None
-    print(
-        sanitize_text(
-            f"signed in as {created.name}: {created.role} of {created.tenant or 'the mesh'}, until {created.expires_at}"
-        )
-    )
+    role = f"{created.role} of {created.tenant or 'the mesh'}"
+    print(sanitize_text(f"signed in as {created.name}: {role}, until {created.expires_at}"))
 
 
-def logout(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def log_out(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Remove the token of `collect login` from this computer.
 
     For example:
@@ -70,9 +67,8 @@ async def _sign_in(client: Client, listener: socket.socket) -> CreatedAccessToke
     open_in_browser(start.url)
     answer = await _await_redirect(listener, start.state)
     if "code" not in answer:
-        raise CommandError(
-            sanitize_text(f"the provider refused: {answer.get('error_description') or answer.get('error')}")
-        )
+        reason = answer.get("error_description") or answer.get("error")
+        raise CommandError(sanitize_text(f"the provider refused: {reason}"))
     return await client.finish_login(LoginCode(code=answer["code"], verifier=start.verifier, redirect_uri=redirect_uri))
 
 
@@ -82,13 +78,13 @@ async def _await_redirect(listener: socket.socket, state: str) -> Mapping[str, s
 
     answers: asyncio.Queue[Mapping[str, str]] = asyncio.Queue()
 
-    async def receive(request: web.BaseRequest) -> web.Response:
+    async def handle_redirect(request: web.BaseRequest) -> web.Response:
         if request.query.get("state") != state:
             return web.Response(status=400, text="This is not the sign-in that `collect login` waits for.")
         answers.put_nowait(request.query)
         return web.Response(text="Close this page, and go back to your terminal.")
 
-    runner = web.ServerRunner(web.Server(receive), shutdown_timeout=1)
+    runner = web.ServerRunner(web.Server(handle_redirect), shutdown_timeout=1)
     await runner.setup()
     try:
         await web.SockSite(runner, listener).start()

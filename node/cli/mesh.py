@@ -16,13 +16,13 @@ from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis,
 from collect_node.schema.tasks import NO_NODE
 from node.cli.contexts import ConnectionTarget, get_current_context, list_contexts, resolve_target
 from node.cli.failures import FAILED, OK, UNREACHABLE, sanitize_text
-from node.cli.output import format_pairs, format_table, print_result, should_use_colour
+from node.cli.output import format_pairs, format_table, print_result, print_warning, should_use_colour
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh
 
 CONNECT_TIMEOUT = 3.0
 
 
-def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def show_cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show the nodes of the mesh and its current load.
 
     For example:
@@ -39,10 +39,10 @@ def cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) 
     else:
         print_result(answer, rows, output)
     for warning in answer.warnings:
-        print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
+        print_warning(warning)
 
 
-def top(
+def watch_meshes(
     *,
     also: RepeatedOption = (),
     all_: Annotated[Flag, Parameter(name="--all")] = False,
@@ -128,7 +128,7 @@ def _format_summary(answer: Cluster) -> str:
     )
 
 
-def doctor(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
+def diagnose_mesh(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Check ports, clocks, disks, versions and more on all nodes. Each finding comes with its remedy.
 
     The exit code is 1 if there is a problem, and 0 if there are only warnings. For example:
@@ -137,30 +137,29 @@ def doctor(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -
     """
     diagnoses = call_mesh(endpoint, _fetch_diagnoses)
     if output == "table":
-        for each in diagnoses:
-            print(f"{each.state:<8} {each.check:<13} {sanitize_text(each.what)}")
-            if each.remedy:
-                print(f"{'':<22} remedy: {sanitize_text(each.remedy)}")
+        for diagnosis in diagnoses:
+            print(f"{diagnosis.state:<8} {diagnosis.check:<13} {sanitize_text(diagnosis.what)}")
+            if diagnosis.remedy:
+                print(f"{'':<22} remedy: {sanitize_text(diagnosis.remedy)}")
     else:
         print_result(diagnoses, msgspec.to_builtins(diagnoses), output)
     if diagnoses[0].check == "connection":
         return UNREACHABLE
-    return FAILED if any(each.state == "problem" for each in diagnoses) else OK
+    return FAILED if any(diagnosis.state == "problem" for diagnosis in diagnoses) else OK
 
 
 async def _fetch_diagnoses(client: Client) -> list[Diagnosis]:
     try:
         health = (await client.get_cluster()).health
     except Unreachable as error:
-        tried = (_diagnose_connection(url, str(error)) for url in error.urls)
-        return [Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in tried]
-    mesh = list(map(_diagnose_concern, health.concerns if health else ()))
-    mesh = mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]
-    return mesh + await client.diagnose_nodes()
+        attempts = (_diagnose_connection(url, str(error)) for url in error.urls)
+        return [Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in attempts]
+    mesh = [_diagnose_concern(concern) for concern in (health.concerns if health else ())]
+    return (mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]) + await client.diagnose_nodes()
 
 
 def _diagnose_concern(concern: Concern) -> Diagnosis:
-    """A failed run is only a warning here, because it does not mean that the mesh or its hosts are set up wrongly."""
+    """Rate a concern. A failed run is only a warning: it does not mean that the mesh is set up wrongly."""
     is_problem = concern.failing and (concern.tenant is None or NO_NODE in concern.what)
     return Diagnosis(
         check="tasks" if concern.tenant else "mesh",

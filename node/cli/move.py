@@ -8,7 +8,7 @@ from typing import Any
 from collect_node import Client
 from collect_node.schema.backup import ImportRequest
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.failures import FAILED, OK, USAGE, CommandError, sanitize_text
+from node.cli.failures import FAILED, OK, CommandError, UsageError, sanitize_text
 from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, Ref, Tenant, call_mesh
 
@@ -16,7 +16,7 @@ POLL_INTERVAL, STOP_TIMEOUT = 0.2, 120.0
 """Seconds between checks of a paused task, and seconds that its shards have to stop."""
 
 
-def move(
+def move_task(
     ref: Ref, /, *, to: str, plan: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> None:
     """Move a task to another mesh, with its runs, cursor, coverage and dead letters. Its records stay in its sink.
@@ -31,20 +31,20 @@ def move(
     """
     other = Endpoint(context=to)
     if _fetch_node_ids(endpoint) & _fetch_node_ids(other):
-        raise CommandError(f"--to {to}: the task is in this mesh already; name another context", USAGE)
+        raise UsageError(f"--to {to}: the task is in this mesh already; name another context")
     tasks = call_mesh(endpoint, lambda client: client.find_tasks(ref, tenant=tenant))
     for task in tasks:
         _copy_history(task, endpoint, other, plan=True)
     for task in tasks:
-        print(f"{task.name or task.id}  {f'can move to {to}' if plan else _move_task(task, endpoint, other)}")
+        print(f"{task.name or task.id}  {f'can move to {to}' if plan else _transfer_task(task, endpoint, other)}")
 
 
 def _fetch_node_ids(endpoint: Endpoint) -> set[str]:
     return {node.id for node in call_mesh(endpoint, Client.get_cluster).nodes}
 
 
-def _move_task(task: Task, source: Endpoint, target: Endpoint) -> str:
-    """The order of the steps ensures that the task never runs in both meshes, and always exists in one."""
+def _transfer_task(task: Task, source: Endpoint, target: Endpoint) -> str:
+    """Move the task in such an order that it never runs in both meshes, and always exists in one."""
     try:
         paused = call_mesh(source, lambda client: _pause_and_wait(client, task))
         _copy_history(task, source, target, plan=False)
@@ -78,7 +78,7 @@ def _copy_history(task: Task, source: Endpoint, target: Endpoint, *, plan: bool)
         raise CommandError(sanitize_text(f"{target.context} cannot take {task.name or task.id}: {reason}"))
 
 
-def compare(
+def compare_meshes(
     name: str | None = None,
     /,
     *,
@@ -133,14 +133,8 @@ async def _fetch_comparable_state(client: Client, name: str | None, tenant: str 
     return states
 
 
-def export(
-    ref: Ref,
-    file: Path,
-    /,
-    *,
-    force: Flag = False,
-    tenant: Tenant = None,
-    endpoint: Endpoint = DEFAULT_ENDPOINT,
+def export_records(
+    ref: Ref, file: Path, /, *, force: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> None:
     """Write the published rows of a task to one file, in the format of its sink.
 
@@ -153,7 +147,7 @@ def export(
         force: Replace the file if it exists.
     """
     if file.exists() and not force:
-        raise CommandError(f"{file} exists; add --force to replace it", USAGE)
+        raise UsageError(f"{file} exists; add --force to replace it")
     part = file.with_name(f".{file.name}.{os.getpid()}.part")
     try:
         call_mesh(endpoint, lambda client: client.export_records(ref, part, tenant=tenant))

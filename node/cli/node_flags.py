@@ -33,9 +33,7 @@ class NodeFlags(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_flags(argv: Sequence[str]) -> NodeFlags:
-    """Parse `argv`, given without the program's name. Exits with 0 for --help and --version, with 2 for wrong
-    usage.
-    """
+    """Parse `argv`, without the program's name. Exits with 0 for --help and --version, with 2 for wrong usage."""
     arguments = vars(build_parser().parse_args(argv))
     settings = {key: value for key, value in arguments.items() if key in KEYS and value is not None}
     return NodeFlags(settings=settings, **{name: value for name, value in arguments.items() if name not in KEYS})
@@ -43,8 +41,10 @@ def parse_flags(argv: Sequence[str]) -> NodeFlags:
 
 def read_join_token(flags: NodeFlags, environ: Mapping[str, str]) -> str | None:
     """Return the token with which this node joins, from `--join`, `--join-file` or the environment. Raises OSError."""
-    if flags.join is not None or flags.join_file is None:
-        return flags.join if flags.join is not None else environ.get(JOIN_VARIABLE)
+    if flags.join is not None:
+        return flags.join
+    if flags.join_file is None:
+        return environ.get(JOIN_VARIABLE)
     if str(flags.join_file) == "-":
         return sys.stdin.readline().strip()
     return flags.join_file.read_text(errors="replace").strip()
@@ -60,9 +60,7 @@ def strip_join_token(command: Sequence[str]) -> list[str]:
 
 
 def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
-    """Carry out `--init`, `--new-key`, `--verify` or `--check` and return the exit code. Prints every error in the
-    configuration.
-    """
+    """Carry out `--init`, `--new-key`, `--verify` or `--check`, print every error, and return the exit code."""
     if flags.init:
         path = flags.config or Path("node.toml")
         return _write_new_file(
@@ -76,16 +74,15 @@ def run_setup(flags: NodeFlags, environ: Mapping[str, str]) -> int:
     try:
         config = load_config(flags.config, environ, flags.settings)
     except ConfigError as error:
-        print(error)
-        print(_format_mistake_count(len(error.items)))
+        print(error, _format_mistake_count(len(error.items)), sep="\n")
         return 1
     if flags.verify:
         return _verify_data_dir(config.node.data_dir)
     from node.check import find_startup_problems
 
     problems = find_startup_problems(config, read_join_token(flags, environ))
-    print(*problems, sep="\n", end="\n" if problems else "")
-    print(f"{config.source or 'configuration (no file)'}: {_format_mistake_count(len(problems)) if problems else 'ok'}")
+    verdict = _format_mistake_count(len(problems)) if problems else "ok"
+    print(*problems, f"{config.source or 'configuration (no file)'}: {verdict}", sep="\n")
     return 1 if problems else 0
 
 
@@ -144,24 +141,14 @@ def build_parser() -> argparse.ArgumentParser:
             continue
         sentence = (key.about.description or "").partition(". ")[0].removesuffix(".")
         text = sentence[0].lower() + sentence[1:]
-        if not key.flag.metavar:
-            add(key.flag.name, dest=name, action="store_const", const=False, help=f"do not {text}")
-        elif key.flag.repeatable:
-            add(
-                key.flag.name,
-                dest=name,
-                metavar=key.flag.metavar,
-                action="append",
-                help=f"{text}; repeat it for several",
-            )
+        flag, metavar, repeatable = key.flag
+        if not metavar:
+            add(flag, dest=name, action="store_const", const=False, help=f"do not {text}")
+        elif repeatable:
+            add(flag, dest=name, metavar=metavar, action="append", help=f"{text}; repeat it for several")
         else:
             default = re.sub(r'[\[\]" ]', "", key.format_default())
-            add(
-                key.flag.name,
-                dest=name,
-                metavar=key.flag.metavar,
-                help=text + (default and f" (default: {default})"),
-            )
+            add(flag, dest=name, metavar=metavar, help=text + (default and f" (default: {default})"))
     add("--join", metavar="TOKEN", help=f"join a mesh; `collect token join` prints the token (or set {JOIN_VARIABLE})")
     add("--join-file", type=Path, metavar="FILE", help="file with the token; - reads it from standard input")
     add("--init", action="store_true", help="write a commented node.toml and exit")

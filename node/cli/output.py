@@ -7,12 +7,14 @@ import csv
 import io
 import os
 import sys
-from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, TypeVar
 
 import msgspec
 
-from node.cli.failures import sanitize_text
+from node.cli.failures import format_json, sanitize_text
+
+T = TypeVar("T")
 
 OutputFormat = Literal["table", "json", "jsonl", "csv"]
 
@@ -34,16 +36,25 @@ def should_use_colour() -> bool:
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
+def print_warning(text: str) -> None:
+    print(f"warning: {sanitize_text(text)}", file=sys.stderr)
+
+
+def print_item(item: T, build_row: Callable[[T], Mapping[str, Any]], form: OutputFormat) -> None:
+    print_result(item, [build_row(item)], form)
+
+
+def print_items(items: list[T], build_row: Callable[[T], Mapping[str, Any]], form: OutputFormat) -> None:
+    print_result(items, [build_row(item) for item in items], form)
+
+
 def print_result(answer: Any, rows: Sequence[Mapping[str, Any]], form: OutputFormat) -> None:
-    """Print `rows` as table or csv, or `answer` as json or jsonl. All rows have the same keys, which are the
-    columns.
-    """
+    """Print `rows` as table or csv, or `answer` as json or jsonl. All rows have the same keys: the columns."""
     if form == "json":
         print(msgspec.json.format(msgspec.json.encode(answer), indent=2).decode())
     elif form == "jsonl":
-        items = answer if isinstance(answer, list) else [answer]
-        for item in items:
-            print(msgspec.json.encode(item).decode())
+        for item in answer if isinstance(answer, list) else [answer]:
+            print(format_json(item))
     elif form == "csv":
         text = format_csv(rows)
         print("\n".join(map(sanitize_text, text.split("\n"))) if sys.stdout.isatty() else text, end="")
@@ -58,19 +69,22 @@ def format_table(rows: Sequence[Mapping[str, Any]], *, colour: bool = False) -> 
     names = [name for name in rows[0] if any(row[name] is not None for row in rows)]
     cells = [[_format_cell(row[name]) for name in names] for row in rows]
     widths = [max(len(name), *(len(line[i]) for line in cells)) for i, name in enumerate(names)]
-    right = [all(isinstance(row[name], int | float | None) for row in rows) for name in names]
-    lines = ["  ".join(_pad_cell(name.upper(), w, r) for name, w, r in zip(names, widths, right, strict=True)).rstrip()]
-    for line in cells:
-        padded = (_colour_cell(_pad_cell(t, w, r), t, colour) for t, w, r in zip(line, widths, right, strict=True))
-        lines.append("  ".join(padded).rstrip())
-    return "\n".join(lines)
+    numeric = [all(isinstance(row[name], int | float | None) for row in rows) for name in names]
+
+    def format_line(texts: Sequence[str]) -> str:
+        return "  ".join(
+            _colour_state(text.rjust(width) if right else text.ljust(width), text, colour=colour)
+            for text, width, right in zip(texts, widths, numeric, strict=True)
+        ).rstrip()
+
+    return "\n".join(map(format_line, [[name.upper() for name in names], *cells]))
 
 
 def format_pairs(pairs: Mapping[str, Any], *, colour: bool = False) -> str:
     """Format one line `name  value` for each pair, except those whose value is None."""
     cells = {name: _format_cell(value) for name, value in pairs.items() if value is not None}
     width = max(map(len, cells), default=0)
-    return "\n".join(f"{name:<{width}}  {_colour_cell(text, text, colour)}" for name, text in cells.items())
+    return "\n".join(f"{name:<{width}}  {_colour_state(text, text, colour=colour)}" for name, text in cells.items())
 
 
 def format_changes(changes: dict[str, tuple[Any, Any]]) -> list[str]:
@@ -82,7 +96,7 @@ def format_changes(changes: dict[str, tuple[Any, Any]]) -> list[str]:
 
 
 def _format_change(value: Any) -> str:
-    return "(default)" if value is None else msgspec.json.encode(value).decode()
+    return "(default)" if value is None else format_json(value)
 
 
 def format_csv(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -106,12 +120,8 @@ def _format_cell(value: Any) -> str:
 
 
 def _encode_nested(value: Any) -> Any:
-    return msgspec.json.encode(value).decode() if isinstance(value, dict | list) else value
+    return format_json(value) if isinstance(value, dict | list) else value
 
 
-def _pad_cell(text: str, width: int, right: bool) -> str:  # noqa: FBT001  (a column's own fact, in a row of zips)
-    return text.rjust(width) if right else text.ljust(width)
-
-
-def _colour_cell(padded: str, text: str, colour: bool) -> str:  # noqa: FBT001
+def _colour_state(padded: str, text: str, *, colour: bool) -> str:
     return f"\x1b[{COLOURS[text]}m{padded}\x1b[0m" if colour and text in COLOURS else padded

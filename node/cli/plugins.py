@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from collect_node import Client
-from node.cli.failures import USAGE, CommandError
-from node.cli.output import format_pairs, print_result
+from node.cli.failures import CommandError, UsageError
+from node.cli.output import format_pairs, print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 if TYPE_CHECKING:
@@ -34,20 +34,15 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 
         collect plugins
     """
-    installed = call_mesh(endpoint, Client.list_plugins)
-    rows = [
-        {"kind": p["kind"], "name": p["name"], "version": p["version"], "options": _format_option_names(p)}
-        for p in installed
-    ]
-    print_result(installed, rows, output)
+    print_items(call_mesh(endpoint, Client.list_plugins), _build_plugin_row, output)
 
 
-def _format_option_names(plugin: dict[str, Any]) -> str:
-    schema = plugin.get("options") or {}
-    return " ".join(sorted(schema.get("properties", {}))) or "-"
+def _build_plugin_row(plugin: dict[str, Any]) -> dict[str, Any]:
+    options = " ".join(sorted((plugin.get("options") or {}).get("properties", {}))) or "-"
+    return {"kind": plugin["kind"], "name": plugin["name"], "version": plugin["version"], "options": options}
 
 
-def show(
+def show_plugin(
     name: Annotated[str, Parameter(help="A source, sink or transform, such as csv.")],
     /,
     *,
@@ -65,7 +60,7 @@ def show(
     matches = [registry.describe_plugin(kind, name) for kind in KINDS if name in registry.list_names(kind)]
     if not matches:
         known = sorted({name for kind in KINDS for name in registry.list_names(kind)})
-        raise CommandError(f"there is no plugin {name!r} here; there are: {', '.join(known)}", USAGE)
+        raise UsageError(f"there is no plugin {name!r} here; there are: {', '.join(known)}")
     if broken := next((info for info in matches if info.error is not None), None):
         raise CommandError(f"{ROLES[broken.kind]} {name} does not load: {broken.error}")
     if output == "table":
@@ -107,7 +102,7 @@ def _build_option_rows(info: "PluginInfo") -> Iterator[dict[str, Any]]:
             yield {"plugin": info.name, "table": path, **words}
 
 
-def new(
+def create_plugin(
     name: Annotated[str, Parameter(help="Its name in task files, such as weather-api.")],
     /,
     *,
@@ -129,19 +124,21 @@ def new(
             path.parent.mkdir(exist_ok=True)
             path.write_text(text.replace("plugins.starter", package).replace("starter", name), encoding="utf-8")
     except FileExistsError:
-        raise CommandError(f"{folder} exists already; choose another name, or remove it", USAGE) from None
+        raise UsageError(f"{folder} exists already; choose another name, or remove it") from None
     except OSError as error:
         raise CommandError(f"{error.filename}: cannot be written: {error.strerror}") from None
-    print(f"wrote {folder}; now try it:\n\n    cd {folder}\n{_read_readme_commands(folder)}")
+    readme = (folder / "README.md").read_text(encoding="utf-8").splitlines()
+    commands = [line for line in readme if line.startswith("    ")]
+    print(f"wrote {folder}; now try it:\n\n    cd {folder}", *commands, sep="\n")
 
 
 def _check_name(name: str, kind: str) -> None:
     from plugins.registry import Registry
 
     if not NAME.fullmatch(name):
-        raise CommandError(f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api", USAGE)
+        raise UsageError(f"{name!r} is not a valid name for a plugin; use a-z, 0-9 and -, such as weather-api")
     if name in Registry.from_entry_points().list_names(kind):
-        raise CommandError(f"there is a plugin {name!r} already; choose another name", USAGE)
+        raise UsageError(f"there is a plugin {name!r} already; choose another name")
 
 
 def _load_template_files(role: str) -> dict[str, str]:
@@ -159,9 +156,3 @@ def _load_template_files(role: str) -> dict[str, str]:
     files[f"plugins.starter/{role}.py"] = (start / f"{role}.py").read_text(encoding="utf-8")
     files[f"tests/test_{role}.py"] = (start / "tests" / f"test_{role}.py").read_text(encoding="utf-8")
     return files
-
-
-def _read_readme_commands(folder: Path) -> str:
-    """Return the commands in its README, which are the indented lines."""
-    lines = (folder / "README.md").read_text(encoding="utf-8").splitlines()
-    return "\n".join(line for line in lines if line.startswith("    "))

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.tasks import Run, Shard
-from node.cli.failures import FAILED, CommandError, sanitize_text
+from node.cli.failures import CommandError, sanitize_text
 from node.cli.output import format_pairs, format_table, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, call_mesh
 from node.error_summary import summarize_errors
@@ -44,7 +44,7 @@ class RunReport(msgspec.Struct, kw_only=True):
     errors: list[str]
 
 
-def report(
+def report_run(
     ref: Ref,
     *,
     run: Annotated[str | None, Parameter(help="The id of a run. By default the last one.")] = None,
@@ -68,22 +68,19 @@ def report(
 async def _build_report(client: Client, ref: str, wanted: str | None, tenant: str | None) -> RunReport:
     task = await client.get_task(ref, tenant=tenant)
     runs = await client.list_runs(task.id)
-    run = next((each for each in runs if each.id == wanted), None) if wanted else task.run
+    run = next((other for other in runs if other.id == wanted), None) if wanted else task.run
+    if run is None and wanted:
+        raise CommandError(f"{ref} has no run {wanted!r}; `collect show {ref} --runs` lists them")
     if run is None:
-        missing = (
-            f"no run {wanted!r}; `collect show {ref} --runs` lists them"
-            if wanted
-            else f"not run yet; `collect why {ref}` says why"
-        )
-        raise CommandError(f"{ref} has {missing}", FAILED)
+        raise CommandError(f"{ref} has not run yet; `collect why {ref}` says why")
     shards = await client.list_shards(task.id, run=run.id)
     names = {node.id: node.name for node in (await client.get_cluster()).nodes}
-    others = [each for each in runs if each.id != run.id]
+    others = [other for other in runs if other.id != run.id]
     durations = [
-        measure_seconds(each.started_at, each.finished_at) or 0.0 for each in others if each.state == "succeeded"
+        measure_seconds(other.started_at, other.finished_at) or 0.0 for other in others if other.state == "succeeded"
     ]
-    errors = summarize_errors(each for each in await client.list_errors(task.id) if each.run == run.id)
-    earlier = Counter(each.error for each in others if each.error).most_common()
+    errors = summarize_errors(entry for entry in await client.list_errors(task.id) if entry.run == run.id)
+    earlier = Counter(other.error for other in others if other.error).most_common()
     return RunReport(
         task=task.name or task.id,
         last_error=task.last_error,

@@ -7,7 +7,7 @@ from cyclopts import Parameter
 
 from collect_node import Client, ProblemError
 from collect_node.schema.cluster import Allocation, ResourceUse
-from node.cli.output import print_result
+from node.cli.output import print_items
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh, parse_duration_flag
 from node.spec.units import format_duration
 
@@ -16,18 +16,17 @@ Holder = Annotated[str, Parameter(name="holder", help="Your name for the permit.
 Tenant = Annotated[str | None, Parameter(help="The tenant of the key.")]
 
 
-def status(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def list_resources(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show the limits of nodes, tenants, tasks and targets, and their use. `collect config set` changes a limit.
 
     For example:
 
         collect resources
     """
-    uses = call_mesh(endpoint, Client.list_resources)
-    print_result(uses, [_build_usage_row(use) for use in uses], output)
+    print_items(call_mesh(endpoint, Client.list_resources), _build_usage_row, output)
 
 
-def allocate(
+def allocate_permit(
     key: Key,
     holder: Holder,
     /,
@@ -59,12 +58,13 @@ def allocate(
                     raise
 
     seconds = call_mesh(endpoint, request_permit).expires_in
-    print(
-        f"{key}: {holder} " + (f"holds a permit for {format_duration(seconds)}" if seconds else "may send one request")
-    )
+    outcome = f"holds a permit for {format_duration(seconds)}" if seconds else "may send one request"
+    print(f"{key}: {holder} {outcome}")
 
 
-def release(key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def release_permit(
+    key: Key, holder: Holder, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> None:
     """Give a permit back before it expires.
 
     For example:

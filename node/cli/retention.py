@@ -1,7 +1,7 @@
 """The commands that delete data: what is too old, and the records of a person."""
 
 from collect_node.schema.tasks import DeletionReport
-from node.cli.failures import OK, PARTLY, USAGE, CommandError
+from node.cli.failures import OK, PARTLY, CommandError, UsageError
 from node.cli.output import print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, ask_confirmation, call_mesh
 
@@ -9,7 +9,7 @@ SWEEP_TIMEOUT = 6 * 3600.0
 """Seconds to wait. The nodes read every file of the sinks."""
 
 
-def retention(
+def apply_retention(
     *,
     task: str | None = None,
     tenant: str | None = None,
@@ -36,7 +36,7 @@ def retention(
     return _print_deletions(reports, output)
 
 
-def erase(
+def erase_records(
     field: str,
     /,
     *values: str,
@@ -63,7 +63,7 @@ def erase(
         yes: Do not ask.
     """
     if not values:
-        raise CommandError("name a field and its values, such as: collect erase email ann@example.com", USAGE)
+        raise UsageError("name a field and its values, such as: collect erase email ann@example.com")
     if not (plan or yes):
         ask_confirmation(f"erase these records from {task or 'all tasks'} of {tenant or 'all tenants'}, for good?")
     reports = call_mesh(

@@ -7,9 +7,9 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from collect_node import Client
-from collect_node.schema.access import SecretChange
-from node.cli.failures import USAGE, CommandError
-from node.cli.output import print_result
+from collect_node.schema.access import Secret, SecretChange
+from node.cli.failures import UsageError
+from node.cli.output import print_items, print_result, print_warning
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, RepeatedOption, call_mesh, combine_exit_codes
 
 Name = Annotated[str, Parameter(name="name", help="The name of the secret, as tasks write it.")]
@@ -22,16 +22,12 @@ def list_secrets(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 
         collect secrets list
     """
-    secrets = call_mesh(endpoint, Client.list_secrets)
-    rows = [
-        {
-            "name": secret.name,
-            "hosts": "any" if secret.hosts is None else " ".join(secret.hosts) or "none",
-            "nodes": " ".join(secret.nodes),
-        }
-        for secret in secrets
-    ]
-    print_result(secrets, rows, output)
+    print_items(call_mesh(endpoint, Client.list_secrets), _build_secret_row, output)
+
+
+def _build_secret_row(secret: Secret) -> dict[str, str]:
+    hosts = "any" if secret.hosts is None else " ".join(secret.hosts) or "none"
+    return {"name": secret.name, "hosts": hosts, "nodes": " ".join(secret.nodes)}
 
 
 def set_secret(
@@ -52,10 +48,10 @@ def set_secret(
     """
     value = getpass.getpass(f"Value of {name}: ") if sys.stdin.isatty() else sys.stdin.read().rstrip("\r\n")
     if not value:
-        raise CommandError("the value is empty; type it, or pipe it into the command", USAGE)
+        raise UsageError("the value is empty; type it, or pipe it into the command")
     change = call_mesh(endpoint, lambda client: client.store_secret(name, value, hosts=host or None))
     if not host:
-        print(f"warning: any task may send {name} to any host; bind it with --host", file=sys.stderr)
+        print_warning(f"any task may send {name} to any host; bind it with --host")
     return _print_node_results(change, "stored", output)
 
 

@@ -1,11 +1,12 @@
 """What all commands share: the options that choose a node, and the call to it."""
 
 import asyncio
+import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 from cyclopts import Group, Parameter
@@ -13,8 +14,21 @@ from cyclopts import Group, Parameter
 from collect_node import Client, ProblemError, Unreachable
 from collect_node.client.connection import TIMEOUT
 from node.cli.contexts import resolve_target
-from node.cli.failures import FAILED, OK, PARTLY, UNREACHABLE, USAGE, CommandError, format_problem, refusal_code
+from node.cli.failures import (
+    FAILED,
+    OK,
+    PARTLY,
+    UNREACHABLE,
+    USAGE,
+    CommandError,
+    UsageError,
+    choose_refusal_code,
+    format_problem,
+)
 from node.cli.output import OutputFormat
+
+if TYPE_CHECKING:
+    from node.config.config import Config
 
 T = TypeVar("T")
 
@@ -44,6 +58,7 @@ Ids = Annotated[str, Parameter(name="id", help="Tasks, each by id, unique prefix
 Ref = Annotated[str, Parameter(name="id", help="The task: its id, a unique prefix of the id, or its name.")]
 Tenant = Annotated[str | None, Parameter(help="The tenant of a task that is given by name.")]
 Output = Annotated[OutputFormat, Parameter(name=["-o", "--output"], help="Output format.")]
+Yes = Annotated[Flag, Parameter(name=["-y", "--yes"], help="Do not ask for confirmation.")]
 DEFAULT_ENDPOINT = Endpoint()
 
 
@@ -60,13 +75,13 @@ def call_mesh(endpoint: Endpoint, action: Callable[[Client], Awaitable[T]], *, t
     try:
         return asyncio.run(run_with_client())
     except ProblemError as error:
-        raise CommandError(format_problem(error.problem), refusal_code(error.problem)) from None
+        raise CommandError(format_problem(error.problem), choose_refusal_code(error.problem)) from None
     except Unreachable as error:
         remedy = "is a node running? start one with `collect-node`, or name one with --url"
         raise CommandError(f"{error}\n  {remedy}", UNREACHABLE) from None
     except UnicodeEncodeError as error:
         text = f"{error.object[:80]!a} is not {error.encoding.upper()}; set your terminal to UTF-8"
-        raise CommandError(text, USAGE) from None
+        raise UsageError(text) from None
 
 
 def parse_duration_flag(flag: str, text: str) -> float:
@@ -76,7 +91,7 @@ def parse_duration_flag(flag: str, text: str) -> float:
     try:
         return parse_duration(float(text) if text.replace(".", "", 1).isdecimal() else text)
     except ValueError as error:
-        raise CommandError(f"{flag}: {error}", USAGE) from None
+        raise UsageError(f"{flag}: {error}") from None
 
 
 def parse_value(text: str) -> Any:
@@ -85,6 +100,23 @@ def parse_value(text: str) -> Any:
         return msgspec.json.decode(text)
     except msgspec.DecodeError:
         return text
+
+
+def load_node_config(file: Path | None, data_dir: Path | None = None) -> "Config":
+    """Load the configuration that a node would have if it were started here. Raises CommandError."""
+    from node.config.config import ConfigError, load_config
+
+    try:
+        return load_config(file, os.environ, {"node.data_dir": str(data_dir)} if data_dir else {})
+    except ConfigError as error:
+        raise UsageError(str(error)) from None
+
+
+def report_refusals(refusals: Sequence[object], total: int) -> int:
+    """Print the refusals among `total` requests, and return the exit code."""
+    for refusal in refusals:
+        print(refusal, file=sys.stderr)
+    return combine_exit_codes(refusals, total)
 
 
 def combine_exit_codes(failures: Sequence[object], total: int) -> int:
@@ -100,6 +132,6 @@ def combine_exit_codes(failures: Sequence[object], total: int) -> int:
 def ask_confirmation(question: str) -> None:
     """Ask on the terminal and end the command unless the answer is yes. Without a terminal, --yes is required."""
     if not sys.stdin.isatty():
-        raise CommandError(f"{question} there is no terminal to ask on; add --yes to confirm", USAGE)
+        raise UsageError(f"{question} there is no terminal to ask on; add --yes to confirm")
     if input(f"{question} [y/N] ").strip().lower() not in ("y", "yes"):
         raise CommandError("nothing was changed")

@@ -9,7 +9,7 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.cluster import SettingRevision, SettingValue
-from node.cli.failures import USAGE, CommandError, sanitize_text
+from node.cli.failures import UsageError, format_json, sanitize_text
 from node.cli.output import OutputFormat, format_pairs, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
@@ -34,14 +34,11 @@ def list_settings(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDP
             for node in listing.nodes
             if not node.in_step
         ]
-        total = len(listing.nodes)
-        print(
-            f"\nrevision {listing.revision}: {total - len(out_of_step)} of {total} "
-            f"nodes{sanitize_text(''.join(out_of_step))}"
-        )
+        in_step = f"{len(listing.nodes) - len(out_of_step)} of {len(listing.nodes)} nodes"
+        print(f"\nrevision {listing.revision}: {in_step}{sanitize_text(''.join(out_of_step))}")
 
 
-def get(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def show_setting(key: Key, /, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show a setting: its value, its default, its meaning, and who changed it when.
 
     For example:
@@ -78,7 +75,7 @@ def set_settings(
     """
     pairs = [list(words)] if len(words) == 2 and "=" not in words[0] else [word.split("=", 1) for word in words]
     if {len(pair) for pair in pairs} != {2}:
-        raise CommandError("name a key and its value, such as: collect config set limits.concurrency 16", USAGE)
+        raise UsageError("name a key and its value, such as: collect config set limits.concurrency 16")
     changes = {key: _parse_value(text) for key, text in pairs}
     revision = call_mesh(
         endpoint,
@@ -87,7 +84,7 @@ def set_settings(
     _print_revision(revision, output, plan=plan)
 
 
-def unset(
+def unset_settings(
     key: Key,
     /,
     *keys: Annotated[str, Parameter(help="More keys.")],
@@ -107,7 +104,7 @@ def unset(
     _print_revision(revision, output, plan=plan)
 
 
-def rollback(
+def roll_back_settings(
     revision: Annotated[int, Parameter(help="A revision of `collect config history`. 0 stands for the defaults.")],
     /,
     *,
@@ -126,7 +123,7 @@ def rollback(
     _print_revision(result, output, plan=plan)
 
 
-def history(
+def list_revisions(
     key: Annotated[str | None, Parameter(help="Only the changes of this key.")] = None,
     /,
     *,
@@ -140,11 +137,8 @@ def history(
         collect config history limits.concurrency
     """
     revisions = call_mesh(endpoint, lambda client: client.list_setting_revisions(key))
-    print_result(
-        revisions,
-        [row for revision in revisions for row in _build_revision_rows(revision) if key in (None, row["key"])],
-        output,
-    )
+    rows = [row for revision in revisions for row in _build_revision_rows(revision) if key in (None, row["key"])]
+    print_result(revisions, rows, output)
 
 
 def _print_revision(revision: SettingRevision, output: OutputFormat, *, plan: bool) -> None:
@@ -168,13 +162,13 @@ def _parse_value(text: str) -> Any:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError:
         remedy = """put text in double quotes, such as '{delay = "5s"}'"""
-        raise CommandError(f"{sanitize_text(text)} is neither TOML nor JSON; {remedy}", USAGE) from None
+        raise UsageError(f"{sanitize_text(text)} is neither TOML nor JSON; {remedy}") from None
 
 
 def _format_value(value: Any) -> str:
     if value is None:
         return "not set"
-    return value if value and isinstance(value, str) else msgspec.json.encode(value).decode()
+    return value if value and isinstance(value, str) else format_json(value)
 
 
 def _build_setting_row(setting: SettingValue) -> dict[str, Any]:

@@ -8,9 +8,27 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import Client
-from collect_node.schema.tasks import NO_NODE, QUARANTINED, ForecastRange, Run, Task, TaskPage
-from node.cli.failures import USAGE, CommandError, sanitize_text
-from node.cli.output import format_pairs, format_table, print_result, should_use_colour
+from collect_node.schema.tasks import (
+    NO_NODE,
+    QUARANTINED,
+    DeadLetterItem,
+    ErrorEntry,
+    ForecastRange,
+    Run,
+    Shard,
+    Task,
+    TaskPage,
+)
+from node.cli.failures import UsageError, sanitize_text
+from node.cli.output import (
+    format_pairs,
+    format_table,
+    print_item,
+    print_items,
+    print_result,
+    print_warning,
+    should_use_colour,
+)
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -64,33 +82,30 @@ def list_tasks(
         limit: Show at most this many tasks; 0 shows all.
     """
     filters = {"state": state, "tenant": tenant, "name": name, "last_run": last_run, "sort": sort}
-    tasks, last = call_mesh(endpoint, lambda client: _fetch_tasks(client, limit, filters))
-    print_tasks(tasks, output)
-    if last.next is not None:
+    page = call_mesh(endpoint, lambda client: _fetch_tasks(client, limit, filters))
+    print_tasks(page.items, output)
+    if page.next is not None:
         print(f"there are more than {limit:,} tasks; use --limit 0 to list all", file=sys.stderr)
-    if last.unsorted:
+    if page.unsorted:
         print("too many tasks match to sort them all; filter them to see the right order", file=sys.stderr)
-    if last.missing:
-        slots = f"{len(last.missing)} slots ({', '.join(last.missing[:10])})"
+    if page.missing:
+        slots = f"{len(page.missing)} slots ({', '.join(page.missing[:10])})"
         print(f"tasks may be missing: no node answered for {slots}", file=sys.stderr)
 
 
-async def _fetch_tasks(client: Client, limit: int, filters: dict[str, Any]) -> tuple[list[Task], TaskPage]:
-    """Fetch at most `limit` tasks. Also returns the last page, with the slots that were missing in any page."""
-    tasks: list[Task] = []
-    missing: list[str] = []
-    cursor: str | None = None
+async def _fetch_tasks(client: Client, limit: int, filters: dict[str, Any]) -> TaskPage:
+    """Fetch at most `limit` tasks, or all for 0, and join the pages into one."""
+    tasks, missing, cursor = list[Task](), list[str](), None
     while True:
         size = min(PAGE_SIZE, limit - len(tasks)) if limit else PAGE_SIZE
         page = await client.list_tasks(**filters, limit=size, cursor=cursor)
         tasks += page.items
         missing += page.missing
-        cursor = page.next
-        if cursor is None or (limit and len(tasks) >= limit):
-            return tasks, msgspec.structs.replace(page, missing=missing)
+        if (cursor := page.next) is None or (limit and len(tasks) >= limit):
+            return msgspec.structs.replace(page, items=tasks, missing=missing)
 
 
-def show(
+def show_task(
     ref: Ref,
     /,
     *,
@@ -118,23 +133,23 @@ def show(
     flags = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage}
     parts = [part for part, wanted in flags.items() if wanted] or ["task"]
     if len(parts) > 1 and output != "table":
-        raise CommandError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}", USAGE)
+        raise UsageError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}")
     for part in parts:
         if len(parts) > 1:
             print(f"\n{part}:" if part != parts[0] else f"{part}:")
         SECTION_PRINTERS[part](ref, tenant, output, endpoint)
 
 
-def _show_task(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
+def _show_summary(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
     (task, *others), names = call_mesh(endpoint, with_node_names(lambda client: client.find_tasks(ref, tenant=tenant)))
     if others:
         print_tasks([task, *others], output)
     elif output == "table":
         print(format_task(task, names))
         for warning in task.warnings:
-            print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
+            print_warning(warning)
     else:
-        print_result(task, [build_task_row(task)], output)
+        print_item(task, build_task_row, output)
 
 
 def _show_spec(ref: str, tenant: str | None, _output: Output, endpoint: Endpoint) -> None:
@@ -143,16 +158,12 @@ def _show_spec(ref: str, tenant: str | None, _output: Output, endpoint: Endpoint
 
 
 def _show_runs(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    runs = call_mesh(endpoint, lambda client: client.list_runs(ref, tenant=tenant))
-    print_result(runs, [build_run_row(run) for run in runs], output)
+    print_items(call_mesh(endpoint, lambda client: client.list_runs(ref, tenant=tenant)), build_run_row, output)
 
 
 def _show_shards(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
     shards, names = call_mesh(endpoint, with_node_names(lambda client: client.list_shards(ref, tenant=tenant)))
-    rows = [build_shard_row(msgspec.to_builtins(shard)) for shard in shards]
-    if output == "table":
-        rows = [{**row, "node": names.get(row["node"], row["node"])} for row in rows]
-    print_result(shards, rows, output)
+    print_items(shards, lambda shard: _build_shard_row(shard, names if output == "table" else {}), output)
 
 
 def with_node_names(fetch: Callable[[Client], Awaitable[T]]) -> Callable[[Client], Awaitable[tuple[T, NodeNames]]]:
@@ -164,13 +175,8 @@ def with_node_names(fetch: Callable[[Client], Awaitable[T]]) -> Callable[[Client
     return fetch_with_names
 
 
-def why(
-    ref: Ref,
-    /,
-    *,
-    tenant: Tenant = None,
-    output: Output = "table",
-    endpoint: Endpoint = DEFAULT_ENDPOINT,
+def explain_task(
+    ref: Ref, /, *, tenant: Tenant = None, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> None:
     """Explain why a task does or does not progress.
 
@@ -179,21 +185,18 @@ def why(
         collect why weather
     """
     answer = call_mesh(endpoint, lambda client: client.explain_task(ref, tenant=tenant))
+    head = {"task": answer.task, "state": answer.state}
     if output != "table":
-        print_result(
-            answer,
-            [{"task": answer.task, "state": answer.state, "reason": r} for r in answer.reasons],
-            output,
-        )
+        print_result(answer, [{**head, "reason": reason} for reason in answer.reasons], output)
         return
-    print(format_pairs({"task": answer.task, "state": answer.state}, colour=should_use_colour()))
+    print(format_pairs(head, colour=should_use_colour()))
     for reason in answer.reasons:
         print(f"- {sanitize_text(reason)}")
     if any(node["reasons"] for node in answer.nodes):
         print(format_table([{"node": n["name"], "why not": ", ".join(n["reasons"]) or None} for n in answer.nodes]))
 
 
-def errors(
+def show_errors(
     ref: Ref,
     /,
     *,
@@ -219,15 +222,16 @@ def errors(
     """
     if discard:
         _discard_letters(ref, tenant, endpoint, yes=yes)
-        return
-    if dead_letters:
-        _print_letters(ref, tenant, output, endpoint)
-        return
-    entries = call_mesh(endpoint, lambda client: client.list_errors(ref, tenant=tenant))
-    if output == "table":
-        print("\n".join(map(sanitize_text, summarize_errors(entries))) or "no errors")
+    elif dead_letters:
+        # JSON lines are the default, because they can be edited and replayed.
+        letters = call_mesh(endpoint, lambda client: _fetch_letters(client, ref, tenant))
+        print_items(letters, msgspec.to_builtins, "jsonl" if output == "table" else output)
     else:
-        print_result(entries, [_build_error_row(msgspec.to_builtins(entry)) for entry in entries], output)
+        entries = call_mesh(endpoint, lambda client: client.list_errors(ref, tenant=tenant))
+        if output == "table":
+            print("\n".join(map(sanitize_text, summarize_errors(entries))) or "no errors")
+        else:
+            print_items(entries, _build_error_row, output)
 
 
 def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: bool) -> None:
@@ -240,27 +244,17 @@ def _discard_letters(ref: str, tenant: str | None, endpoint: Endpoint, *, yes: b
     print(f"dead letters discarded: {task.dead_letters:,}")
 
 
-def _print_letters(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
-    """Print dead letters as JSON lines unless another format is asked for, so that they can be edited."""
-
-    async def fetch_letters(client: Client) -> list[Any]:
-        letters: list[Any] = []
-        cursor: str | None = None
-        while True:
-            page = await client.list_dead_letters(ref, tenant=tenant, cursor=cursor, limit=PAGE_SIZE)
-            letters += page.items
-            cursor = page.next
-            if cursor is None:
-                return letters
-
-    letters = call_mesh(endpoint, fetch_letters)
-    print_result(letters, [msgspec.to_builtins(letter) for letter in letters], "jsonl" if output == "table" else output)
+async def _fetch_letters(client: Client, ref: str, tenant: str | None) -> list[DeadLetterItem]:
+    letters, cursor = list[DeadLetterItem](), None
+    while True:
+        page = await client.list_dead_letters(ref, tenant=tenant, cursor=cursor, limit=PAGE_SIZE)
+        letters += page.items
+        if (cursor := page.next) is None:
+            return letters
 
 
 def print_tasks(tasks: list[Task], output: Output) -> None:
-    print_result(
-        tasks, [(build_short_task_row if output == "table" else build_task_row)(task) for task in tasks], output
-    )
+    print_items(tasks, build_short_task_row if output == "table" else build_task_row, output)
 
 
 def build_short_task_row(task: Task) -> dict[str, Any]:
@@ -320,10 +314,7 @@ def format_task(task: Task, names: NodeNames) -> str:
         "revision": str(task.revision),
     }
     if run is not None:
-        head |= {
-            "run": run.id,
-            **{f"run {k}": v for k, v in build_run_row(run).items() if k != "run" and v is not None},
-        }
+        head |= {name if name == "run" else f"run {name}": value for name, value in build_run_row(run).items()}
     if pruned := task.pruned:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {pruned.records.written:,} records written"
@@ -377,15 +368,15 @@ def _format_new_fields(fields: Mapping[str, Sequence[str]]) -> str | None:
     return ", ".join(names[:MAX_LISTED_FIELDS]) + more or None
 
 
-def build_shard_row(shard: dict[str, Any]) -> dict[str, Any]:
-    records = shard["records"]
+def _build_shard_row(shard: Shard, names: NodeNames) -> dict[str, Any]:
+    fields = msgspec.to_builtins(shard) | {"node": names.get(shard.node or "", shard.node)}
     columns = ("id", "state", "node", "attempt", "from", "to", "position")
-    return {**{name: shard[name] for name in columns}, "written": records["written"], "error": shard["error"]}
+    return {**{name: fields[name] for name in columns}, "written": shard.records.written, "error": shard.error}
 
 
-def _build_error_row(entry: dict[str, Any]) -> dict[str, Any]:
+def _build_error_row(entry: ErrorEntry) -> dict[str, Any]:
     names = ("run", "shard", "step", "code", "count", "attempt", "at", "retry_at", "node", "reason")
-    return {name: entry[name] for name in names}
+    return {name: getattr(entry, name) for name in names}
 
 
 def _show_coverage(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
@@ -402,7 +393,7 @@ def _show_coverage(ref: str, tenant: str | None, output: Output, endpoint: Endpo
 
 
 SECTION_PRINTERS = {
-    "task": _show_task,
+    "task": _show_summary,
     "spec": _show_spec,
     "runs": _show_runs,
     "shards": _show_shards,

@@ -2,44 +2,55 @@
 
 import sys
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from node.cli.failures import USAGE, CommandError
+from node.cli.failures import UsageError
 from node.spec.toml import to_json_types
 
 FORMATS = {".toml": "TOML", ".yaml": "YAML", ".yml": "YAML", ".json": "JSON"}
 
 
-def read_specs(name: str) -> list[tuple[str, dict[str, Any]]]:
-    """Read the tasks in a file, each with a label for messages. `-` reads standard input.
+Specs = list[tuple[str, dict[str, Any]]]
+"""Tasks, each with a label for messages."""
+
+
+def read_spec_files(names: Sequence[str], command: str) -> Specs:
+    """Read the tasks in all files that were given to `command`."""
+    if not names:
+        raise UsageError(f"name a task file, such as: collect {command} task.toml (- reads standard input)")
+    return [spec for name in names for spec in read_specs(name)]
+
+
+def read_specs(name: str) -> Specs:
+    """Read the tasks in a file. `-` reads standard input.
 
     A JSON list, or a YAML file with several documents, holds several tasks. Raises CommandError with the location.
     """
-    text = _read_text(name)
+    text = read_input(name)
     kind = FORMATS.get(Path(name).suffix.lower()) or _guess_format(text)
     try:
         document = _parse_text(kind, text)
         tasks = document if isinstance(document, list) else [document]
         if not tasks or not all(isinstance(task, dict) for task in tasks):
-            raise CommandError(
-                f"{name}: a task file is a table with a source and a sink, or a list of such tables", USAGE
-            )
+            raise UsageError(f"{name}: a task file is a table with a source and a sink, or a list of such tables")
         labels = [f"{name}[{i}]" for i in range(len(tasks))] if len(tasks) > 1 else [name]
         return [(label, to_json_types(task)) for label, task in zip(labels, tasks, strict=True)]
     except (ValueError, RecursionError) as error:
-        raise CommandError(f"{name}: not valid {kind}: {error}", USAGE) from None
+        raise UsageError(f"{name}: not valid {kind}: {error}") from None
 
 
-def _read_text(name: str) -> str:
+def read_input(name: str) -> str:
+    """Read a text file, or standard input for `-`. Raises UsageError."""
     try:
         return sys.stdin.read() if name == "-" else Path(name).read_text(encoding="utf-8")
     except UnicodeDecodeError as error:
-        raise CommandError(f"{name}: not UTF-8 text (byte {error.start})", USAGE) from None
+        raise UsageError(f"{name}: not UTF-8 text (byte {error.start})") from None
     except OSError as error:
-        raise CommandError(f"{name}: cannot be read: {error.strerror}", USAGE) from None
+        raise UsageError(f"{name}: cannot be read: {error.strerror}") from None
 
 
 def _guess_format(text: str) -> str:

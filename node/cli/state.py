@@ -11,13 +11,12 @@ import msgspec
 from collect_node import Client
 from collect_node.client.tokens import get_token_folder
 from collect_node.schema.tasks import Coverage, Task
-from node.cli.control import Yes
-from node.cli.failures import USAGE, CommandError
+from node.cli.failures import CommandError, UsageError
 from node.cli.output import print_result
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, ask_confirmation, call_mesh, parse_value
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ref, Tenant, Yes, ask_confirmation, call_mesh, parse_value
 
 
-def get(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def show_state(ref: Ref, /, *, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Print the state of a task as JSON: its cursor, and the ranges that it has collected.
 
     For example:
@@ -49,7 +48,7 @@ def set_cursor(
         file: Take the cursor from this output of `collect state get`.
     """
     if (cursor is None) == (file is None):
-        raise CommandError("give either a cursor or --file, such as: collect state set orders 2024-03-01", USAGE)
+        raise UsageError("give either a cursor or --file, such as: collect state set orders 2024-03-01")
     value = _read_cursor(file) if file else parse_value(cursor or "")
     before = call_mesh(endpoint, lambda client: client.get_coverage(ref, tenant=tenant))
     if not yes:
@@ -58,7 +57,7 @@ def set_cursor(
     print(f"{ref}: cursor: {before.cursor!r} -> {value!r}")
 
 
-def reset(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def reset_state(ref: Ref, /, *, tenant: Tenant = None, yes: Yes = False, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Make a task forget its cursor and its ranges. Its next run collects everything, and replaces the result.
 
     For example:
@@ -88,4 +87,4 @@ def _read_cursor(file: Path) -> Any:
     try:
         return msgspec.json.decode(file.read_bytes(), type=Coverage).cursor
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
-        raise CommandError(f"{file} is not output of `collect state get`: {error}", USAGE) from None
+        raise UsageError(f"{file} is not output of `collect state get`: {error}") from None

@@ -1,28 +1,38 @@
 """`collect submit`: submits task files or many tasks from one file, or shows what a submit would do."""
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import nullcontext, redirect_stdout
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Annotated, Any
 
 from cyclopts import Parameter
 
-from collect_node import Client, ProblemError
+from collect_node import Client
 from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
-from node.cli.change import expand_sinks, find_existing_task
-from node.cli.control import Yes
-from node.cli.failures import OK, PARTLY, USAGE, CommandError, build_refusal_error, sanitize_text
-from node.cli.output import format_changes, format_pairs, print_result
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, ask_confirmation, call_mesh, combine_exit_codes
+from node.cli.change import expand_sinks, find_existing_task, print_task_warnings, send_each_spec
+from node.cli.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
+from node.cli.output import format_changes, format_pairs, print_items, print_result, print_warning
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    Endpoint,
+    Flag,
+    Output,
+    Yes,
+    ask_confirmation,
+    call_mesh,
+    combine_exit_codes,
+    report_refusals,
+)
 from node.cli.show import print_tasks
-from node.cli.spec_files import read_specs
+from node.cli.spec_files import Specs, read_spec_files
 from node.cli.watch import follow_tasks
 from state.envelope import chunk_by_size
 
 MAX_BULK_LINES, MAX_BULK_BYTES = 5000, 8 << 20
 """The most lines and bytes in one bulk request."""
-Specs = list[tuple[str, dict[str, Any]]]
 
 OUTCOME_TEXTS = {
     "create": "would be a new task",
@@ -32,7 +42,7 @@ OUTCOME_TEXTS = {
 }
 
 
-def submit(
+def submit_tasks(
     *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
     bulk: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
     force: Flag = False,
@@ -62,36 +72,37 @@ def submit(
     """
     for name in files:
         if name.startswith("-") and name != "-":
-            raise CommandError(f"unknown option: {name}; for a file with this name, write ./{name}", USAGE)
+            raise UsageError(f"unknown option: {name}; for a file with this name, write ./{name}")
     if durability not in (None, 1, 2):
-        raise CommandError("--durability must be 1 or 2", USAGE)
+        raise UsageError("--durability must be 1 or 2")
     if plan and (bulk is not None or wait):
-        raise CommandError("--plan cannot be combined with --bulk or --wait", USAGE)
+        raise UsageError("--plan cannot be combined with --bulk or --wait")
     if bulk is not None:
         if files or wait:
-            raise CommandError("--bulk cannot be combined with task files or --wait", USAGE)
+            raise UsageError("--bulk cannot be combined with task files or --wait")
         if force and not yes:
             ask_confirmation(
                 f"{bulk}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
             )
         return _submit_bulk(bulk, durability, output, endpoint, force=force)
-    if not files:
-        raise CommandError("name a task file, such as: collect submit task.toml (- reads standard input)", USAGE)
-    specs = [spec for name in files for spec in read_specs(name)]
+    specs = read_spec_files(files, "submit")
     if plan:
         return _show_plans(specs, output, endpoint, force=force)
-    if (
-        force
-        and not yes
-        and (duplicating := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs)))
-    ):
-        names = ", ".join(map(sanitize_text, duplicating))
-        ask_confirmation(f"{names}: a sink has no key, so rows that were collected before will be there twice. Go on?")
-    tasks, refused = call_mesh(endpoint, lambda client: _submit_specs(client, specs, durability, force=force))
-    if tasks:
+    if force and not yes and (names := call_mesh(endpoint, lambda client: _find_duplicating_tasks(client, specs))):
+        listed = sanitize_text(", ".join(names))
+        ask_confirmation(f"{listed}: a sink has no key, so rows that were collected before will be there twice. Go on?")
+
+    async def submit_spec(client: Client, spec: dict[str, Any]) -> list[Task]:
+        if "sinks" in spec:
+            return await client.submit_with_sinks(spec, durability=durability, force=force)
+        return [await client.submit_task(spec, durability=durability, force=force)]
+
+    submitted, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(submit_spec, client)))
+    if tasks := list(chain.from_iterable(submitted)):
         print_tasks(tasks, output)
-    _print_warnings(tasks, refused)
-    code = combine_exit_codes(refused, len(specs))
+    for task in tasks:
+        print_task_warnings(task)
+    code = report_refusals(refused, len(specs))
     if wait and tasks:
         with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
             ended = call_mesh(endpoint, lambda client: follow_tasks(client, [task.id for task in tasks], tenant=None))
@@ -109,30 +120,6 @@ async def _find_duplicating_tasks(client: Client, specs: Specs) -> list[str]:
         if task.get("mode") == "range" and not all(keyed) and isinstance(task.get("name"), str):
             names += [task["name"]] if await find_existing_task(client, task) is not None else []
     return names
-
-
-def _print_warnings(tasks: list[Task], refused: list[CommandError]) -> None:
-    for text in [
-        *(f"warning: {task.name or task.id}: {sanitize_text(w)}" for task in tasks for w in task.warnings),
-        *refused,
-    ]:
-        print(text, file=sys.stderr)
-
-
-async def _submit_specs(
-    client: Client, specs: Specs, durability: int | None, *, force: bool
-) -> tuple[list[Task], list[CommandError]]:
-    tasks: list[Task] = []
-    refused: list[CommandError] = []
-    for label, spec in specs:
-        try:
-            if "sinks" in spec:
-                tasks += await client.submit_with_sinks(spec, durability=durability, force=force)
-            else:
-                tasks.append(await client.submit_task(spec, durability=durability, force=force))
-        except ProblemError as error:
-            refused.append(build_refusal_error(label, error.problem))
-    return tasks, refused
 
 
 def _submit_bulk(path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool) -> int:
@@ -156,56 +143,37 @@ def _submit_bulk(path: Path, durability: int | None, output: Output, endpoint: E
     else:
         print_result(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids, 1)], output)
     refused = [build_refusal_error(f"{path} line {line.line}", line.problem) for line in answer.rejected]
-    _print_warnings([], refused)
-    return combine_exit_codes(refused, answer.accepted + len(refused))
+    return report_refusals(refused, answer.accepted + len(refused))
 
 
 def _read_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (lines before, lines) for each request. Empty lines are kept, so that line numbers match the file."""
+    first, min_size = 0, MAX_BULK_BYTES // MAX_BULK_LINES
     try:
         with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
-            yield from _split_into_chunks(file)
+            lines = (raw.rstrip(b"\r\n") for raw in file)
+            for chunk in chunk_by_size(lines, lambda line: max(len(line), min_size), MAX_BULK_BYTES):
+                yield first, chunk
+                first += len(chunk)
     except OSError as error:
-        raise CommandError(f"{path}: cannot be read: {error.strerror}", USAGE) from None
-
-
-def _split_into_chunks(file: Iterable[bytes]) -> Iterator[tuple[int, list[bytes]]]:
-    first = 0
-    lines = (raw.rstrip(b"\r\n") for raw in file)
-    for chunk in chunk_by_size(lines, lambda line: max(len(line), MAX_BULK_BYTES // MAX_BULK_LINES), MAX_BULK_BYTES):
-        yield first, chunk
-        first += len(chunk)
+        raise UsageError(f"{path}: cannot be read: {error.strerror}") from None
 
 
 def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool) -> int:
-    """Returns the exit code that the submit would have."""
-    files, refused = call_mesh(endpoint, lambda client: _fetch_plans(client, specs, force=force))
+    """Print what each submit would do, and return the exit code that it would have."""
+    files, refused = call_mesh(endpoint, lambda client: send_each_spec(specs, partial(client.plan_task, force=force)))
     plans = [plan for file in files for plan in file]
     if output != "table":
-        print_result(plans, [_build_plan_row(plan) for plan in plans], output)
+        print_items(plans, _build_plan_row, output)
     for plan in plans:
         if output == "table":
             print(_describe_plan(plan))
         for warning in plan.warnings:
-            print(f"warning: {plan.name or 'the task'}: {sanitize_text(warning)}", file=sys.stderr)
+            print_warning(f"{plan.name or 'the task'}: {warning}")
     for text in refused:
         print(text, file=sys.stderr)
-    return combine_exit_codes(
-        [*refused, *(file for file in files if any(one.does == "refuse" for one in file))], len(specs)
-    )
-
-
-async def _fetch_plans(
-    client: Client, specs: Specs, *, force: bool
-) -> tuple[list[list[SubmitPlan]], list[CommandError]]:
-    """Return the plans of the tasks in each file, and the refusals."""
-    plans, refused = list[list[SubmitPlan]](), list[CommandError]()
-    for label, spec in specs:
-        try:
-            plans.append(await client.plan_task(spec, force=force))
-        except ProblemError as error:
-            refused.append(build_refusal_error(label, error.problem))
-    return plans, refused
+    conflicts = [file for file in files if any(plan.does == "refuse" for plan in file)]
+    return combine_exit_codes([*refused, *conflicts], len(specs))
 
 
 def _describe_plan(plan: SubmitPlan) -> str:

@@ -7,8 +7,8 @@ from cyclopts import Parameter
 
 from collect_node import Client
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
-from node.cli.failures import USAGE, CommandError
-from node.cli.output import format_pairs, print_result
+from node.cli.failures import UsageError
+from node.cli.output import format_pairs, print_item, print_items
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh, parse_value
 from node.spec.tenant_grants import get_tenant_folder
 
@@ -17,7 +17,9 @@ Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]
 Change = Annotated[str, Parameter(name="key=value", help=f"The keys: {', '.join(KEYS)}.")]
 
 
-def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def create_tenant(
+    name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> None:
     """Create a tenant. Its new tasks use only its own folder, its own secrets and public addresses.
 
     For example:
@@ -28,7 +30,9 @@ def create(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
     _print_tenant(call_mesh(endpoint, lambda client: client.create_tenant(name, policy)), output)
 
 
-def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def change_tenant(
+    name: Name, /, *changes: Change, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
+) -> None:
     """Change what a tenant may use. `none` removes a quota or empties a list, and `+=` adds to a list.
 
     For example:
@@ -37,12 +41,12 @@ def change(name: Name, /, *changes: Change, output: Output = "table", endpoint: 
         collect tenant set sales roots=crm,exports networks+=10.1.0.0/16
     """
     if not changes:
-        raise CommandError(f"name at least one change, such as: collect tenant set {name} weight=3", USAGE)
+        raise UsageError(f"name at least one change, such as: collect tenant set {name} weight=3")
     policy = _parse_policy(changes, lambda: call_mesh(endpoint, lambda client: client.get_tenant(name)).policy)
     _print_tenant(call_mesh(endpoint, lambda client: client.update_tenant(name, policy)), output)
 
 
-def show(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def show_tenant(name: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Show what a tenant may use, and what it uses.
 
     For example:
@@ -59,11 +63,10 @@ def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 
         collect tenant list
     """
-    tenants = call_mesh(endpoint, Client.list_tenants)
-    print_result(tenants, [_build_tenant_row(tenant) for tenant in tenants], output)
+    print_items(call_mesh(endpoint, Client.list_tenants), _build_tenant_row, output)
 
 
-def delete(name: Name, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def delete_tenant(name: Name, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Delete a tenant that has no tasks, and revoke its tokens. Its folder and its secrets stay.
 
     For example:
@@ -82,7 +85,7 @@ def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy])
             key = key[:-1]
             policy[key] = sorted({*(policy.get(key) or getattr(current(), key)), *value.split(",")})
         elif not value or key not in KEYS:
-            raise CommandError(f"{text!r}: write key=value, with one of the keys {', '.join(KEYS)}", USAGE)
+            raise UsageError(f"{text!r}: write key=value, with one of the keys {', '.join(KEYS)}")
         elif value == "none":
             policy[key] = None
         else:
@@ -96,7 +99,7 @@ def _print_tenant(tenant: Tenant, output: Output) -> None:
         grants = {key: ", ".join(getattr(tenant.policy, key)) or None for key in GRANTS}
         print(format_pairs({**_build_tenant_row(tenant), "folder": folder, **grants, "held": tenant.held}))
     else:
-        print_result(tenant, [_build_tenant_row(tenant)], output)
+        print_item(tenant, _build_tenant_row, output)
 
 
 def _build_tenant_row(tenant: Tenant) -> dict[str, Any]:

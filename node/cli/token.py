@@ -9,14 +9,14 @@ from collect_node import Client
 from collect_node.client import tokens
 from collect_node.schema.access import JoinToken, Revocation
 from node.cli.contexts import resolve_target
-from node.cli.failures import FAILED, CommandError
-from node.cli.output import print_result
+from node.cli.failures import CommandError
+from node.cli.output import print_item, print_items, print_result
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 
 Name = Annotated[str, Parameter(name="node", help="The node: its name, its id, or a unique prefix of the id.")]
 
 
-def api(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def print_api_token(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Print the token of the API, for other programs. It works on all nodes of the mesh.
 
     For example, to use it with curl:
@@ -27,15 +27,13 @@ def api(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     api_token = connection.token or next(filter(None, map(tokens.find_token, connection.urls)), None)
     if api_token is None:
         raise CommandError(
-            f"no token for {', '.join(connection.urls)}: "
-            "run this as the user of a node that runs on this host, or copy "
-            "api.token from its data directory and name it with --token-file",
-            FAILED,
+            f"no token for {', '.join(connection.urls)}: run this as the user of a node that runs on this host, or "
+            "copy api.token from its data directory and name it with --token-file"
         )
     print(api_token)
 
 
-def join(
+def create_join_token(
     *,
     expires: Annotated[str, Parameter(help='When it expires, such as "10m" or "1d"; at most 30d.')] = "1h",
     uses: Annotated[int, Parameter(help="How many nodes can join with it; at most 100.")] = 1,
@@ -64,11 +62,10 @@ def list_tokens(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOI
 
         collect token list
     """
-    join_tokens = call_mesh(endpoint, Client.list_join_tokens)
-    print_result(join_tokens, [_build_token_row(token) for token in join_tokens], output)
+    print_items(call_mesh(endpoint, Client.list_join_tokens), _build_token_row, output)
 
 
-def withdraw(
+def withdraw_join_token(
     token: Annotated[str, Parameter(name="token", help="The id of the token; `collect token list` shows it.")],
     *,
     output: Output = "table",
@@ -80,11 +77,10 @@ def withdraw(
 
         collect token withdraw 4f1c
     """
-    answer = call_mesh(endpoint, lambda client: client.withdraw_join_token(token))
-    print_result(answer, [_build_token_row(answer)], output)
+    print_item(call_mesh(endpoint, lambda client: client.withdraw_join_token(token)), _build_token_row, output)
 
 
-def rotate(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def rotate_key(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Replace the key of the mesh. Nodes stay; old key files and tokens stop working.
 
     For example:
@@ -108,8 +104,9 @@ def revoke_node(
 
         collect token revoke-node berlin
     """
-    answer = call_mesh(endpoint, lambda client: client.revoke_node(node, keep_key=keep_key))
-    print_result(answer, [_build_revocation_row(answer)], output)
+    print_item(
+        call_mesh(endpoint, lambda client: client.revoke_node(node, keep_key=keep_key)), _build_revocation_row, output
+    )
 
 
 def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
@@ -119,19 +116,17 @@ def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = D
 
         collect token readmit-node berlin
     """
-    answer = call_mesh(endpoint, lambda client: client.readmit_node(node))
-    print_result(answer, [_build_revocation_row(answer)], output)
+    print_item(call_mesh(endpoint, lambda client: client.readmit_node(node)), _build_revocation_row, output)
 
 
-def revoked(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+def list_revoked_nodes(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the nodes that are shut out.
 
     For example:
 
         collect token revoked
     """
-    verdicts = call_mesh(endpoint, Client.list_revoked_nodes)
-    print_result(verdicts, [_build_revocation_row(verdict) for verdict in verdicts], output)
+    print_items(call_mesh(endpoint, Client.list_revoked_nodes), _build_revocation_row, output)
 
 
 def _build_token_row(token: JoinToken) -> dict[str, Any]:
@@ -145,10 +140,10 @@ def _build_token_row(token: JoinToken) -> dict[str, Any]:
     }
 
 
-def _build_revocation_row(verdict: Revocation) -> dict[str, Any]:
+def _build_revocation_row(revocation: Revocation) -> dict[str, Any]:
     return {
-        "id": verdict.node,
-        "name": verdict.name,
-        "revoked": verdict.revoked,
-        "key_generation": verdict.generation,
+        "id": revocation.node,
+        "name": revocation.name,
+        "revoked": revocation.revoked,
+        "key_generation": revocation.generation,
     }

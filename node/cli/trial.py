@@ -1,24 +1,19 @@
 """`collect try`: reads the first records of a task's source, without a node and without writing anything."""
 
 import asyncio
-import contextlib
-import os
-import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from cyclopts import Parameter
 
-from node.cli.failures import FAILED, OK, USAGE, CommandError, format_problem, sanitize_text
-from node.cli.output import format_pairs, format_table, print_result
-from node.cli.session import Output
+from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, sanitize_text
+from node.cli.output import format_pairs, format_table, print_result, print_warning
+from node.cli.session import Output, load_node_config
 from node.cli.spec_files import read_specs
 
 if TYPE_CHECKING:
     from node.config.config import Config
-    from node.execution.plugins import JobPlugins
     from node.execution.trial import Sample
     from node.spec.check import CheckedSpec
 
@@ -43,19 +38,15 @@ def try_task(
 
         collect try weather.toml
     """
-    from node.config.config import ConfigError, load_config
     from node.spec.sinks import describe_destinations
 
     (label, spec), *more = read_specs(file)
     if more:
-        raise CommandError(f"{file} holds {1 + len(more)} tasks; try one at a time", USAGE)
-    try:
-        settings = load_config(config, os.environ, {})
-    except ConfigError as error:
-        raise CommandError(str(error), USAGE) from None
+        raise UsageError(f"{file} holds {1 + len(more)} tasks; try one at a time")
+    settings = load_node_config(config)
     tasks = _check_spec(label, spec, settings)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
-        print(f"warning: {label}: {sanitize_text(hint)}", file=sys.stderr)
+        print_warning(f"{label}: {hint}")
     result = asyncio.run(_run_trial(tasks[0], settings, max(1, records)))
     folders = {name: str(root.path) for name, root in settings.roots.items()}
     result.sinks = [line for task in tasks for line in describe_destinations(task.spec, folders)]
@@ -74,7 +65,6 @@ def _check_spec(label: str, spec: dict[str, Any], config: "Config") -> list["Che
     from node.spec.problems import InvalidSpec
     from plugins.registry import Registry
 
-    placed = {"placement": None, "on_partition": None}  # the mesh decides about these
     context = SpecContext(
         roots={name: root.shared for name, root in config.roots.items()},
         folders={name: str(root.path) for name, root in config.roots.items()},
@@ -83,36 +73,22 @@ def _check_spec(label: str, spec: dict[str, Any], config: "Config") -> list["Che
         programs=frozenset(config.exec.programs),
     )
     try:
-        wanted = {key: value for key, value in spec.items() if key not in placed}
+        # Only a mesh can check these keys.
+        wanted = {key: value for key, value in spec.items() if key not in ("placement", "on_partition")}
         return SpecChecker(Registry.from_entry_points(), context).check_file(wanted)
     except InvalidSpec as error:
-        raise CommandError(
-            f"{label}: {format_problem(build_validation_error(error.items, 'the task').problem)}", USAGE
-        ) from None
+        raise build_refusal_error(label, build_validation_error(error.items).problem) from None
 
 
 async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int) -> "Sample":
+    """Read the first records, with the plugins set up as a node that starts here would run them."""
     from node.execution.job import classify_error, locate_error
-    from node.execution.trial import read_sample
-
-    async with _open_plugins(checked, config) as job:
-        try:
-            return await read_sample(job, max_records, timeout=TRIAL_TIMEOUT, queues=True)
-        except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
-            fault = classify_error(error, f"source {job.source}", job.secret_values)
-            location = "" if fault.expected else f"\n  at {locate_error(error)}"
-            raise CommandError(sanitize_text(fault.message) + location) from None
-
-
-@contextlib.asynccontextmanager
-async def _open_plugins(checked: "CheckedSpec", config: "Config") -> AsyncIterator["JobPlugins"]:
-    """Provide the plugins of the task, as a node that starts here would run them."""
     from node.execution.plugin_context import PluginCounters
     from node.execution.plugins import JobPlugins, PluginHost
     from node.execution.programs import list_programs
     from node.execution.roots import build_roots
     from node.execution.secrets import Secrets
-    from node.execution.trial import build_trial_job
+    from node.execution.trial import build_trial_job, read_sample
     from node.security.data_keys import load_secrets_cipher
     from plugins.http.session import SessionPool
     from plugins.net import NetworkRules
@@ -131,7 +107,13 @@ async def _open_plugins(checked: "CheckedSpec", config: "Config") -> AsyncIterat
         programs=list_programs(config),
     )
     try:
-        yield JobPlugins(build_trial_job(checked.data), host)
+        job = JobPlugins(build_trial_job(checked.data), host)
+        try:
+            return await read_sample(job, max_records, timeout=TRIAL_TIMEOUT, queues=True)
+        except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
+            fault = classify_error(error, f"source {job.source}", job.secret_values)
+            location = "" if fault.expected else f"\n  at {locate_error(error)}"
+            raise CommandError(sanitize_text(fault.message) + location) from None
     finally:
         await web.close()
 

@@ -11,7 +11,7 @@ from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 from node.cli.show import NodeNames, with_node_names
 
 
-def verify(
+def verify_data(
     *, repair: Flag = False, deep: Flag = False, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 ) -> int:
     """Compare the logs, replicas and published files of the whole mesh, and repair differences.
@@ -57,12 +57,7 @@ async def _fetch_results(client: Client, *, repair: bool, deep: bool) -> list[Ve
         if line.finding is not None or line.summary is not None:
             results.append(line)
         elif show_progress:
-            print(
-                f"\r{line.stage:<12} {line.done:>6,} of {line.total:,}\x1b[K",
-                end="",
-                file=sys.stderr,
-                flush=True,
-            )
+            print(f"\r{line.stage:<12} {line.done:>6,} of {line.total:,}\x1b[K", end="", file=sys.stderr, flush=True)
     if show_progress:
         print("\r\x1b[K", end="", file=sys.stderr, flush=True)
     return results

@@ -1,9 +1,10 @@
 """The commands that follow tasks: watch, wait. Progress is a bar on a terminal and lines elsewhere."""
 
 import asyncio
+import math
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import closing
 from datetime import timedelta
 from time import monotonic
@@ -11,7 +12,16 @@ from typing import TYPE_CHECKING, Literal
 
 from collect_node import Client, ProblemError, Unreachable
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.failures import FAILED, OK, PARTLY, USAGE, CommandError, choose_exit_code, format_problem, sanitize_text
+from node.cli.failures import (
+    FAILED,
+    OK,
+    PARTLY,
+    CommandError,
+    UsageError,
+    choose_exit_code,
+    format_problem,
+    sanitize_text,
+)
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
 
 if TYPE_CHECKING:
@@ -27,7 +37,7 @@ RESPONSE_TIMEOUT = 60.0
 TaskStateName = Literal["pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled"]
 
 
-def watch(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
+def watch_tasks(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
     """Follow tasks until they end, with progress, rate and ETA.
 
     Exit codes: 0 all succeeded, 1 a task failed or was cancelled, 3 a task has dead letters. For example:
@@ -35,11 +45,11 @@ def watch(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOIN
         collect watch weather sales
     """
     if not ids:
-        raise CommandError("name at least one task, such as: collect watch weather", USAGE)
+        raise UsageError("name at least one task, such as: collect watch weather")
     return call_mesh(endpoint, lambda client: follow_tasks(client, ids, tenant=tenant))
 
 
-def wait(
+def wait_for_task(
     ref: Ref,
     /,
     *,
@@ -59,7 +69,7 @@ def wait(
         until: The state to wait for.
         timeout: The longest wait, such as 60s or 5m. Without it there is no limit.
     """
-    limit = None if timeout is None else parse_duration_flag("--timeout", timeout)
+    limit = math.inf if timeout is None else parse_duration_flag("--timeout", timeout)
     task = call_mesh(endpoint, lambda client: _wait_for_state(client, ref, until, limit, tenant))
     print(f"{task.id} {task.state}{f': {sanitize_text(task.reason)}' if task.reason else ''}")
     if task.state == until:
@@ -70,50 +80,44 @@ def wait(
 async def follow_tasks(client: Client, refs: Sequence[str], *, tenant: str | None) -> int:
     """Show the progress of the tasks until all have ended. Returns the exit code."""
     await client.get_cluster()
-    last: list[Task] = []
-    last_answer = monotonic()
     with closing(TaskBars() if can_draw_bars() else TaskLines()) as display:
-        while not last or any(task.state not in TERMINAL for task in last):
-            last, trouble = await _poll_tasks(client, refs, tenant, last, monotonic() - last_answer)
-            last_answer = last_answer if trouble else monotonic()
-            display.update(last, trouble)
-            if any(task.state not in TERMINAL for task in last) or not last:
-                await asyncio.sleep(POLL_INTERVAL)
-    states = {task.state for task in last}
+        async for tasks, trouble in _poll_tasks(client, refs, tenant):
+            display.update(tasks, trouble)
+            if all(task.state in TERMINAL for task in tasks):
+                break
+            await asyncio.sleep(POLL_INTERVAL)
+    states = {task.state for task in tasks}
     return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
 
 
 async def _poll_tasks(
-    client: Client, refs: Sequence[str], tenant: str | None, last: list[Task], silent: float
-) -> tuple[list[Task], str | None]:
-    """Fetch the tasks. If no node answers, return the last known ones and the error, for up to `RESPONSE_TIMEOUT`."""
-    try:
-        return [task for ref in refs for task in await client.find_tasks(ref, tenant=tenant)], None
-    except Unreachable as error:
-        if silent > RESPONSE_TIMEOUT or not last:
-            raise
-        return last, str(error)
-    except ProblemError as error:
-        if error.problem.status < 500 or silent > RESPONSE_TIMEOUT or not last:
-            raise
-        return last, format_problem(error.problem)
-
-
-async def _wait_for_state(client: Client, ref: str, until: str, limit: float | None, tenant: str | None) -> Task:
-    await client.get_cluster()
-    start = last_answer = monotonic()
-    last: list[Task] = []
+    client: Client, refs: Sequence[str], tenant: str | None
+) -> AsyncIterator[tuple[list[Task], str | None]]:
+    """Yield the tasks again and again. For up to `RESPONSE_TIMEOUT`, an outage yields the last ones and the error."""
+    tasks, last_answer = list[Task](), monotonic()
     while True:
-        last, trouble = await _poll_tasks(client, [ref], tenant, last, monotonic() - last_answer)
-        last_answer = last_answer if trouble else monotonic()
-        task = next((candidate for candidate in last if candidate.state != until), last[0])
+        must_answer = not tasks or monotonic() - last_answer > RESPONSE_TIMEOUT
+        try:
+            tasks = [task for ref in refs for task in await client.find_tasks(ref, tenant=tenant)]
+            trouble, last_answer = None, monotonic()
+        except (Unreachable, ProblemError) as error:
+            if must_answer or (isinstance(error, ProblemError) and error.problem.status < 500):
+                raise
+            trouble = format_problem(error.problem) if isinstance(error, ProblemError) else str(error)
+        yield tasks, trouble
+
+
+async def _wait_for_state(client: Client, ref: str, until: str, limit: float, tenant: str | None) -> Task:
+    await client.get_cluster()
+    deadline = monotonic() + limit
+    async for tasks, trouble in _poll_tasks(client, [ref], tenant):
+        task = next((candidate for candidate in tasks if candidate.state != until), tasks[0])
         if task.state == until or (task.state in TERMINAL and not trouble):
-            return task
-        if limit is not None and monotonic() - start >= limit:
+            break
+        if monotonic() >= deadline:
             raise CommandError(f"{task.id} is {task.state}, not {until}, after {limit:g} s")
-        await asyncio.sleep(
-            POLL_INTERVAL if limit is None else min(POLL_INTERVAL, max(0.0, limit - (monotonic() - start)))
-        )
+        await asyncio.sleep(min(POLL_INTERVAL, deadline - monotonic()))
+    return task
 
 
 def get_task_label(task: Task) -> str:
@@ -124,8 +128,8 @@ def _format_count(number: int, noun: str) -> str:
     return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
-def format_task_line(task: Task) -> str:
-    """Format a task in one line: state, progress, records, rate, ETA and error."""
+def format_task_line(task: Task, trouble: str | None) -> str:
+    """Format a task in one line: state, progress, records, rate, ETA, error, and why no node answers."""
     run = task.run
     parts = [f"{get_task_label(task)}  {task.state}"]
     if run is not None:
@@ -137,7 +141,7 @@ def format_task_line(task: Task) -> str:
             parts.append(f"eta {timedelta(seconds=round(run.eta_s))}")
         parts.append(_format_count(run.records.dead, "dead letter") if run.records.dead else "")
     parts.append(sanitize_text(task.reason or (run and run.error) or ""))
-    return "  ".join(filter(None, parts))
+    return "  ".join(filter(None, [*parts, trouble and f"({trouble})"]))
 
 
 def can_draw_bars() -> bool:
@@ -169,7 +173,7 @@ class TaskLines:
             state, at = self.printed.get(task.id, ("", 0.0))
             if state != task.state or now - at >= REPRINT_INTERVAL:
                 self.printed[task.id] = (task.state, now)
-                print(f"{format_task_line(task)}  ({trouble})" if trouble else format_task_line(task), flush=True)
+                print(format_task_line(task, trouble), flush=True)
 
     def close(self) -> None:
         """Nothing to do."""
@@ -188,9 +192,7 @@ class TaskBars:
                 self.rows[task.id] = self.progress.add_task(get_task_label(task), total=None, figures="")
             progress = task.run.progress if task.run else None
             share = 1.0 if task.state == "succeeded" else progress
-            figures = format_task_line(task).removeprefix(get_task_label(task)).strip() + (
-                f"  ({trouble})" if trouble else ""
-            )
+            figures = format_task_line(task, trouble).removeprefix(get_task_label(task)).strip()
             total = None if share is None else 1.0
             self.progress.update(self.rows[task.id], total=total, completed=share or 0.0, figures=figures)
         self.progress.refresh()

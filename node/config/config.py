@@ -7,7 +7,7 @@ The docstring of a section appears in the example file, and the first sentence o
 import os
 import pwd
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -15,6 +15,7 @@ import msgspec
 import psutil
 
 from collect_node.plugin.context import MAX_DOWNLOAD
+from collect_node.plugin.hosts import is_loopback
 from collect_node.plugin.options import about
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
@@ -383,7 +384,10 @@ def load_config(
         path = cwd / "node.toml"
     entries, items = gather_settings(path, environ, flags, known=KEYS, cwd=cwd)
     values = _parse_entries(entries, items)
-    items += _find_conflicts(values, entries)
+    for key, message in _find_conflicts(values, entries):
+        value = str(values[key]) if isinstance(values.get(key), Address) else values.get(key)
+        where = entries[key].where if key in entries else "default"
+        items.append(ConfigItem(where=where, key=key, value=value, message=message))
     if items:
         raise ConfigError(items)
     return _build_config(path, values, cwd)
@@ -407,61 +411,45 @@ def _parse_entries(entries: Mapping[str, RawSetting], items: list[ConfigItem]) -
     return values
 
 
-def _find_conflicts(values: Mapping[str, Any], entries: Mapping[str, RawSetting]) -> list[ConfigItem]:
-    """Errors in combinations of keys whose values are each valid on their own."""
-
-    def build_error(key: str, message: str) -> ConfigItem:
-        entry = entries.get(key)
-        where = entry.where if entry else "default"
-        value = values.get(key)
-        shown = str(value) if isinstance(value, Address) else value
-        return ConfigItem(where=where, key=key, value=shown, message=message)
-
-    mistakes = []
+def _find_conflicts(values: Mapping[str, Any], entries: Mapping[str, RawSetting]) -> Iterator[tuple[str, str]]:
+    """Yield a key and a message for each invalid combination of values that are valid on their own."""
     effective = {name: key.default for name, key in KEYS.items()} | dict(values)
     replicas, durability = effective["state.replicas"], effective["state.durability"]
     if replicas < durability:
-        mistakes.append(build_error("state.replicas", f"must be at least state.durability, which is {durability}"))
+        yield "state.replicas", f"must be at least state.durability, which is {durability}"
     for first, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
         if values.get(first) and not _is_set(entries, other):
-            mistakes.append(build_error(first, f"needs {other} as well"))
+            yield first, f"needs {other} as well"
     if values.get("encryption.state") and not _is_set(entries, "encryption.key"):
-        mistakes.append(build_error("encryption.state", "needs encryption.key as well"))
+        yield "encryption.state", "needs encryption.key as well"
     if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
-        mistakes.append(build_error("backup.url", "needs backup.recipients as well; `collect backup key` makes one"))
+        yield "backup.url", "needs backup.recipients as well; `collect backup key` makes one"
     bind, mesh = effective["http.bind"], effective["mesh.bind"]
-    if not (bind.loopback or _is_set(entries, "http.tls_cert") or values.get("http.insecure")):
+    if not (is_loopback(bind.host) or _is_set(entries, "http.tls_cert") or values.get("http.insecure")):
         remedy = "set http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
-        mistakes.append(build_error("http.bind", f"is not a loopback address: {remedy}"))
+        yield "http.bind", f"is not a loopback address: {remedy}"
     if mesh.port and 0 <= bind.port - mesh.port < v.MESH_PORTS and _is_same_host(bind, mesh):
         ports = f"mesh.bind uses ports {mesh.port} to {mesh.port + v.MESH_PORTS - 1}"
-        blame_http = "http.bind" in values or "mesh.bind" not in values
-        mistakes.append(
-            build_error("http.bind", f"is in the way: {ports}; choose a port outside this range")
-            if blame_http
-            else build_error("mesh.bind", f"overlaps with http.bind {bind}: {ports}; choose other ports")
-        )
-    mistakes += [
-        build_error(key, f"needs roots.{key.split('.')[1]}.path as well")
-        for key in values
-        if key.endswith(".shared") and key.removesuffix("shared") + "path" not in entries
-    ]
-    mistakes += [
-        build_error(key, f"needs {url} as well")
-        for key in values
-        if key.startswith("stores.") and (url := key.rpartition(".")[0] + ".url") not in entries
-    ]
-    return mistakes
+        if "http.bind" in values or "mesh.bind" not in values:
+            yield "http.bind", f"is in the way: {ports}; choose a port outside this range"
+        else:
+            yield "mesh.bind", f"overlaps with http.bind {bind}: {ports}; choose other ports"
+    for key in values:
+        if key.endswith(".shared") and (path := key.removesuffix("shared") + "path") not in entries:
+            yield key, f"needs {path} as well"
+    for key in values:
+        if key.startswith("stores.") and (url := key.rpartition(".")[0] + ".url") not in entries:
+            yield key, f"needs {url} as well"
 
 
 def _is_same_host(first: Address, second: Address) -> bool:
-    """Whether the same port would collide on both addresses. Two names for one host are not recognised."""
+    """Check whether one port would collide on both addresses. Two names for one host are not recognised."""
     hosts = {"127.0.0.1" if address.host == "localhost" else address.host for address in (first, second)}
     return len(hosts) == 1 or any(address.is_wildcard for address in (first, second))
 
 
 def _is_set(entries: Mapping[str, RawSetting], key: str) -> bool:
-    """Whether the user set `key`. An invalid value counts; it is reported separately."""
+    """Check whether the user set `key`. An invalid value counts; it is reported separately."""
     return key in entries and entries[key].raw != ""
 
 
@@ -492,7 +480,7 @@ def _build_config(source: Path | None, values: Mapping[str, Any], cwd: Path) -> 
 
 
 def is_home(folder: Path) -> bool:
-    """Whether the folder is this user's home, or holds any user's SSH keys. Tasks must not read such a folder."""
+    """Check whether the folder is this user's home, or holds any user's SSH keys. Tasks must not read it then."""
     try:
         home = Path(pwd.getpwuid(os.getuid()).pw_dir)
     except KeyError:  # a container's user may have no passwd entry

@@ -22,9 +22,7 @@ ROOT_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
 class RawSetting(msgspec.Struct, frozen=True):
-    """One value as written. `where`: its place for messages (`node.toml:12`). `base`: the folder that
-    relative paths start from.
-    """
+    """One value as written. `where`: its place for messages (`node.toml:12`). `base`: where relative paths start."""
 
     raw: Any
     where: str
@@ -63,7 +61,7 @@ def get_current_folder() -> Path:
 
 
 def is_present(path: Path) -> bool:
-    """Whether `path` exists, even as a broken link or an unreadable file: those must be reported, not ignored."""
+    """Check whether `path` exists, even as a broken link or an unreadable file, which must be reported."""
     try:
         path.lstat()
     except OSError as error:
@@ -96,7 +94,7 @@ def gather_settings(
 
 
 def _generalize_key(key: str) -> str:
-    """`roots.NAME.path` -> `roots.*.path`. A key with an invalid root name stays as it is, and is then unknown."""
+    """Turn `roots.NAME.path` into `roots.*.path`. A key with an invalid root name stays, and is then unknown."""
     parts = key.split(".")
     if len(parts) == 3 and parts[0] == "roots" and ROOT_NAME.fullmatch(parts[1]):
         parts[1] = "*"
@@ -148,7 +146,7 @@ def _read_file(path: Path | None, items: list[ConfigItem], sections: Container[s
 
 
 def _flatten_table(table: Mapping[str, Any], sections: Container[str]) -> list[tuple[str, Any]]:
-    """`[section] key` -> `section.key`, `[roots.NAME] key` -> `roots.NAME.key`; deeper tables are values.
+    """List the values under dotted keys: `section.key` or `roots.NAME.key`. Deeper tables are values.
 
     An empty table counts as a value unless it is one of `sections`, so that a misspelt section is reported.
     """
@@ -166,9 +164,7 @@ def _flatten_table(table: Mapping[str, Any], sections: Container[str]) -> list[t
 
 
 def _index_lines(text: str) -> dict[str, int]:
-    """Map each dotted key or section to its line, because tomllib does not. A key missed here is
-    reported without a line.
-    """
+    """Map each dotted key or section to its line, which tomllib does not. A missed key is reported without one."""
     section = ""
     lines: dict[str, int] = {}
     for number, line in enumerate(text.splitlines(), 1):
@@ -188,9 +184,8 @@ def _locate_key(path: Path, key: str, lines: Mapping[str, int]) -> str:
 
 
 def _read_environ(environ: Mapping[str, str], cwd: Path) -> list[tuple[str, RawSetting]]:
-    values = []
-    for name, text in sorted(environ.items()):
-        if name.startswith(PREFIX) and "__" in name and not name.startswith(SECRET_PREFIX):
-            key = name.removeprefix(PREFIX).lower().replace("__", ".")
-            values.append((key, RawSetting(text, f"environment {name}", cwd)))
-    return values
+    return [
+        (name.removeprefix(PREFIX).lower().replace("__", "."), RawSetting(text, f"environment {name}", cwd))
+        for name, text in sorted(environ.items())
+        if name.startswith(PREFIX) and "__" in name and not name.startswith(SECRET_PREFIX)
+    ]

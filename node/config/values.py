@@ -15,7 +15,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from collect_node.plugin.hosts import is_loopback
 from node.spec.units import DURATION_FORM, parse_duration, parse_size
 
 MESH_PORT = 8701
@@ -45,10 +44,6 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     @property
-    def loopback(self) -> bool:
-        return is_loopback(self.host)
-
-    @property
     def is_wildcard(self) -> bool:
         """Whether this means every address of the host."""
         try:
@@ -60,19 +55,19 @@ class Address(NamedTuple):
 def make_address_parser(default_host: str, last_port: int = 65535) -> Parser:
     """Parse `host:port`, `[v6]:port`, or `:port` for the default host."""
 
-    def parse(raw: Any, _base: Path) -> Address:
+    def parse_value(raw: Any, _base: Path) -> Address:
         value = _parse_address(raw, last_port, default_host)
         if value is None:
             raise ValueError(f'"host:port" with a port from 0 to {last_port}, such as "{default_host}:0"')
         return value
 
-    return parse
+    return parse_value
 
 
 def make_advertise_parser(last_port: int) -> Parser:
     """Parse an address that others dial. It needs a port and one specific host. Empty: None."""
 
-    def parse(raw: Any, _base: Path) -> Address | None:
+    def parse_value(raw: Any, _base: Path) -> Address | None:
         if raw == "":
             return None
         value = _parse_address(raw, last_port)
@@ -82,11 +77,11 @@ def make_advertise_parser(last_port: int) -> Parser:
             )
         return value
 
-    return parse
+    return parse_value
 
 
 def _parse_address(raw: Any, last_port: int, default_host: str = "") -> Address | None:
-    """None if `raw` is not an address."""
+    """Return None if `raw` is not an address."""
     form = r"(\[[0-9a-fA-F:.]+\]|[^:\[\]\s]*):([0-9]{1,5})"
     match = re.fullmatch(form, raw) if isinstance(raw, str) else None
     if match is None or int(match[2]) > last_port or (match[1] and not _is_valid_host(match[1])):
@@ -107,7 +102,7 @@ def _is_valid_host(text: str) -> bool:
 
 def parse_seeds(raw: Any, base: Path) -> tuple[str, ...]:
     """Parse a list of `host:port`, `host` (with port 8701), or service names `_service._proto.domain`."""
-    return tuple(_parse_seed(value) for value in parse_texts(raw, base))
+    return tuple(map(_parse_seed, parse_texts(raw, base)))
 
 
 def _parse_seed(value: str) -> str:
@@ -122,54 +117,51 @@ def _parse_seed(value: str) -> str:
 def make_text_parser(pattern: str, allowed: str) -> Parser:
     compiled = re.compile(pattern)
 
-    def parse(raw: Any, _base: Path) -> str:
+    def parse_value(raw: Any, _base: Path) -> str:
         if not isinstance(raw, str) or not compiled.fullmatch(raw):
             raise ValueError(allowed)
         return raw
 
-    return parse
+    return parse_value
 
 
 def make_choice_parser(*allowed: str) -> Parser:
-    def parse(raw: Any, _base: Path) -> str:
+    def parse_value(raw: Any, _base: Path) -> str:
         if raw not in allowed:
             raise ValueError("one of " + ", ".join(f'"{name}"' for name in allowed))
         return str(raw)
 
-    return parse
+    return parse_value
 
 
 def make_subset_parser(*allowed: str) -> Parser:
-    def parse(raw: Any, base: Path) -> tuple[str, ...]:
+    def parse_value(raw: Any, base: Path) -> tuple[str, ...]:
         chosen = set(parse_texts(raw, base))
         if not chosen or not chosen.issubset(allowed):
             raise ValueError("a list with one or more of " + ", ".join(f'"{name}"' for name in allowed))
         return tuple(sorted(chosen))
 
-    return parse
+    return parse_value
 
 
 def make_int_parser(low: int, high: int) -> Parser:
-    def parse(raw: Any, _base: Path) -> int:
+    def parse_value(raw: Any, _base: Path) -> int:
         value = int(raw) if isinstance(raw, str) and re.fullmatch(r"-?[0-9]{1,12}", raw) else raw
         if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
             raise ValueError(f"a whole number from {low} to {high}")
         return value
 
-    return parse
+    return parse_value
 
 
 def make_float_parser(low: float, high: float) -> Parser:
-    def parse(raw: Any, _base: Path) -> float:
-        try:
-            value = float("nan") if isinstance(raw, bool) else float(raw)
-        except (TypeError, ValueError, OverflowError):
-            value = float("nan")
-        if not low <= value <= high:
-            raise ValueError(f"a number from {low:g} to {high:g}")
-        return value
+    def parse_value(raw: Any, _base: Path) -> float:
+        with contextlib.suppress(TypeError, ValueError, OverflowError):
+            if not isinstance(raw, bool) and low <= float(raw) <= high:
+                return float(raw)
+        raise ValueError(f"a number from {low:g} to {high:g}")
 
-    return parse
+    return parse_value
 
 
 def _parse_amount(raw: Any, parse: Callable[[Any], float], *kinds: type) -> float:
@@ -196,12 +188,12 @@ def parse_positive_size(raw: Any, _base: Path) -> float:
 def make_duration_parser(minimum: float) -> Parser:
     """Parse a duration into seconds. `minimum`: the shortest one allowed, in seconds."""
 
-    def parse(raw: Any, _base: Path) -> float:
+    def parse_value(raw: Any, _base: Path) -> float:
         if (value := _parse_amount(raw, parse_duration, int, float)) < minimum:
             raise ValueError(f"{DURATION_FORM}, at least {minimum:g} s")
         return value
 
-    return parse
+    return parse_value
 
 
 def parse_flag(raw: Any, _base: Path) -> bool:
@@ -281,7 +273,7 @@ def parse_file_or_pipe(raw: Any, base: Path) -> Path | None:
 
 
 def parse_existing_file(raw: Any, base: Path, *, pipe: bool = False) -> Path | None:
-    value: Path | None = parse_path(raw, base)
+    value = parse_path(raw, base)
     if value is not None:
         mode = _read_file_mode(value, "a file that exists")
         if not (stat.S_ISREG(mode) or (pipe and stat.S_ISFIFO(mode))):
@@ -292,7 +284,7 @@ def parse_existing_file(raw: Any, base: Path, *, pipe: bool = False) -> Path | N
 
 
 def parse_folder(raw: Any, base: Path) -> Path:
-    value: Path | None = parse_path(raw, base)
+    value = parse_path(raw, base)
     if value is None or not stat.S_ISDIR(_read_file_mode(value, "a folder that exists; create it first")):
         raise ValueError("the path of a folder that exists; create it first")
     return value
@@ -308,7 +300,7 @@ def parse_key_source(raw: Any, base: Path) -> str:
 
 
 def parse_folder_or_bucket(raw: Any, base: Path) -> str:
-    """The folder need not exist: an unavailable network share must not keep a node from starting."""
+    """Accept a missing folder too: an unavailable network share must not keep a node from starting."""
     if not isinstance(raw, str) or ("://" in raw and not re.fullmatch(r"s3://[\w.-]+(/\S*)?", raw)):
         raise ValueError('a folder, or a bucket such as "s3://backups/collect"')
     return raw if "://" in raw else str(parse_path(raw, base) or "")

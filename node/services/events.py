@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
-from collect_node.client.sse import HEARTBEAT, build_frame, encode_frame
+from collect_node.client.sse import HEARTBEAT, encode_event
 from gossip.identity import NodeId
 from node.api.context import CONTEXT, Caller
 from node.api.response import EVENTS
@@ -265,4 +265,4 @@ def _parse_event_id(epoch: str, event_id: str) -> int | None:
 
 
 def _encode_event(epoch: str, number: int, kind: str, data: dict[str, Any]) -> bytes:
-    return encode_frame(build_frame(f"{epoch}.{number}", kind, data))
+    return encode_event(f"{epoch}.{number}", kind, data)

@@ -139,7 +139,7 @@ async def open_host(
                 roots=roots,
                 secrets=secrets,
                 access=AccessTokens(),
-                commons={kind: kind() for service in SERVICES for kind in service.shared_records},
+                shared_records={kind: kind() for service in SERVICES for kind in service.shared_records},
                 rules=NetworkRules(),
                 count_refused=lambda: 0,
                 notices=tuple,

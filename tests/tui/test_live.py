@@ -202,12 +202,12 @@ async def test_a_summary_refresh_keeps_the_known_tasks(tmp_path: Path) -> None:
             await client.submit_task({"name": "weather", **TASK})
             await watcher.refresh_snapshot(UiState(), rows=50)
             clock.now = 105.0
-            await watcher.refresh_summary()
+            await watcher.refresh_snapshot()
             assert watcher.snapshot.fetched == 105.0
             assert [row.name for row in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
             node.close()
             clock.now = 110.0
-            await watcher.refresh_summary()
+            await watcher.refresh_snapshot()
             mesh_tab = build_tab(2, watcher.name, watcher.snapshot, clock.now, active=False)
             assert mesh_tab == ("2 lab: 1/1 nodes, impaired, 2 warnings", True, False)
 

@@ -100,7 +100,7 @@ class _FunctionWalker:
 
     def _visit_call(self, call: ast.Call) -> Iterator[int | Callee]:
         match call.func:
-            case ast.Name(id="refuse" | "problem") if call.args:
+            case ast.Name(id="build_refusal" | "build_problem") if call.args:
                 yield from _find_integers(call.args[0])
             case ast.Name(id=name):
                 function = self.names.get(name)

@@ -10,7 +10,7 @@ from aiohttp.test_utils import make_mocked_request
 from collect_node.client import tokens
 from node.api.access import TokenClients
 from node.api.app import create_app
-from node.api.auth import ApiToken, ExposureError, read_token
+from node.api.auth import ApiToken, TokenFileError, read_token
 from node.problems import Refused
 from node.security.access_tokens import AccessTokens
 from node.security.keys import generate_cluster_key
@@ -32,12 +32,12 @@ def test_a_file_without_one_token_is_refused(tmp_path: Path, text: bytes) -> Non
     """An empty one let in whoever sent `Authorization: Bearer` and nothing more."""
     path = tmp_path / "token"
     path.write_bytes(text)
-    with pytest.raises(ExposureError, match=r"http\.token_file .*token holds no token: it must be one line"):
+    with pytest.raises(TokenFileError, match=r"http\.token_file .*token holds no token: it must be one line"):
         read_token(path)
 
 
 def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ExposureError, match=r"http\.token_file .* cannot be read: Is a directory"):
+    with pytest.raises(TokenFileError, match=r"http\.token_file .* cannot be read: Is a directory"):
         read_token(tmp_path)
 
 

@@ -15,9 +15,9 @@ from yarl import URL
 
 from collect_node import Client, ProblemError
 from collect_node.schema.tasks import Problem, Task
-from node.api.auth import ExposureError, check_exposure
 from node.api.openapi import build_openapi
 from node.api.response import respond_stream
+from node.config.config import ConfigError, load_config
 from node.files import DataDirectory
 from node.problems import build_refusal
 from tests.node.api.conftest import ROUTES, make_route, serve_routes
@@ -176,16 +176,18 @@ async def wait_until_accepted(client: Client) -> None:
 
 
 @pytest.mark.parametrize("bind", ["127.0.0.1:8700", "localhost:1", "[::1]:8700", "127.9.9.9:1"])
-def test_loopback_needs_no_encryption(bind: str) -> None:
-    check_exposure(bind, tls=False, insecure=False)
+def test_loopback_needs_no_encryption(bind: str, tmp_path: Path) -> None:
+    load_config(None, {}, {"http.bind": bind}, cwd=tmp_path)
 
 
-@pytest.mark.parametrize("bind", ["0.0.0.0:8700", "[::]:8700", "192.168.1.2:8700", "example.org:80", ""])
-def test_a_non_loopback_address_needs_tls(bind: str) -> None:
-    with pytest.raises(ExposureError, match=r"http\.tls_cert"):
-        check_exposure(bind, tls=False, insecure=False)
-    check_exposure(bind, tls=True, insecure=False)
-    check_exposure(bind, tls=False, insecure=True)
+@pytest.mark.parametrize("bind", ["0.0.0.0:8700", "[::]:8700", "192.168.1.2:8700", "example.org:80"])
+def test_a_non_loopback_address_needs_tls(bind: str, tmp_path: Path) -> None:
+    flags = {"http.bind": bind}
+    with pytest.raises(ConfigError, match=r"http\.tls_cert"):
+        load_config(None, {}, flags, cwd=tmp_path)
+    (tmp_path / "pem").touch()
+    load_config(None, {"COLLECT_HTTP__TLS_CERT": "pem", "COLLECT_HTTP__TLS_KEY": "pem"}, flags, cwd=tmp_path)
+    load_config(None, {"COLLECT_HTTP__INSECURE": "true"}, flags, cwd=tmp_path)
 
 
 async def test_healthz_and_readyz_answer_200(http: ClientSession) -> None:

@@ -69,7 +69,7 @@ def test_the_memory_of_workers_is_lowered_but_not_raised(mesh: RunningNode, caps
     runner: Any = mesh.app.driver._runner
     for text, most in (("256MiB", 256 << 20), ("100TiB", mesh.app.config.resources.worker_memory)):
         run_config(capsys, "set", "limits.worker_memory", text)
-        assert runner.memory.of_worker == most
+        assert runner.memory.worker_limit == most
 
 
 def test_submits_are_refused_with_the_reason(capsys: Capture) -> None:
