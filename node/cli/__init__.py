@@ -7,8 +7,8 @@ the file of each command. These files serve several commands:
     session         options that all commands share, and the call to a node
     contexts        which nodes and which token a command uses
     spec_files      reads task files
-    output          prints tables, JSON and CSV
-    failures        exit codes, and problems as text
+    output          prints tables, JSON, CSV and warnings
+    failures        exit codes, errors of commands, and problems as text
 
 `node_flags` has the flags of `collect-node`.
 

@@ -152,8 +152,7 @@ async def _fetch_diagnoses(client: Client) -> list[Diagnosis]:
     try:
         health = (await client.get_cluster()).health
     except Unreachable as error:
-        attempts = (_diagnose_connection(url, str(error)) for url in error.urls)
-        return [Diagnosis(check="connection", state="problem", what=what, remedy=remedy) for what, remedy in attempts]
+        return [_diagnose_connection(url, str(error)) for url in error.urls]
     mesh = [_diagnose_concern(concern) for concern in (health.concerns if health else ())]
     return (mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]) + await client.diagnose_nodes()
 
@@ -169,24 +168,20 @@ def _diagnose_concern(concern: Concern) -> Diagnosis:
     )
 
 
-def _diagnose_connection(url: str, reason: str) -> tuple[str, str]:
-    """Try to connect, and return what went wrong and the remedy."""
+def _diagnose_connection(url: str, reason: str) -> Diagnosis:
+    """Try to connect, and say what went wrong."""
     try:
         parts = urlsplit(url)
         host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
         socket.create_connection((host, port), CONNECT_TIMEOUT).close()
+        what = f"port {port} is open, but {reason}"
+        remedy = "check that this is the port of http.bind, and whether it needs https:// and SSL_CERT_FILE"
     except (ValueError, socket.gaierror):
-        return f"{url} names no known host and port", "correct --url, COLLECT_URL or the context"
+        what, remedy = f"{url} names no known host and port", "correct --url, COLLECT_URL or the context"
     except ConnectionRefusedError:
-        remedy = (
-            "start a node with `collect-node`"
-            if is_loopback(host)
-            else "start the node, and set http.bind so that it answers other hosts"
-        )
-        return f"nothing listens on port {port} of {host}", remedy
+        what, remedy = f"nothing listens on port {port} of {host}", "start a node with `collect-node`"
+        if not is_loopback(host):
+            remedy = "start the node, and set http.bind so that it answers other hosts"
     except OSError as error:
-        return f"{host} does not answer: {error}", f"check the host, and allow TCP to port {port}"
-    return (
-        f"port {port} is open, but {reason}",
-        "check that this is the port of http.bind, and whether it needs https:// and SSL_CERT_FILE",
-    )
+        what, remedy = f"{host} does not answer: {error}", f"check the host, and allow TCP to port {port}"
+    return Diagnosis(check="connection", state="problem", what=what, remedy=remedy)

@@ -170,8 +170,8 @@ def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool
             print(_describe_plan(plan))
         for warning in plan.warnings:
             print_warning(f"{plan.name or 'the task'}: {warning}")
-    for text in refused:
-        print(text, file=sys.stderr)
+    for refusal in refused:
+        print(refusal, file=sys.stderr)
     conflicts = [file for file in files if any(plan.does == "refuse" for plan in file)]
     return combine_exit_codes([*refused, *conflicts], len(specs))
 
