@@ -112,7 +112,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Count | None,
         about(
             "Records that are read and written together. By default 500 for CSV, JSON and SQL, otherwise 2000.",
-            5000,
+            500,
         ),
     ] = None
     batch_bytes: Annotated[Bytes | None, about("The size of a batch. By default 1 MiB.", "4MiB")] = None

@@ -35,7 +35,7 @@ async def test_the_route_metric_check_and_permit_examples_work_in_a_node(tmp_pat
     names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "build_refusal": build_refusal, "count": 7}
     names |= {"get": get, "PageSize": PageSize, "Note": Note}
     exec(
-        f"def list_metrics():\n    {metric}\n{check}\n    async def collect_metrics(self):\n        return list_metrics()",
+        f"def metrics():\n    {metric}\n{check}\n    async def collect_metrics(self):\n        return metrics()",
         names,
     )
     exec(route, names)

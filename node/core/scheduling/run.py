@@ -302,8 +302,10 @@ class LiveRun:
     @property
     def lower_bound(self) -> Since | None:
         """The cursor from which an incremental run reads."""
+        if not self.since:
+            return None
         section = self.effective.spec.incremental
-        return Since(section.field if section else "", *self.since) if self.since else None
+        return Since(section.field if section else "", *self.since)
 
     def list_failed(self) -> list[LiveShard]:
         return self.shards.list_in_states("failed", "cancelled")

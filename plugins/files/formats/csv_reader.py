@@ -277,9 +277,11 @@ class CsvReader(SegmentReader):
             if len(good) < len(before):
                 chunk.dropped += selection.count_dropped([row[index] for row in before if not keep(row[index])])
         if nulls := self._dialect.nulls:
-            good = [
-                row if nulls.isdisjoint(row) else [None if value in nulls else value for value in row] for row in good
-            ]
+
+            def replace_nulls(row: list[Any]) -> list[Any]:
+                return [None if value in nulls else value for value in row]
+
+            good = [row if nulls.isdisjoint(row) else replace_nulls(row) for row in good]
         if self._casts:
             good = self._cast_rows(good, chunk)
         chunk.records += rows_to_records(columns, good, structs=self.structs)
