@@ -89,8 +89,6 @@ def can_hold(column: Column, values: Sequence[Any], *, check: bool) -> bool:
     types = set(map(type, values))
     if types & {list, dict, *_LOSSY_TYPES.get(kind, {bool, int, float, Decimal})}:
         return False
-    if _LOSSY_TYPES.get(kind, {bool, int, float, Decimal}) & types:
-        return False
     return not check or all(_can_hold_value(column, kind, value) for value in values if value is not None)
 
 
