@@ -47,7 +47,7 @@ def test_shifted_keeps_zero_and_refuses_to_overflow() -> None:
 
 
 @pytest.mark.parametrize(
-    ("bound", "advertise", "offset", "told"),
+    ("bound", "advertise", "offset", "message"),
     [
         ("127.0.0.1:9", None, 0, "127.0.0.1:9"),
         ("127.0.0.1:9", "example.org", 2, "example.org:9"),
@@ -56,9 +56,9 @@ def test_shifted_keeps_zero_and_refuses_to_overflow() -> None:
     ],
 )
 def test_the_advertise_setting_replaces_the_bound_host_and_port(
-    bound: str, advertise: str | None, offset: int, told: str
+    bound: str, advertise: str | None, offset: int, message: str
 ) -> None:
-    assert choose_advertised_address(bound, advertise, offset) == told
+    assert choose_advertised_address(bound, advertise, offset) == message
 
 
 def test_a_wildcard_is_never_advertised() -> None:
@@ -68,7 +68,7 @@ def test_a_wildcard_is_never_advertised() -> None:
 
 
 @pytest.mark.parametrize(
-    ("own", "told"),
+    ("own", "message"),
     [
         ({"lo": ["127.0.0.1"]}, "127.0.0.1"),
         ({"lo": ["127.0.0.1"], "eth0": ["10.0.0.5"]}, "10.0.0.5"),
@@ -79,7 +79,7 @@ def test_a_wildcard_is_never_advertised() -> None:
     ],
 )
 def test_an_interface_address_is_advertised_without_a_gateway(
-    monkeypatch: pytest.MonkeyPatch, own: dict[str, list[str]], told: str
+    monkeypatch: pytest.MonkeyPatch, own: dict[str, list[str]], message: str
 ) -> None:
     """Without a route to the outside, it is the address of an interface: IPv4 if there is one."""
 
@@ -94,6 +94,6 @@ def test_an_interface_address_is_advertised_without_a_gateway(
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: interfaces)
     states = {name: SimpleNamespace(isup=name != "down0") for name in own}
     monkeypatch.setattr(psutil, "net_if_stats", lambda: states)
-    assert choose_advertised_address("0.0.0.0:9", None) == f"{told}:9"
+    assert choose_advertised_address("0.0.0.0:9", None) == f"{message}:9"
     v6 = "fd00::5" in own.get("eth0", [])
-    assert choose_advertised_address("[::]:9", None) == ("[fd00::5]:9" if v6 else f"{told}:9")
+    assert choose_advertised_address("[::]:9", None) == ("[fd00::5]:9" if v6 else f"{message}:9")

@@ -45,8 +45,10 @@ async def test_the_types_of_json_fields_are_discovered(tmp_path: Path) -> None:
     assert stream.fields == {"a": "number", "b": "boolean", "c": "json", "d": "json", "f": "text"}
 
 
-@pytest.mark.parametrize(("path", "told"), [("b.csv", "no such file; did you mean 'a.csv'"), ("a.csv", "a web page")])
-async def test_what_is_wrong_shows_before_a_run(tmp_path: Path, path: str, told: str) -> None:
+@pytest.mark.parametrize(
+    ("path", "message"), [("b.csv", "no such file; did you mean 'a.csv'"), ("a.csv", "a web page")]
+)
+async def test_what_is_wrong_shows_before_a_run(tmp_path: Path, path: str, message: str) -> None:
     (tmp_path / "a.csv").write_text("<html><body>Sign in</body></html>")
-    with pytest.raises(Permanent, match=told):
+    with pytest.raises(Permanent, match=message):
         await (await make_source(tmp_path, CsvSource, path)).check_connection()

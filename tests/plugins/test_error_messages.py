@@ -326,7 +326,7 @@ VALID_LOGINS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize(
-    ("system", "plugin", "more", "told"),
+    ("system", "plugin", "more", "message"),
     [
         ("mariadb", "source sql", {"password": None}, "{host}/mysql: has no table 'none'; it has: …"),
         (
@@ -406,10 +406,10 @@ VALID_LOGINS: dict[str, dict[str, Any]] = {
     ids=lambda value: value if isinstance(value, str) and len(value) < 25 else "",
 )
 async def test_a_missing_table_queue_or_file_is_explained(
-    system: str, plugin: str, more: dict[str, Any], told: str, tmp_path: Path, request: pytest.FixtureRequest
+    system: str, plugin: str, more: dict[str, Any], message: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     async with serve_system(system, request, status=404) as host:
-        await assert_error(system, plugin, host, told, tmp_path, **more)
+        await assert_error(system, plugin, host, message, tmp_path, **more)
 
 
 # ---- a full disk

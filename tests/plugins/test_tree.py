@@ -34,7 +34,7 @@ def root(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("pattern", "found"),
+    ("pattern", "expected"),
     [
         ("*.csv", ["a.csv", "report1.csv", "report[1].csv"]),
         ("report[1].csv", ["report[1].csv"]),
@@ -49,8 +49,8 @@ def root(tmp_path: Path) -> Path:
         ("none/*.csv", []),
     ],
 )
-def test_each_file_is_found_once(root: Path, pattern: str, found: list[str]) -> None:
-    assert Tree(root).find_files(pattern) == found
+def test_each_file_is_found_once(root: Path, pattern: str, expected: list[str]) -> None:
+    assert Tree(root).find_files(pattern) == expected
 
 
 def test_letters_with_accents_are_one_letter_or_two(root: Path) -> None:

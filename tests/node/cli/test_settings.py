@@ -80,7 +80,7 @@ def test_submits_are_refused_with_the_reason(capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "code", "said"),
+    ("wrong", "code", "message"),
     [
         ("limits.concurency=1", USAGE, "did you mean 'limits.concurrency'?"),
         ("log.level=debug", USAGE, "is a key of node.toml"),
@@ -91,7 +91,7 @@ def test_submits_are_refused_with_the_reason(capsys: Capture) -> None:
         ("--if-revision=999999", FAILED, "not at 999999"),
     ],
 )
-def test_one_mistake_refuses_the_whole_change(wrong: str, code: int, said: str, capsys: Capture) -> None:
+def test_one_mistake_refuses_the_whole_change(wrong: str, code: int, message: str, capsys: Capture) -> None:
     assert run_command(["config", "set", "limits.concurrency=7", wrong]) == code
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
     assert run_config(capsys, "get", "limits.concurrency")["value"] is None

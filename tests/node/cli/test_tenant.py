@@ -48,7 +48,7 @@ def test_the_tokens_of_a_deleted_tenant_stay_invalid(capsys: Capture) -> None:
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "told"),
+    ("command", "code", "message"),
     [
         ("tenant create x speed=3", USAGE, "one of the keys weight"),
         ("tenant create x storage=much", USAGE, "is not a size"),
@@ -59,9 +59,9 @@ def test_the_tokens_of_a_deleted_tenant_stay_invalid(capsys: Capture) -> None:
         ("access create x --role viewer --tenant default", FAILED, "is not isolated"),
     ],
 )
-def test_invalid_arguments_are_explained(capsys: Capture, command: str, code: int, told: str) -> None:
+def test_invalid_arguments_are_explained(capsys: Capture, command: str, code: int, message: str) -> None:
     assert run_command(command.split()) == code
-    assert told in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_a_token_is_refused_when_the_settings_lose_its_tenant(capsys: Capture) -> None:

@@ -54,7 +54,7 @@ def test_an_incremental_task_is_tried_from_its_start(folder: Path, capsys: pytes
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "code", "told"),
+    ("old", "new", "code", "message"),
     [
         ("towns.csv", "gone.csv", 2, "there is no such file"),
         ("csv", "cvs", 2, "did you mean 'csv'"),
@@ -67,11 +67,11 @@ def test_an_incremental_task_is_tried_from_its_start(folder: Path, capsys: pytes
     ],
 )
 def test_an_invalid_task_or_failing_source_is_explained(
-    folder: Path, capsys: pytest.CaptureFixture[str], old: str, new: str, code: int, told: str
+    folder: Path, capsys: pytest.CaptureFixture[str], old: str, new: str, code: int, message: str
 ) -> None:
     (folder / "towns.toml").write_text(TASK.replace(old, new, 1))
     assert run_command(["try", "towns.toml"]) == code
-    assert told in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 def test_the_keys_of_a_node_are_closed_to_its_tasks(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -73,7 +73,7 @@ VALUE = "S3cr/et Canary+7"
 
 
 @pytest.mark.parametrize(
-    "said",
+    "message",
     [
         VALUE,
         VALUE.lower(),
@@ -88,9 +88,9 @@ VALUE = "S3cr/et Canary+7"
         urlsafe_b64encode(f"user:{VALUE}".encode()).decode(),
     ],
 )
-def test_a_secret_is_masked_in_every_common_encoding(said: str) -> None:
+def test_a_secret_is_masked_in_every_common_encoding(message: str) -> None:
     """A server that repeats the request headers in its answer revealed the credentials in the error message."""
-    scrubbed = mask_secrets(f"401: you sent {said}; go away", {VALUE, "other"})
+    scrubbed = mask_secrets(f"401: you sent {message}; go away", {VALUE, "other"})
     assert MASK in scrubbed
     for piece in ("s3cr", "canary", "UzNjci", "M2NyL2V0", "NjcmV0", b64encode(VALUE.encode()).decode()[4:16]):
         assert piece.lower() not in scrubbed.lower().replace(MASK, ""), scrubbed

@@ -110,12 +110,12 @@ def test_a_short_change_of_the_address_is_no_warning() -> None:
 
 
 @pytest.mark.parametrize(
-    ("told", "bind", "advertise"),
+    ("message", "bind", "advertise"),
     [
         ("203.0.113.9:8701", "0.0.0.0", True),
         ("127.0.0.1:8701", "127.0.0.1", False),
         ("node-1.example.org:8701", "node-1.example.org", False),
     ],
 )
-def test_an_address_that_the_operator_set_is_not_checked(told: str, bind: str, advertise: bool) -> None:
-    assert check_addresses(AddressCheck(told, bind=bind, advertise=advertise), "127.0.0.1", "10.0.0.5") is None
+def test_an_address_that_the_operator_set_is_not_checked(message: str, bind: str, advertise: bool) -> None:
+    assert check_addresses(AddressCheck(message, bind=bind, advertise=advertise), "127.0.0.1", "10.0.0.5") is None

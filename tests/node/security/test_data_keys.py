@@ -127,9 +127,9 @@ def test_no_key_is_used_twice_with_one_nonce_and_every_change_is_found() -> None
 
 
 @pytest.mark.parametrize(
-    ("source", "said"),
+    ("source", "message"),
     [("command:exit 3", "exit code 3"), ("command:echo short", "openssl"), ("file:/absent", "/absent")],
 )
-def test_a_source_without_a_key_is_explained(source: str, said: str) -> None:
-    with pytest.raises(CannotStart, match=said):
+def test_a_source_without_a_key_is_explained(source: str, message: str) -> None:
+    with pytest.raises(CannotStart, match=message):
         read_key("encryption.key", source)

@@ -24,7 +24,7 @@ def test_a_recursive_pattern_is_left_to_the_plugin(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize(
-    ("path", "told"),
+    ("path", "message"),
     [
         ("[" * 60_000, "longer than 4096 bytes"),
         ("[" * 300, "part longer than 255 bytes"),
@@ -35,16 +35,16 @@ def test_a_recursive_pattern_is_left_to_the_plugin(tmp_path: Path, monkeypatch: 
     ],
 )
 def test_a_path_longer_than_file_systems_allow_is_refused_unread(
-    tmp_path: Path, path: str, told: str, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, path: str, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pattern of 60,000 brackets took the loop of a node a minute; long paths were answered 500."""
     known = msgspec.structs.replace(make_spec_context(), folders={"default": str(tmp_path)})
     monkeypatch.setattr(Path, "glob", lambda *_: pytest.fail("it was looked for"))
     for table in ({"source": {"plugin": "files", "path": path}}, {"sink": {"plugin": "store", "path": path}}):
         (place,) = table
-        assert told in collect_errors(table, known)[f"/{place}/path"].message
+        assert message in collect_errors(table, known)[f"/{place}/path"].message
         pinned = {**table, "placement": {"nodes": ["berlin"]}}
-        assert told in collect_errors(pinned, known)[f"/{place}/path"].message
+        assert message in collect_errors(pinned, known)[f"/{place}/path"].message
 
 
 def test_a_sink_path_at_the_length_limit_is_refused(tmp_path: Path) -> None:

@@ -59,7 +59,7 @@ async def test_text_that_begins_like_a_compressed_file_is_text(tmp_path: Path, t
 
 
 @pytest.mark.parametrize(
-    ("path", "name", "content", "told"),
+    ("path", "name", "content", "message"),
     [
         ("x.csv", "x.csv", ZSTANDARD, "Zstandard"),
         ("*", "x.csv.zst", TEXT, "Zstandard"),
@@ -68,10 +68,10 @@ async def test_text_that_begins_like_a_compressed_file_is_text(tmp_path: Path, t
     ],
 )
 async def test_a_run_fails_on_unsupported_compression(
-    tmp_path: Path, path: str, name: str, content: bytes, told: str
+    tmp_path: Path, path: str, name: str, content: bytes, message: str
 ) -> None:
     (tmp_path / name).write_bytes(content)
-    with pytest.raises(Permanent, match=told) as caught:
+    with pytest.raises(Permanent, match=message) as caught:
         await collect_run(CsvSource, CsvOptions(path=path), tmp_path)
     assert caught.value.code == "compression"
 

@@ -108,7 +108,7 @@ async def test_types_make_numbers_and_dates(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "told"),
+    ("data", "message"),
     [
         (b"<!DOCTYPE html>\n<html><body>sign in</body></html>\n", "a web page"),
         (b"PAR1\x15\x04\x15", 'use plugin = "parquet"'),
@@ -121,8 +121,8 @@ async def test_types_make_numbers_and_dates(tmp_path: Path) -> None:
         ),
     ],
 )
-async def test_a_file_that_is_not_a_table_is_refused(tmp_path: Path, data: bytes, told: str) -> None:
-    with pytest.raises(Permanent, match=told):
+async def test_a_file_that_is_not_a_table_is_refused(tmp_path: Path, data: bytes, message: str) -> None:
+    with pytest.raises(Permanent, match=message):
         await read_csv(tmp_path, data)
 
 

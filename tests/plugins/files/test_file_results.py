@@ -167,15 +167,17 @@ async def test_a_partition_with_too_many_values_is_refused(tmp_path: Path, monke
 
 
 @pytest.mark.parametrize(
-    ("field", "value", "told"),
+    ("field", "value", "message"),
     [
         ("a", [1], "a list or an object"),
         ("a", "x" * 300, "too long"),
         ("a:day", "soon", "'soon' is not a time"),
     ],
 )
-async def test_a_record_that_fits_into_no_folder_is_refused(tmp_path: Path, field: str, value: Any, told: str) -> None:
-    with pytest.raises(RecordError, match=told):
+async def test_a_record_that_fits_into_no_folder_is_refused(
+    tmp_path: Path, field: str, value: Any, message: str
+) -> None:
+    with pytest.raises(RecordError, match=message):
         await write_runs(tmp_path, JsonlSink, [{"a": value}], path="out", partition=[field])
 
 

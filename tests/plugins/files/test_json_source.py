@@ -70,7 +70,7 @@ async def test_an_element_that_is_no_object_is_set_aside(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "message"),
     [
         (b'[{"id": 1}, {"id": 2', "x.json, character"),
         (b'[{"id": 1} {"id": 2}]', "',' is missing"),
@@ -80,8 +80,8 @@ async def test_an_element_that_is_no_object_is_set_aside(tmp_path: Path) -> None
         (b'[{"id": "\xff"}]', "set the option encoding"),
     ],
 )
-async def test_errors_name_the_problem(tmp_path: Path, text: bytes, told: str) -> None:
-    with pytest.raises(Permanent, match=told):
+async def test_errors_name_the_problem(tmp_path: Path, text: bytes, message: str) -> None:
+    with pytest.raises(Permanent, match=message):
         await read_json(tmp_path, text, records="data" if b"rows" in text else "")
 
 

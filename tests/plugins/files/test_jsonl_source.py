@@ -61,15 +61,15 @@ async def test_numbers_stay_exact(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "told"),
+    ("data", "message"),
     [
         (b'[{"id": 1},\n {"id": 2}]', 'a JSON array; use plugin = "json"'),
         (b'{\n  "id": 1\n}\n', 'several lines; use plugin = "json"'),
         (b"<html></html>", "a web page"),
     ],
 )
-async def test_other_json_is_refused_with_the_remedy(tmp_path: Path, data: bytes, told: str) -> None:
-    with pytest.raises(Permanent, match=told):
+async def test_other_json_is_refused_with_the_remedy(tmp_path: Path, data: bytes, message: str) -> None:
+    with pytest.raises(Permanent, match=message):
         await read_jsonl(tmp_path, data)
 
 

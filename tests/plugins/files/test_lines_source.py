@@ -53,7 +53,7 @@ async def test_a_binary_file_is_no_log(tmp_path: Path) -> None:
         await read_lines(tmp_path, b"\x7fELF\x02\x01\x01")
 
 
-@pytest.mark.parametrize(("pattern", "told"), [("(", "not a regular expression"), (r"(\d+)", "no named group")])
-def test_an_invalid_pattern_is_refused(pattern: str, told: str) -> None:
-    with pytest.raises(OptionErrors, match=told):
+@pytest.mark.parametrize(("pattern", "message"), [("(", "not a regular expression"), (r"(\d+)", "no named group")])
+def test_an_invalid_pattern_is_refused(pattern: str, message: str) -> None:
+    with pytest.raises(OptionErrors, match=message):
         decode_options(LinesSource.Options, {"path": "x", "pattern": pattern})

@@ -279,19 +279,21 @@ async def test_headers_stay_at_their_host(site: FakeApi) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "kind", "told"),
+    ("status", "kind", "message"),
     [
         (404, Permanent, "answers 404 Not Found; check the URL"),
         (403, Permanent, "answers 403 Forbidden; if it wants a token, set the option headers"),
         (503, Retryable, "answers 503 Service Unavailable"),
     ],
 )
-async def test_http_errors_of_a_url_are_explained(site: FakeApi, status: int, kind: type[Exception], told: str) -> None:
+async def test_http_errors_of_a_url_are_explained(
+    site: FakeApi, status: int, kind: type[Exception], message: str
+) -> None:
     async def answer(_: web.Request) -> web.Response:
         return web.Response(status=status)
 
     site.handler = answer
-    with pytest.raises(kind, match=told):
+    with pytest.raises(kind, match=message):
         await collect_records(CsvSource, site, path=site.build_url())
 
 
@@ -302,13 +304,13 @@ async def test_a_web_page_is_no_table(site: FakeApi) -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "told"),
+    ("path", "message"),
     [
         ("gs://files/a.csv", "begins with gs://, which this plugin does not support"),
         ("s3:///a.csv", "names no bucket"),
         ("https://me:secret@example.org/a.csv", "contains a password"),
     ],
 )
-def test_invalid_addresses_are_refused(path: str, told: str) -> None:
-    with pytest.raises(OptionErrors, match=told):
+def test_invalid_addresses_are_refused(path: str, message: str) -> None:
+    with pytest.raises(OptionErrors, match=message):
         decode_options(CsvSource.Options, {"path": path})

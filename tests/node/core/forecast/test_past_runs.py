@@ -42,7 +42,7 @@ class ScheduledTask:
 
 
 @pytest.mark.parametrize(
-    ("counts", "seconds", "found"),
+    ("counts", "seconds", "expected"),
     [
         (JobCounts(950, 950), 1, []),
         (JobCounts(400, 400), 2, ["records below normal: 400 records instead of about 1,000 records"]),
@@ -51,8 +51,8 @@ class ScheduledTask:
         (JobCounts(1000, 1000, fields={"orders": ["tax"]}), 2, ["fields changed: orders has new fields: tax"]),
     ],
 )
-def test_a_run_is_compared_with_those_before(counts: JobCounts, seconds: float, found: list[str]) -> None:
-    assert ScheduledTask().run(counts, seconds) == found
+def test_a_run_is_compared_with_those_before(counts: JobCounts, seconds: float, expected: list[str]) -> None:
+    assert ScheduledTask().run(counts, seconds) == expected
 
 
 def test_runs_like_a_normal_run_are_normal_until_that_is_undone() -> None:

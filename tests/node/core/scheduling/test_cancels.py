@@ -70,9 +70,9 @@ def test_a_publish_that_failed_can_be_cancelled(desk: CoreHarness) -> None:
     assert desk.run_state(task) == "cancelled"
 
 
-@pytest.mark.parametrize(("said", "state"), [("done", "succeeded"), ("stopped", "cancelled")])
+@pytest.mark.parametrize(("message", "state"), [("done", "succeeded"), ("stopped", "cancelled")])
 def test_a_job_that_publishes_by_itself_reports_whether_it_was_cancelled(
-    desk: CoreHarness, said: str, state: str
+    desk: CoreHarness, message: str, state: str
 ) -> None:
     (task,) = desk.submit(make_spec("solo", **INCREMENTAL))
     job = desk.only_job("solo")
@@ -80,7 +80,7 @@ def test_a_job_that_publishes_by_itself_reports_whether_it_was_cancelled(
     desk.advance()
     assert desk.stops == [(job.key, False)]
     assert desk.run_state(task) != "cancelled"
-    desk.end_job(job, said, high=50, written=1)
+    desk.end_job(job, message, high=50, written=1)
     desk.advance()
     assert desk.run_state(task) == state
 

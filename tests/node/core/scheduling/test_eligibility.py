@@ -11,17 +11,17 @@ B = NodeId("b")
 
 
 @pytest.mark.parametrize(
-    ("weight", "paused", "told"),
+    ("weight", "paused", "expected"),
     [
         (1.0, False, []),
         (1.0, True, ["is paused"]),
         (0.0, True, ["is drained (`collect drain b --cancel` undoes that)"]),
     ],
 )
-def test_a_drained_node_has_another_reason_than_a_paused_node(weight: float, paused: bool, told: list[str]) -> None:
+def test_a_drained_node_has_another_reason_than_a_paused_node(weight: float, paused: bool, expected: list[str]) -> None:
     desk = CoreHarness("a")
     seen = make_member("b")
     seen = msgspec.structs.replace(seen, meta=msgspec.structs.replace(seen.meta, weight=weight))
     desk.set_members(make_member("a"), seen)
     desk.core.handle_message(B, make_node_facts("b", paused=paused), desk.now, desk.wall)
-    assert desk.core.steward.leasing.explain_nodes(TaskRequirements())[B] == told
+    assert desk.core.steward.leasing.explain_nodes(TaskRequirements())[B] == expected

@@ -73,12 +73,12 @@ def test_a_job_continues_under_the_newer_steward_that_leases_it_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("resume", "held", "told"),
+    ("resume", "held", "expected"),
     [(9, None, 12), (32, None, None), (32, 5, 12)],
     ids=["its own", "another's", "the sink's"],
 )
 def test_a_job_is_never_sent_back_to_the_position_of_another_execution(
-    resume: int, held: int | None, told: int | None
+    resume: int, held: int | None, expected: int | None
 ) -> None:
     """It was leased again from where an execution elsewhere had come, while it went on from where it had begun."""
     bench = ExecutorHarness()
@@ -87,7 +87,7 @@ def test_a_job_is_never_sent_back_to_the_position_of_another_execution(
     bench.executor.handle_report(JobReport(key=job.key, state="progress", token=job.token, position=9), 0.0)
     bench.lease_job(msgspec.structs.replace(bench.make_job("t", epoch=2), resume=resume), NEW)
     bench.executor.handle_report(JobReport(key=job.key, state="stopped", token=job.token, position=12, held=held), 0.0)
-    assert [report.position for _, report in bench.flush_reports()] == [told]
+    assert [report.position for _, report in bench.flush_reports()] == [expected]
 
 
 def test_a_revoke_by_an_older_steward_is_not_obeyed() -> None:

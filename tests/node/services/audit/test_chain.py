@@ -57,14 +57,14 @@ CHANGES: list[tuple[Callable[[list[bytes]], list[bytes]], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("change", "found"), CHANGES)
+@pytest.mark.parametrize(("change", "expected"), CHANGES)
 def test_a_changed_or_removed_entry_is_detected(
-    tmp_path: Path, change: Callable[[list[bytes]], list[bytes]], found: str
+    tmp_path: Path, change: Callable[[list[bytes]], list[bytes]], expected: str
 ) -> None:
     chain = write_chain(tmp_path, 1, 2, 3, 4)
     (path,) = list_log_files(tmp_path)
     path.write_bytes(b"".join(change(path.read_bytes().splitlines(keepends=True))))
-    with pytest.raises(LogTampered, match=found):
+    with pytest.raises(LogTampered, match=expected):
         chain.verify({})
 
 

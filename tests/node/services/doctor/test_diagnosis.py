@@ -24,7 +24,7 @@ HEALTHY_HOST: dict[str, Any] = {
 
 
 @pytest.mark.parametrize(
-    ("fault", "told"),
+    ("fault", "message"),
     [
         ({"unreached": {"a": "10.0.0.1:8701"}}, "b gets no answer from a"),
         ({"free_bytes": 5 << 20}, "b has only 5 MiB free"),
@@ -39,10 +39,10 @@ HEALTHY_HOST: dict[str, Any] = {
         ({"shared_roots": {"default": "y"}}, "different folders"),
     ],
 )
-def test_a_fault_is_found(fault: dict[str, Any], told: str) -> None:
+def test_a_fault_is_found(fault: dict[str, Any], message: str) -> None:
     nodes = Examination(name="a", finds_others=False, **HEALTHY_HOST), Examination(name="b", **HEALTHY_HOST | fault)
     (diagnosis,) = (each for each in diagnose_nodes(nodes) if each.state != "good")
-    assert told in diagnosis.what
+    assert message in diagnosis.what
     assert diagnosis.remedy
 
 

@@ -68,7 +68,7 @@ async def test_a_plugin_waits_for_the_permit_of_a_command(
 
 
 @pytest.mark.parametrize(
-    ("line", "code", "said"),
+    ("line", "code", "message"),
     [
         ("resources", OK, "concurrency.typed"),
         ("resources allocate typed a --ttl 90 --wait 0", OK, "for 90 s"),
@@ -77,11 +77,11 @@ async def test_a_plugin_waits_for_the_permit_of_a_command(
     ],
 )
 async def test_the_resources_command_prints_results_and_usage_errors(
-    client: Client, capsys: pytest.CaptureFixture[str], line: str, code: int, said: str
+    client: Client, capsys: pytest.CaptureFixture[str], line: str, code: int, message: str
 ) -> None:
     await set_config(client, "concurrency.typed", {"max": 1})
     assert await asyncio.to_thread(run_command, ["--url", client.urls[0], *line.split()]) == code
-    assert said in "".join(capsys.readouterr())
+    assert message in "".join(capsys.readouterr())
 
 
 async def test_a_permit_expires(client: Client) -> None:
