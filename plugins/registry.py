@@ -11,10 +11,12 @@ reports the other as broken.
 import functools
 import importlib.metadata
 from collections.abc import Callable, Iterable, Mapping
+from types import ModuleType
 from typing import Any, cast
 
 import msgspec
 
+from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import Permanent, Plugin, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.data import OutputFiles
@@ -35,7 +37,8 @@ class UnknownPlugin(Permanent):
         self.kind, self.name, self.known, self.reason = kind, name, known, reason
         self.suggestion = None if reason else find_nearest_name(name, known)
         hint = f"; did you mean {self.suggestion}?" if self.suggestion else f"; available: {', '.join(known)}"
-        super().__init__(f"{kind} {name!r} does not load: {reason}" if reason else f"there is no {kind} {name!r}{hint}")
+        role = "source" if kind == "collector" else kind
+        super().__init__(f"{role} {name!r} does not load: {reason}" if reason else f"there is no {role} {name!r}{hint}")
 
 
 class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,6 +80,9 @@ class Registry:
         for kind, base in BASES.items():
             for point in sorted(known.select(group=f"collect_node.{base.__name__.lower()}s"), key=_rank_entry_point):
                 registry._register_entry_point(kind, point)
+        for point in known.select(group="collect_node.collectors"):  # the group of 1.0.0
+            error = "rename its entry-point group collect_node.collectors to collect_node.sources, and reinstall it"
+            registry._entries.setdefault(("collector", point.name), _Registration(point.load, None, error=error))
         return registry
 
     def _register_entry_point(self, kind: str, point: importlib.metadata.EntryPoint) -> None:
@@ -168,8 +174,20 @@ def _load_plugin(kind: str, entry: _Registration) -> type[Plugin] | None:
                 build_schema(plugin.Options)
                 entry.loaded = plugin
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- a plugin that fails to import must not stop the node
-            entry.error = f"{type(error).__name__}: {error}"
+            entry.error = format_plugin_error(error)
     return entry.loaded
+
+
+def format_plugin_error(error: BaseException) -> str:
+    """Describe an unexpected exception of a plugin. If it points to a common mistake, add the remedy."""
+    text = f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+    match error:
+        case AttributeError(obj=Plugin(), name="context" | "options"):
+            return f"{text}; begin initialize with `await super().initialize(context)`"
+        case ImportError(name=str(name)) | AttributeError(obj=ModuleType(__name__=name)):
+            if (package := name.partition(".")[0]) in INTERNAL_PACKAGES:
+                return f"{text}; {package!r} is a package of the node, so rename your own module of that name"
+    return text
 
 
 def _rank_entry_point(point: importlib.metadata.EntryPoint) -> tuple[bool, str, str, str]:

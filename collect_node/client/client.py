@@ -147,14 +147,14 @@ class Client(Connection):
             cursor: The field `next` of the previous page.
 
         """
-        filters: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run}
+        filters: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run}
         return await self._get(TaskPage, "tasks", **filters, sort=sort, limit=limit, cursor=cursor)
 
     async def iter_tasks(
         self, *, state: Iterable[str] = (), tenant: str | None = None, name: str | None = None
     ) -> AsyncIterator[Task]:
         """Yield all matching tasks, fetching them page by page. See `list_tasks` for the filters."""
-        states, cursor = tuple(state), None
+        states, cursor = _list_strings(state), None
         while True:
             page = await self.list_tasks(state=states, tenant=tenant, name=name, limit=1000, cursor=cursor)
             for task in page.items:
@@ -220,9 +220,9 @@ class Client(Connection):
         """Group the 1000 most recently failed tasks by the cause of their failure."""
         return await self._get(FailureSummary, "failures")
 
-    async def export_records(self, ref: str, file: Path, *, tenant: str | None = None) -> None:
+    async def export_records(self, ref: str, file: Path | str, *, tenant: str | None = None) -> None:
         """Write the published records of a task to `file`, in the format of its sink. The file is overwritten."""
-        await self.download_file(_build_path("tasks", ref, "export"), file, query={"tenant": tenant})
+        await self.download_file(_build_path("tasks", ref, "export"), Path(file), query={"tenant": tenant})
 
     # ---- changing tasks
 
@@ -270,7 +270,7 @@ class Client(Connection):
 
         Without a filter you must pass `all=True`, so that a forgotten filter cannot affect every task.
         """
-        query: Query = {"state": list(state), "tenant": tenant, "name": name, "last_run": last_run, "all": all}
+        query: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run, "all": all}
         return (await self.request("POST", f"/v1/tasks:{action}", MatchCount, json=arguments or {}, query=query)).told
 
     async def control_tenant(self, tenant: str, action: str) -> int:
@@ -570,7 +570,7 @@ class Client(Connection):
 
     async def store_secret(self, name: str, value: str, *, hosts: Iterable[str] | None = None) -> SecretChange:
         """Store a secret on all live nodes. If you give `hosts`, tasks can send the secret only to these hosts."""
-        body = {"value": value, "hosts": None if hosts is None else list(hosts)}
+        body = {"value": value, "hosts": None if hosts is None else _list_strings(hosts)}
         return await self._change("PUT", SecretChange, "secrets", name, json=body)
 
     async def delete_secret(self, name: str) -> SecretChange:
@@ -661,7 +661,7 @@ class Client(Connection):
 
         Values are compared as exact text. See `apply_retention` for `task` and the timeout.
         """
-        body, query = {"field": field, "values": list(values), "task": task, "plan": plan}, {"tenant": tenant}
+        body, query = {"field": field, "values": _list_strings(values), "task": task, "plan": plan}, {"tenant": tenant}
         return await self.request("POST", "/v1/erasures", list[DeletionReport], json=body, query=query)
 
     async def _change(
@@ -673,6 +673,11 @@ class Client(Connection):
 
     async def _get(self, shape: type[T], *segments: str, **query: QueryValue) -> T:
         return await self._change("GET", shape, *segments, query=query)
+
+
+def _list_strings(values: Iterable[str]) -> list[str]:
+    """Take a lone string as one value. Split into characters, "12" would erase the records 1 and 2."""
+    return [values] if isinstance(values, str) else list(values)
 
 
 def _build_path(*segments: str) -> str:

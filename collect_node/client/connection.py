@@ -135,7 +135,7 @@ class Connection:
             raise ValueError("the client needs the URL of at least one node")
         urls = [urls] if isinstance(urls, str) else urls
         self._urls = [(url if "://" in url else f"http://{url}").rstrip("/") for url in urls]
-        self._token = token
+        self._token = token and token.strip()  # a token that was read from a file ends with a newline
         self._token_urls = () if token else tuple(self._urls)
         """The local nodes whose token is read for each request, because it changes with the key of the mesh."""
         self._timeout = timeout

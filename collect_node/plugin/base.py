@@ -11,6 +11,7 @@ discards its uncommitted records and raises `PositionMoved`, and the node contin
 
 import contextlib
 import hashlib
+import inspect
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -193,7 +194,10 @@ class RecordSource(Source[OptionsT]):
 
     @abstractmethod
     def read_records(self) -> AsyncGenerator[Record, None]:
-        """Yield all records, each as a new dict, and in the same order each time if possible."""
+        """Yield all records, each as a new dict, and in the same order each time if possible.
+
+        Write it as an `async def` with `yield`. A value may be a JSON value, a date or time, a Decimal, or bytes.
+        """
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the records in batches. A position is [restarts, records since the last restart, their checksum]."""
@@ -201,7 +205,10 @@ class RecordSource(Source[OptionsT]):
         restarts, count, stored_checksum = position or (0, 0, "")
         checksum = hashlib.blake2b(digest_size=16)
         async with contextlib.AsyncExitStack() as stack:
-            records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
+            records = self.read_records()
+            if "aclose" not in dir(records):
+                raise Permanent("read_records must be an `async def` that uses `yield`", code="plugin")
+            stack.push_async_callback(records.aclose)
             for _ in range(count):
                 checksum.update(to_json(await anext(records, None)))
             if count and checksum.hexdigest() != stored_checksum:
@@ -210,18 +217,30 @@ class RecordSource(Source[OptionsT]):
                 await stack.aclose()
                 records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
             while True:
-                batch = Batch("", [], position, None)
+                batch, encoded = Batch("", [], position, None), []
                 async for record in records:
-                    checksum.update(encoded := to_json(record))
-                    batch.records.append(record)
-                    batch.bytes += len(encoded)
+                    encoded.append(_encode_record(record))
+                    batch.records.append(dict(record))  # the source may fill the same dict again
+                    batch.bytes += len(encoded[-1])
                     if len(batch.records) >= context.batch_records or batch.bytes >= context.batch_bytes:
                         break
                 if not batch.records:
                     return
+                if list(map(to_json, batch.records)) != encoded:
+                    raise Permanent("read_records changes a value after yielding it; yield a copy", code="plugin")
+                checksum.update(b"".join(encoded))
                 count += len(batch.records)
                 position = batch.end = [restarts, count, checksum.hexdigest()]
                 yield batch
+
+
+def _encode_record(record: object) -> bytes:
+    if not isinstance(record, dict):
+        raise Permanent(f"read_records yields a {type(record).__name__}; yield one dict per record", code="plugin")
+    try:
+        return to_json(record)
+    except (TypeError, UnicodeError) as error:
+        raise Permanent(f"a value cannot be stored ({error}); convert it in read_records", code="plugin") from None
 
 
 class Sink(Plugin[OptionsT]):
@@ -428,9 +447,27 @@ def find_fault(plugin: object, base: type) -> str | None:
     if not (isinstance(plugin, type) and issubclass(plugin, Plugin) and base in plugin.__mro__):
         return f"it is not a {base.__name__}; make it a subclass of collect_node.plugin.{base.__name__}"
     if plugin.__abstractmethods__:
-        return f"it lacks {', '.join(sorted(plugin.__abstractmethods__))}"
+        return f"it lacks {', '.join(sorted(plugin.__abstractmethods__))}; add it, or check its spelling"
     if not issubclass(plugin.Options, PluginOptions):
         return "its Options must be a subclass of collect_node.plugin.PluginOptions"
     if not plugin.Options.__struct_config__.forbid_unknown_fields:
         return "its Options lack forbid_unknown_fields=True, so misspelt options would go unnoticed"
+    try:
+        inspect.signature(plugin).bind()
+    except TypeError:
+        return "its __init__ must take no arguments; use self.options in the other methods instead"
+    return _find_async_fault(plugin, RecordSource if issubclass(plugin, RecordSource) else base)
+
+
+def _find_async_fault(plugin: type, base: type) -> str | None:
+    """Explain which method has `async` where the base class has none, or the other way round."""
+    methods = dict(inspect.getmembers(plugin, inspect.isfunction))
+    for name, declared in inspect.getmembers(base, inspect.isfunction):
+        method = methods.get(name, declared)
+        is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
+        if name in ("collect", "read_records"):
+            if is_async or inspect.isgeneratorfunction(method):
+                return f"its {name} must be an `async def` that uses `yield`"
+        elif is_async != inspect.iscoroutinefunction(declared):
+            return f"its {name} must be {'a plain `def`' if is_async else 'an `async def`'}"
     return None

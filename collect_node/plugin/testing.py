@@ -300,6 +300,7 @@ class _SourceSuite:
             assert not (batch.records and _is_same_position(batch.end, batch.start)), (
                 f"shard {plan.key}: a batch has records but does not move the position {batch.end!r}"
             )
+            assert all(isinstance(record, dict) for record in batch.records), "each record must be a dict"
             msgspec.json.encode(batch.records)
             position = batch.end
             batches.append(batch)

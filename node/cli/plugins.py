@@ -39,7 +39,8 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 
 def _build_plugin_row(plugin: dict[str, Any]) -> dict[str, Any]:
     options = " ".join(sorted((plugin.get("options") or {}).get("properties", {}))) or "-"
-    return {"kind": plugin["kind"], "name": plugin["name"], "version": plugin["version"], "options": options}
+    options = f"does not load: {plugin['error']}" if plugin.get("error") else options
+    return {"kind": ROLES[plugin["kind"]], "name": plugin["name"], "version": plugin["version"], "options": options}
 
 
 def show_plugin(

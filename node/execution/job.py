@@ -37,6 +37,7 @@ from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.secrets import mask_secrets, replace_surrogates
 from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.trial import read_short_sample
+from plugins.registry import format_plugin_error
 
 MAX_MESSAGE_LENGTH = 1000
 """Characters of an error text that are kept, because every replica stores it."""
@@ -104,7 +105,8 @@ class JobRun:
         try:
             self._emit(report)
         except UNENCODABLE as error:  # without a last report the run would never end
-            fault = Permanent(f"faulty plugin: its result cannot be reported ({_format_error(error)})", code="plugin")
+            reason = format_plugin_error(error)
+            fault = Permanent(f"faulty plugin: its result cannot be reported ({reason})", code="plugin")
             self._emit(build_refusal_report(self.job, fault, tuple(self.plugins.secret_values)))
 
     def on_tick(self, now: float) -> None:
@@ -340,7 +342,8 @@ def classify_error(error: BaseException, step: str, secrets: Iterable[str]) -> J
 
     An exception that is not a CollectError may be temporary, so it is retryable.
     """
-    text = f"{step}: {_format_error(error)}" if step else _format_error(error)
+    reason = str(error) if isinstance(error, CollectError) else format_plugin_error(error)
+    text = f"{step}: {reason}" if step else reason
     message = replace_surrogates(mask_secrets(text, secrets))[:MAX_MESSAGE_LENGTH]
     match error:
         case Retryable(after=after, give_up_after=patience):
@@ -357,9 +360,3 @@ def locate_error(error: BaseException) -> str:
     """Return where the exception was raised, as `file:line in function`. The source line may hold secrets."""
     frames = traceback.extract_tb(error.__traceback__)
     return f"{frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""
-
-
-def _format_error(error: BaseException) -> str:
-    if isinstance(error, CollectError):
-        return str(error)
-    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

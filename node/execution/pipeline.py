@@ -207,6 +207,8 @@ class Pipeline:
             raise
         finally:
             self._record_stage_time("source")
+        if batch is not None:
+            check_batch_type(batch)
         if batch is not None and self._rate_limited:
             amount = len(batch.records) + len(batch.rejected)
             await self._control.wait_interruptibly(lambda: self._plugins.budget.take(amount))
@@ -364,6 +366,14 @@ class Pipeline:
             self._control.interrupt_wait()
 
 
+def check_batch_type(batch: object) -> None:
+    """Raise Permanent unless a source or a transform has produced a batch of dicts. Looks at the first record only."""
+    if not isinstance(batch, Batch):
+        raise Permanent(f"faulty plugin: it gives a {type(batch).__name__}; it must give a Batch", code="plugin")
+    if not isinstance(record := next(iter(batch.records), {}), dict | msgspec.Struct):
+        raise Permanent(f"faulty plugin: a record is a {type(record).__name__}; it must be a dict", code="plugin")
+
+
 async def close_stream(stream: AsyncIterator[Batch]) -> None:
     """Close the generator, so that it releases its files before its source shuts down."""
     if isinstance(stream, AsyncGenerator):
@@ -414,6 +424,7 @@ class ShardTransforms:
             except RecordError as error:
                 remaining = rejects.reject_record(error)
             else:
+                check_batch_type(result)
                 if result.rejected:
                     rejected = msgspec.structs.replace(batch, rejected=result.rejected)
                     letters.add_rejected(rejected, self.step, 1 + index)

@@ -12,7 +12,7 @@ from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardP
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.dead_letters import DeadLetters
-from node.execution.pipeline import ShardTransforms, close_stream
+from node.execution.pipeline import ShardTransforms, check_batch_type, close_stream
 from node.execution.plugins import JobPlugins
 from node.execution.secrets import mask_record, replace_surrogates
 from node.spec.effective import compute_lower_bound
@@ -107,6 +107,7 @@ async def _fill_sample(
             batches = source.collect(context)
             stack.push_async_callback(close_stream, batches)
             async for batch in batches:
+                check_batch_type(batch)
                 letters = DeadLetters("", secrets=plugins.secret_values)
                 transformed = transforms.apply(batch, letters)
                 left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count

@@ -152,9 +152,9 @@ class PluginChecker:
             return self.registry.get(KINDS[role], name)
         except UnknownPlugin as error:
             if error.reason is None:
-                problems.add_unknown_word(f"{pointer}/plugin", KINDS[role], name, error.known)
+                problems.add_unknown_word(f"{pointer}/plugin", role, name, error.known)
             else:
-                remedy = "install the plugin again; the node's log has details"
+                remedy = "correct or reinstall the plugin, then restart the node"
                 problems.add(f"{pointer}/plugin", str(error), value=name, remedy=remedy)
             return None
 
