@@ -194,10 +194,7 @@ class RecordSource(Source[OptionsT]):
 
     @abstractmethod
     def read_records(self) -> AsyncGenerator[Record, None]:
-        """Yield all records, each as a new dict, and in the same order each time if possible.
-
-        Write it as an `async def` with `yield`. A value may be a JSON value, a date or time, a Decimal, or bytes.
-        """
+        """Yield all records from an `async def`, each as a dict, and in the same order each time if possible."""
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the records in batches. A position is [restarts, records since the last restart, their checksum]."""
@@ -456,13 +453,10 @@ def find_fault(plugin: object, base: type) -> str | None:
         inspect.signature(plugin).bind()
     except TypeError:
         return "its __init__ must take no arguments; use self.options in the other methods instead"
-    return _find_async_fault(plugin, RecordSource if issubclass(plugin, RecordSource) else base)
-
-
-def _find_async_fault(plugin: type, base: type) -> str | None:
-    """Explain which method has `async` where the base class has none, or the other way round."""
     methods = dict(inspect.getmembers(plugin, inspect.isfunction))
-    for name, declared in inspect.getmembers(base, inspect.isfunction):
+    for name, declared in inspect.getmembers(
+        RecordSource if issubclass(plugin, RecordSource) else base, inspect.isfunction
+    ):
         method = methods.get(name, declared)
         is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
         if name in ("collect", "read_records"):
