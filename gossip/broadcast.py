@@ -74,10 +74,10 @@ class BroadcastQueue:
                 taken.append(broadcast)
             position += 1
         for broadcast in taken:
-            self._mark_sent(broadcast, max_sends)
+            self._mark_broadcast_sent(broadcast, max_sends)
         return [broadcast.encoded for broadcast in taken]
 
-    def _mark_sent(self, broadcast: Broadcast, max_sends: int) -> None:
+    def _mark_broadcast_sent(self, broadcast: Broadcast, max_sends: int) -> None:
         times, length, age = broadcast.rank
         self.discard(broadcast.subject)
         if times + 1 < max_sends:

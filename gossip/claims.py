@@ -43,7 +43,7 @@ class SuspicionLimiter:
         self._rate = REFILL_PER_INTERVAL / probe_interval
         self._spent: dict[NodeId, tuple[float, float]] = {}  # suspicions used up, and at what time
 
-    def try_acquire(self, sender: NodeId, live: int, now: float) -> bool:
+    def try_take_token(self, sender: NodeId, live: int, now: float) -> bool:
         """Take a token, and return True if this sender may start one more suspicion now."""
         spent, at = self._spent.get(sender, (0.0, now))
         spent = max(0.0, spent - (now - at) * self._rate) + 1
@@ -78,7 +78,7 @@ class ClaimHandler:
                 if claim.incarnation == known.incarnation:
                     self.check_address(known, claim.address, now)
                 return
-            _validate_jump(claim.boot, claim.incarnation, known)
+            _validate_incarnation_jump(claim.boot, claim.incarnation, known)
         _validate_boot(claim)
         meta = decode_meta(claim.meta)
         if not self._boots.accept_claim(claim, sender, now):
@@ -92,19 +92,19 @@ class ClaimHandler:
         if known is None or not _is_unchanged(known, member):
             self._core.emit_change(member, None if known is None else known.state)
 
-    def apply_suspect(self, claim: Suspect, sender: NodeId, now: float) -> None:
+    def apply_suspect_claim(self, claim: Suspect, sender: NodeId, now: float) -> None:
         """Apply a suspicion: it beats an Alive of the same incarnation, and anything of a smaller one.
 
         A repeated suspicion is passed on while its accuser still counts. Raises Malformed also if the sender
         has used up its allowance.
         """
-        if (known := self._find_same_boot(claim.id, claim.boot, claim.incarnation)) is None:
+        if (known := self._find_member_with_boot(claim.id, claim.boot, claim.incarnation)) is None:
             return
         if known.state is MemberState.SUSPECT and known.incarnation == claim.incarnation:
             self._confirm_suspicion(claim, now)
         elif is_newer_claim(claim.incarnation, MemberState.SUSPECT, known):
             core = self._core
-            if sender != core.me and not self._limiter.try_acquire(sender, core.table.live_count, now):
+            if sender != core.me and not self._limiter.try_take_token(sender, core.table.live_count, now):
                 raise Malformed(f"{sender} accuses too often")
             self._change_state(known, claim.incarnation, MemberState.SUSPECT, now)
             suspicion = Suspicion.start(core.config, n=core.table.live_count, accuser=claim.accuser, now=now)
@@ -112,21 +112,21 @@ class ClaimHandler:
             core.timers.set(("suspicion", claim.id), suspicion.due, span=suspicion.duration)
             core.broadcast(claim.id, claim, now)
 
-    def apply_dead(self, claim: Dead, sender: NodeId, now: float) -> None:
+    def apply_dead_claim(self, claim: Dead, sender: NodeId, now: float) -> None:
         """Apply another member's report of a death. It counts as a suspicion, or as one more accuser."""
-        known = self._find_same_boot(claim.id, claim.boot, claim.incarnation)
+        known = self._find_member_with_boot(claim.id, claim.boot, claim.incarnation)
         if known is None or not is_newer_claim(claim.incarnation, MemberState.DEAD, known):
             return
-        self.apply_suspect(Suspect(claim.id, claim.boot, claim.incarnation, sender), sender, now)
+        self.apply_suspect_claim(Suspect(claim.id, claim.boot, claim.incarnation, sender), sender, now)
         self._suspicions[claim.id].reported_dead = True
 
-    def apply_departed(self, claim: Departed, sender: NodeId, now: float) -> None:
+    def apply_departed_claim(self, claim: Departed, sender: NodeId, now: float) -> None:
         """Apply a leave. It beats everything else of its incarnation.
 
         One of these must hold: the member itself says so, two others say so, or the member is dead here
         already.
         """
-        known = self._find_same_boot(claim.id, claim.boot, claim.incarnation)
+        known = self._find_member_with_boot(claim.id, claim.boot, claim.incarnation)
         if known is None or not is_newer_claim(claim.incarnation, MemberState.LEFT, known):
             return
         first = self._departing.setdefault(claim.id, (claim.incarnation, sender))
@@ -162,15 +162,15 @@ class ClaimHandler:
             return
         dead_or_left = record.state in (MemberState.DEAD, MemberState.LEFT)
         if dead_or_left and (known is None or known.state not in LIVE):
-            self._store_inactive(record, known, sender, now)
+            self._store_inactive_member(record, known, sender, now)
             return
         self.apply_alive(Alive(record.id, record.boot, record.incarnation, record.address, record.meta), sender, now)
         if record.state is MemberState.LEFT:
-            self.apply_departed(Departed(record.id, record.boot, record.incarnation), sender, now)
+            self.apply_departed_claim(Departed(record.id, record.boot, record.incarnation), sender, now)
         elif record.state is MemberState.DEAD:
-            self.apply_dead(Dead(record.id, record.boot, record.incarnation), sender, now)
+            self.apply_dead_claim(Dead(record.id, record.boot, record.incarnation), sender, now)
         elif record.state is MemberState.SUSPECT:
-            self.apply_suspect(Suspect(record.id, record.boot, record.incarnation, sender), sender, now)
+            self.apply_suspect_claim(Suspect(record.id, record.boot, record.incarnation, sender), sender, now)
 
     def check_address(self, known: Member, address: str, now: float) -> None:
         """Compare the reported address with the known one of the same incarnation.
@@ -196,11 +196,11 @@ class ClaimHandler:
         self._boots.forget_member(subject)
         self._core.table.remove(subject)
 
-    def _find_same_boot(self, subject: NodeId, boot: Boot, incarnation: int) -> Member | None:
+    def _find_member_with_boot(self, subject: NodeId, boot: Boot, incarnation: int) -> Member | None:
         known = self._core.table.members.get(subject)
         if known is None or known.boot != boot:
             return None
-        _validate_jump(boot, incarnation, known)
+        _validate_incarnation_jump(boot, incarnation, known)
         return known
 
     def _confirm_suspicion(self, claim: Suspect, now: float) -> None:
@@ -215,7 +215,7 @@ class ClaimHandler:
         self._store_member(member, None)
         self._core.emit_change(member, before)
 
-    def _store_inactive(self, record: MemberRecord, known: Member | None, sender: NodeId, now: float) -> None:
+    def _store_inactive_member(self, record: MemberRecord, known: Member | None, sender: NodeId, now: float) -> None:
         _validate_boot(record)
         age = min(record.age, self._core.config.retention)
         meta = decode_meta(record.meta)
@@ -249,7 +249,7 @@ def _validate_boot(claim: Alive | MemberRecord) -> None:
         raise Malformed(f"incarnation {claim.incarnation} of {claim.id} is not one of boot {claim.boot}")
 
 
-def _validate_jump(boot: Boot, incarnation: int, known: Member) -> None:
+def _validate_incarnation_jump(boot: Boot, incarnation: int, known: Member) -> None:
     if boot == known.boot and incarnation - known.incarnation > MAX_INCARNATION_JUMP:
         raise Malformed(f"incarnation {incarnation} of {known.id}, known with {known.incarnation}")
 

@@ -70,7 +70,7 @@ class Contacts:
         So the halves of a split mesh meet again soon, while a few members rarely ask for a member that is gone for
         good.
         """
-        core, dead = self._core, self._list_dead()
+        core, dead = self._core, self._list_dead_members()
         if not dead or core.rng.random() > len(dead) / core.table.live_count:
             return None
         chosen = dead[int(core.rng.random() * len(dead))]
@@ -88,18 +88,18 @@ class Contacts:
 
     def on_member_died(self, now: float) -> None:
         """Schedule a notice to dead members if a partition is healing: about half of those verdicts are wrong."""
-        if self.is_healing(now) and ("heal", "") not in self._core.timers:
+        if self.is_partition_healing(now) and ("heal", "") not in self._core.timers:
             self._core.timers.set(("heal", ""), now + self._core.config.probe_interval * self._core.rng.random())
 
-    def is_healing(self, now: float) -> bool:
+    def is_partition_healing(self, now: float) -> bool:
         return now - self._returns[0] < self._core.config.reconnect_interval
 
-    def sample_dead(self) -> list[Member]:
+    def sample_dead_members(self) -> list[Member]:
         """Pick some dead members to tell that they are considered dead. Any that are alive will refute it."""
-        dead = self._list_dead()
+        dead = self._list_dead_members()
         return self._core.rng.sample(dead, min(HEAL_FANOUT, len(dead)))
 
-    def _list_dead(self) -> list[Member]:
+    def _list_dead_members(self) -> list[Member]:
         return [member for member in self._core.table.members.values() if member.state is MemberState.DEAD]
 
     def list_addresses(self) -> list[tuple[NodeId, str]]:

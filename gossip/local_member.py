@@ -23,7 +23,7 @@ class LocalMember:
     def leaving(self) -> bool:
         return self._core.own.state is MemberState.LEFT
 
-    def build_alive(self) -> Alive:
+    def build_alive_claim(self) -> Alive:
         own = self._core.own
         return Alive(own.id, own.boot, own.incarnation, own.address, self._core.table.metas[own.id])
 
@@ -53,7 +53,7 @@ class LocalMember:
         if boot != own.boot or self.leaving:
             self._boots.on_own_boot_reported(boot, accuser, now)
             return False
-        self._validate_jump(incarnation)
+        self._validate_incarnation_jump(incarnation)
         if incarnation >= own.incarnation:
             self._refute_claim(incarnation, now)
         return True
@@ -70,14 +70,14 @@ class LocalMember:
             reported = core.report_conflict(own.id, (own.address, claim.address), claim.boot, now)
             if reported and claim.incarnation > own.incarnation:
                 # Refute only when the conflict is reported: two duplicates would outbid each other forever.
-                self._validate_jump(claim.incarnation)
+                self._validate_incarnation_jump(claim.incarnation)
                 self._refute_claim(claim.incarnation, now)
             return
-        self._validate_jump(claim.incarnation)
-        if claim != self.build_alive():
+        self._validate_incarnation_jump(claim.incarnation)
+        if claim != self.build_alive_claim():
             self._refute_claim(claim.incarnation, now)
 
-    def _validate_jump(self, incarnation: int) -> None:
+    def _validate_incarnation_jump(self, incarnation: int) -> None:
         if incarnation - self._core.own.incarnation > MAX_INCARNATION_JUMP:
             raise Malformed(f"incarnation {incarnation} of this node, whose own is {self._core.own.incarnation}")
 
@@ -95,4 +95,4 @@ class LocalMember:
         core = self._core
         core.table.put(msgspec.structs.replace(own, incarnation=above + 1), encoded_meta)
         core.header = encode_header(own.boot, above + 1, own.address)
-        core.broadcast(own.id, self.build_alive(), now)
+        core.broadcast(own.id, self.build_alive_claim(), now)

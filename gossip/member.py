@@ -120,7 +120,7 @@ def negotiate_protocol(metas: Iterable[Meta], own: int = PROTOCOL) -> int:
     return min([own, *(meta.protocol for meta in metas)])
 
 
-def describe_incompatible(metas: Iterable[Meta]) -> list[str]:
+def describe_incompatible_members(metas: Iterable[Meta]) -> list[str]:
     """Return one message for each member that shares no protocol with this node."""
     return [
         f"{meta.name} speaks protocols {meta.oldest} to {meta.protocol}, this version {OLDEST_PROTOCOL} to {PROTOCOL}"

@@ -104,7 +104,7 @@ class Prober:
             target = core.table.members.get(probe.target)
             if target is not None and core.health.can_accuse(now):
                 claim = Suspect(target.id, target.boot, target.incarnation, core.me)
-                self._claims.apply_suspect(claim, core.me, now)
+                self._claims.apply_suspect_claim(claim, core.me, now)
         self._end_probe()
         self.start(now)
 

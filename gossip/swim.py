@@ -175,7 +175,7 @@ class Swim:
             except Malformed:
                 self.rejected += 1
         if accused:
-            core.send(sender, packet.address, encode(self._local.build_alive()))
+            core.send(sender, packet.address, encode(self._local.build_alive_claim()))
 
     def _update_boot(self, sender: NodeId, packet: Packet, now: float) -> None:
         """Update the sender's boot from the packet header, before its messages are read."""
@@ -218,11 +218,11 @@ class Swim:
             case Suspect() | Dead() | Departed() if about_me:
                 return self._local.handle_accusation(claim.boot, claim.incarnation, sender, now)
             case Suspect():
-                self._claims.apply_suspect(claim, sender, now)
+                self._claims.apply_suspect_claim(claim, sender, now)
             case Dead():
-                self._claims.apply_dead(claim, sender, now)
+                self._claims.apply_dead_claim(claim, sender, now)
             case Departed():
-                self._claims.apply_departed(claim, sender, now)
+                self._claims.apply_departed_claim(claim, sender, now)
             case _:
                 assert_never(claim)
         return False
@@ -279,7 +279,7 @@ class Swim:
             case ("sync", _):
                 self._run_push_pull(now)
             case ("reconnect", _):
-                self._reconnect_dead(now)
+                self._reconnect_dead_member(now)
             case ("heal", _):
                 self._heal_partition(now)
             case ("suspicion", str(member)):
@@ -316,17 +316,17 @@ class Swim:
         for other in core.table.sample_members(1, lambda peer: peer.state is MemberState.ALIVE):
             _send_member_list(core, other.id, other.address, answer=True, now=now)
 
-    def _reconnect_dead(self, now: float) -> None:
+    def _reconnect_dead_member(self, now: float) -> None:
         core, pause = self._core, self._contacts.get_reconnect_delay()
         core.timers.set(("reconnect", ""), now + pause * (0.75 + 0.5 * core.rng.random()))
         if (target := self._contacts.pick_dead()) is not None:
             _send_member_list(core, *target, answer=True, now=now)
 
     def _heal_partition(self, now: float) -> None:
-        core, dead = self._core, self._contacts.sample_dead()
+        core, dead = self._core, self._contacts.sample_dead_members()
         for peer in dead:
             core.send(peer.id, peer.address, *self._prober.encode_accusation(peer))
-        if dead and self._contacts.is_healing(now):
+        if dead and self._contacts.is_partition_healing(now):
             core.timers.set(("heal", ""), now + core.config.probe_interval)
 
     def _try_contact(self, contact: NodeId, now: float) -> None:
@@ -360,7 +360,7 @@ class Swim:
     def _retire_member(self, member: NodeId, now: float) -> None:
         known = self._core.table.members.get(member)
         if known is not None and known.state is MemberState.DEAD:
-            self._claims.apply_departed(Departed(known.id, known.boot, known.incarnation), known.id, now)
+            self._claims.apply_departed_claim(Departed(known.id, known.boot, known.incarnation), known.id, now)
 
 
 def _strip_claims(message: Message) -> Message:

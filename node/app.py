@@ -55,7 +55,7 @@ from node.security.access_tokens import AccessTokens
 from node.security.data_keys import DataKeys
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
-from node.security.keys import compute_boot_floor, increment_boot, load_keys, peek_next_boot
+from node.security.keys import compute_boot_floor, increment_boot, load_node_keys, peek_next_boot
 from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import BackgroundTasks, C, Service, ServiceHost, make_services
@@ -115,7 +115,7 @@ class NodeApp:
         config = self.config
         self._data = DataDirectory(config.node.data_dir)
         stack.callback(self._data.close)
-        start = await self._found_or_join(self._data)
+        start = await self._found_or_join_mesh(self._data)
         self._registry, self._roots = Registry.from_entry_points(), build_roots(config)
         self._rules = NetworkRules(**msgspec.structs.asdict(config.network))
         self._open_storage(start)
@@ -134,14 +134,14 @@ class NodeApp:
     def _open_storage(self, start: StartDecision) -> None:
         """Load the identity, the shared records and the state of all tasks from the data directory."""
         config, folder = self.config, self._data.path
-        self._keys, self.roster = load_keys(folder), Roster.load(folder / ROSTER_FILE)
+        self._keys, self.roster = load_node_keys(folder), Roster.load(folder / ROSTER_FILE)
         self.me, self._boot = self._keys.id, peek_next_boot(folder, compute_boot_floor(time.time()))
         self.access = _load_shared_records(AccessTokens, folder)
         self._revisions = _load_shared_records(Revisions, folder)
         self._shared_records = {
             kind: _load_shared_records(kind, folder) for service in self._services for kind in service.shared_records
         }
-        self._secrets, self._storage = _open_data(config, salvage=self._salvage)
+        self._secrets, self._storage = _open_data_directory(config, salvage=self._salvage)
         self.core = _build_core(config, self.me, self._boot, self._registry, self._storage, founded=start.founded)
         self.core.scheduler.mesh_id = start.cluster.mesh_id
         self.events = EventStream()
@@ -273,16 +273,16 @@ class NodeApp:
         if web.certificate:
             background.spawn_task(web.certificate.reload_forever())
         background.spawn_task(self.api_token.reload_forever())
-        background.spawn_task(bearers.disconnect_invalid_forever())
+        background.spawn_task(bearers.disconnect_invalid_clients_forever())
         for service in host.services:
             background.spawn_task(service.run())
         background.spawn_task(self._monitor_health())
 
-    async def _found_or_join(self, data: DataDirectory) -> StartDecision:
+    async def _found_or_join_mesh(self, data_dir: DataDirectory) -> StartDecision:
         mesh = self.config.mesh
         given = JoinOptions(join=self._join, key_file=mesh.key_file, seeds=mesh.seeds, mdns=mesh.mdns)
         start = await decide_startup(
-            data.path, given, enter=partial(enroll_with_token, data.path, self.config.node.name)
+            data_dir.path, given, enter=partial(enroll_with_token, data_dir.path, self.config.node.name)
         )
         if not isinstance(start, StartDecision):
             raise CannotStart(start.message)
@@ -294,7 +294,7 @@ class NodeApp:
         return MembershipConfig(
             bind=str(mesh.bind),
             bulk=choose_advertised_address(self._plane.bound_address, advertise, 1),
-            meta=self.health.build_meta(),
+            meta=self.health.build_gossip_meta(),
             config=PROFILES[self.config.gossip.profile](),
             data_dir=self.config.node.data_dir,
             advertise=advertise,
@@ -339,11 +339,11 @@ class NodeApp:
             SeedDiscovery(start.addresses, rng=rng, exact=True).run(self.membership.propose_addresses)
         )
         background.spawn_task(self.seeds.run(self.membership.propose_addresses))
-        background.spawn_task(former.run(self.membership.propose_untrusted))
+        background.spawn_task(former.run(self.membership.propose_untrusted_addresses))
         if self.config.mesh.mdns:
             me = MdnsAdvert(start.cluster.mesh_id, self.config.node.region, self.membership.join_address)
             mdns = MdnsDiscovery(self.me, me, known=lambda node: node in self.roster.keys)
-            background.spawn_task(mdns.run(self.membership.propose_untrusted))
+            background.spawn_task(mdns.run(self.membership.propose_untrusted_addresses))
 
     # ---- what happens
 
@@ -401,7 +401,7 @@ class NodeApp:
         leave, self._stopping = leave and not self._stopping, True
         if leave:
             self.core.executor.set_paused(paused=True)
-            self.core.steward.hand_over_all()
+            self.core.steward.hand_over_all_slots()
             self.driver.flush()
             deadline = read_boottime() + LEAVE_TIMEOUT / 2
             while self.core.executor.running_count and read_boottime() < deadline:
@@ -410,7 +410,7 @@ class NodeApp:
         await self._exit_stack.aclose()
 
 
-def _open_data(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
+def _open_data_directory(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
     """Open the secrets and the state, encrypted as the configuration now requires."""
     data = config.node.data_dir
     keys = DataKeys(data, config.encryption)
@@ -418,10 +418,10 @@ def _open_data(config: Config, *, salvage: bool) -> tuple[Secrets, Storage]:
     secrets = Secrets(data / "secrets", cipher=keys.secrets)
     storage = Storage(data, salvage=salvage, cipher=keys.state)
     if config.encryption.key:
-        secrets.encrypt_all()
+        secrets.encrypt_all_files()
     if keys.needs_rewrite:
         storage.reencrypt()
-        keys.mark_rewritten()
+        keys.mark_data_reencrypted()
     return secrets, storage
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from node.api.auth import read_token
 from node.api.certificate import load_tls
 from node.config.config import Config
-from node.files import CannotStart, require_usable
+from node.files import CannotStart, require_usable_directory
 from node.membership.bootstrap import describe_mesh_mismatch
 from node.security.data_keys import DataKeys
 from node.security.join_tokens import BadToken, parse_token
@@ -22,11 +22,11 @@ def find_startup_problems(config: Config, join: str | None) -> list[str]:
     """Return a message for each problem, with its remedy. `join`: the token given with `--join`."""
     http = config.http
     checks: list[Callable[[], object]] = [
-        lambda: require_usable(config.node.data_dir),
+        lambda: require_usable_directory(config.node.data_dir),
         lambda: http.token_file and read_token(http.token_file),
         lambda: http.tls_cert and http.tls_key and load_tls(http.tls_cert, http.tls_key),
         lambda: _require_one_mesh(join, config.mesh.key_file),
-        lambda: _require_key(config),
+        lambda: _require_encryption_keys(config),
     ]
     problems = []
     for check in checks:
@@ -37,11 +37,11 @@ def find_startup_problems(config: Config, join: str | None) -> list[str]:
     return problems
 
 
-def _require_key(config: Config) -> None:
+def _require_encryption_keys(config: Config) -> None:
     """Check the encryption keys. A systemd credential is skipped, because only the service can read it."""
     keys = config.encryption
     if not any(key.startswith("credential:") for key in (keys.key, keys.old_key)):
-        with contextlib.suppress(OSError):  # `require_usable` reports it
+        with contextlib.suppress(OSError):  # `require_usable_directory` reports it
             DataKeys(config.node.data_dir, keys)
 
 

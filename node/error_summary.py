@@ -26,10 +26,12 @@ def summarize_errors(errors: Iterable[ErrorEntry]) -> list[str]:
     for entry in errors:
         cause = entry.reason if entry.attempt else entry.code  # the reason of a dead letter names its place
         groups.setdefault((entry.step, cause, entry.attempt > 0), []).append(entry)
-    return [f"{_describe_location(group)}: {group[0].reason}{_describe_attempts(group)}" for group in groups.values()]
+    return [
+        f"{_describe_error_location(group)}: {group[0].reason}{_describe_attempts(group)}" for group in groups.values()
+    ]
 
 
-def _describe_location(group: list[ErrorEntry]) -> str:
+def _describe_error_location(group: list[ErrorEntry]) -> str:
     first = group[0]
     if first.attempt:
         return f"{len(group)} shards" if len(group) > 1 else f"{first.step} {first.shard}".rstrip()

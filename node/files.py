@@ -38,19 +38,19 @@ class DataDirectory:
         self.path = path
         try:
             path.mkdir(parents=True, exist_ok=True, mode=0o700)
-            _keep_private(path)
+            _make_folder_private(path)
             self._fd = os.open(path / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
         except FileExistsError:
-            raise _build_unusable_error(path, "it is not a folder") from None
+            raise _build_data_dir_error(path, "it is not a folder") from None
         except OSError as error:
-            raise _build_unusable_error(path, str(error.strerror)) from None
+            raise _build_data_dir_error(path, str(error.strerror)) from None
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._fd)
             raise CannotStart(f"{path} is in use by another collect-node; give this one its own --data-dir") from None
         try:
-            self.format = require_format(path)
+            self.format = require_directory_format(path)
         except CannotStart:
             os.close(self._fd)
             raise
@@ -79,7 +79,7 @@ class DataDirectory:
         os.close(self._fd)
 
 
-def _keep_private(path: Path) -> None:
+def _make_folder_private(path: Path) -> None:
     """Close the folder to other users: it may be a volume, or a service manager may have created it. Raises
     CannotStart if other users can write there and this user cannot change it.
     """
@@ -87,10 +87,10 @@ def _keep_private(path: Path) -> None:
     if info.st_uid == os.geteuid():
         path.chmod(info.st_mode & 0o700)
     elif info.st_mode & 0o002:
-        raise _build_unusable_error(path, "every user of this host can write there")
+        raise _build_data_dir_error(path, "every user of this host can write there")
 
 
-def require_usable(path: Path) -> None:
+def require_usable_directory(path: Path) -> None:
     """Raise CannotStart if `path` cannot serve as a data directory. Changes nothing.
 
     Does not check whether another process uses it.
@@ -98,21 +98,21 @@ def require_usable(path: Path) -> None:
     try:
         nearest = next(folder for folder in (path, *path.parents) if folder.is_symlink() or folder.exists())
         if not nearest.is_dir():
-            raise _build_unusable_error(path, "it is not a folder" if nearest == path else f"{nearest} is not a folder")
+            raise _build_data_dir_error(path, "it is not a folder" if nearest == path else f"{nearest} is not a folder")
         if not os.access(nearest, os.W_OK | os.X_OK):
-            raise _build_unusable_error(path, f"this user cannot write in {nearest}")
+            raise _build_data_dir_error(path, f"this user cannot write in {nearest}")
     except OSError as error:
-        raise _build_unusable_error(path, str(error.strerror)) from None
-    require_format(path)
+        raise _build_data_dir_error(path, str(error.strerror)) from None
+    require_directory_format(path)
 
 
-def _build_unusable_error(path: Path, why: str) -> CannotStart:
+def _build_data_dir_error(path: Path, why: str) -> CannotStart:
     return CannotStart(
         f"node.data_dir {path} cannot be used: {why}; choose another with --data-dir, or give this user write access"
     )
 
 
-def require_format(folder: Path) -> int:
+def require_directory_format(folder: Path) -> int:
     """Return the directory's format. Raises CannotStart unless this version can read it."""
     path = folder / FORMAT_FILE
     if not path.exists():

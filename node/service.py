@@ -220,7 +220,7 @@ class BackgroundTasks:
 
     def spawn_task(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         task = asyncio.get_running_loop().create_task(coroutine, name=repr(coroutine))
-        task.add_done_callback(_log_failure)
+        task.add_done_callback(_log_task_failure)
         self._tasks.append(task)
 
     async def stop(self) -> None:
@@ -232,7 +232,7 @@ class BackgroundTasks:
             _, running = await asyncio.wait(running, timeout=CANCEL_TIMEOUT)
 
 
-def _log_failure(task: asyncio.Task[Any]) -> None:
+def _log_task_failure(task: asyncio.Task[Any]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         log.critical(
             "a part of this node has failed; restart it",

@@ -139,13 +139,13 @@ def plan_boundary(since: Since, bound: Any, rows: BoundaryRows, last_state: Boun
         groups.append(KeyGroup(bound, state.ties))
     if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
         collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
-        unidentified += _count_unidentified(rows.at_cursor, collected, count)
+        unidentified += _count_unidentified_rows(rows.at_cursor, collected, count)
         if collected is not None:
             saved_keys = state.ties if ordering.to_sort_key(bound) == cursor else None
             groups += _group_new_rows(since.value, rows.at_cursor, collected, saved_keys)
     if state.null_cursor:
         collected = last_state.null_cursor or []
-        unidentified += _count_unidentified(rows.null_cursor, collected, last_state.null_cursor_count)
+        unidentified += _count_unidentified_rows(rows.null_cursor, collected, last_state.null_cursor_count)
         groups += _group_new_rows(None, rows.null_cursor, collected, state.null_cursor)
     return BoundaryPlan(state, groups, unidentified)
 
@@ -159,7 +159,7 @@ def _group_new_rows(value: Any, rows: KeyList, collected: Keys, all_keys: Keys |
     return [KeyGroup(value, new)] if new else []
 
 
-def _count_unidentified(rows: KeyList, collected: Keys | None, count: int | None) -> int:
+def _count_unidentified_rows(rows: KeyList, collected: Keys | None, count: int | None) -> int:
     """Count the rows that look as if they had been collected, beyond the `count` rows that really were."""
     if count is None:
         return 0

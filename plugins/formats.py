@@ -102,7 +102,7 @@ def detect_layout(values: Iterable[Any], domain: int | None) -> ValueLayout | No
     only if most values are text. Returns None if the values are in standard form, or in no known layout. Raises
     AmbiguousLayout if they fit several.
     """
-    sample = _sample_distinct(values)
+    sample = _sample_distinct_values(values)
     if domain in (NUMBER, INSTANT):
         return _choose_best_layout(sample, domain, (COMMA, POINT) if domain == NUMBER else (*DATE_LAYOUTS, *EPOCHS))
     if 2 * sum(to_sort_key(value) == (STRING, value) for value in sample) <= len(sample):
@@ -122,7 +122,7 @@ def _choose_best_layout(sample: Sequence[Any], domain: int, names: Sequence[str]
     return compile_layout(winners[0])
 
 
-def _sample_distinct(values: Iterable[Any]) -> list[Any]:
+def _sample_distinct_values(values: Iterable[Any]) -> list[Any]:
     distinct: dict[Any, None] = {}
     for value in values:
         if isinstance(value, int | float) or (isinstance(value, str) and not is_null_marker(value)):

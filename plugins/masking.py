@@ -25,7 +25,7 @@ def mask_text(text: str, values: frozenset[str]) -> str:
     return _compile_pattern(values).sub(MASK, text) if values else text
 
 
-def may_contain(data: bytes, values: frozenset[str]) -> bool:
+def may_contain_secret(data: bytes, values: frozenset[str]) -> bool:
     """Tell quickly whether `mask_text` could find a value. It assumes that letters and digits are not escaped."""
     lowered = data.lower()
     return any(part in lowered for part in _list_plain_parts(values))

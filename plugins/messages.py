@@ -34,7 +34,7 @@ def decode_message(body: bytes, message_format: str) -> Record | Rejected:
         return Rejected(raw=body.decode(errors="replace"), reason=f"no {message_format}: {error}")
 
 
-def fill_key(template: str, record: Record, label: str) -> str:
+def fill_key_template(template: str, record: Record, label: str) -> str:
     """Replace each `{field}` by its value. Raises RecordError if one has none. `label`: names the key in that error."""
 
     def get_value(match: re.Match[str]) -> str:

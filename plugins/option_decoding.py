@@ -223,7 +223,7 @@ def _find_struct_problems(
         yield OptionProblem(pointer=at, message=f"must be a table, not {type_name}", value=data)
         return
     problems = _find_field_problems(kind, data, at)
-    yield next(problems, None) or _report_refusal(at, data, error)
+    yield next(problems, None) or _report_refused_option(at, data, error)
     yield from problems
 
 
@@ -231,7 +231,7 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], at
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
     for key, value in data.items():
         if key not in fields:
-            yield _report_unknown(at, key, value, fields)
+            yield _report_unknown_option(at, key, value, fields)
     for name, field in fields.items():
         if name in data:
             yield from _find_value_problems(field.type, data[name], _extend_pointer(at, name))
@@ -239,7 +239,7 @@ def _find_field_problems(kind: type[msgspec.Struct], data: Mapping[str, Any], at
             yield OptionProblem(pointer=_extend_pointer(at, name), message="is missing", remedy=f"add {name}")
 
 
-def _report_refusal(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
+def _report_refused_option(at: str, data: Mapping[str, Any], error: msgspec.ValidationError) -> OptionProblem:
     cause = error.__cause__
     if not isinstance(cause, InvalidOption):
         return OptionProblem(pointer=at, message=_format_error(error))
@@ -253,7 +253,7 @@ def _report_refusal(at: str, data: Mapping[str, Any], error: msgspec.ValidationE
     )
 
 
-def _report_unknown(at: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
+def _report_unknown_option(at: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
     names = sorted(known)
     near = find_nearest_name(str(key), names)
     return OptionProblem(

@@ -53,7 +53,7 @@ def has_renames(kind: type[msgspec.Struct]) -> bool:
 def _inspect_renames(kind: type[msgspec.Struct]) -> inspect.Type | None:
     """Describe the type of the options. Returns None if nothing in it was renamed, which saves walking each table."""
     description = inspect.type_info(kind)
-    return description if any(_NAME in _get_extra(part) for part in _walk_type(description)) else None
+    return description if any(_NAME in _get_type_metadata(part) for part in _walk_type(description)) else None
 
 
 def _walk_type(kind: inspect.Type) -> Iterator[inspect.Type]:
@@ -71,7 +71,7 @@ def _walk_type(kind: inspect.Type) -> Iterator[inspect.Type]:
                 yield from _walk_type(field.type)
 
 
-def _get_extra(kind: inspect.Type) -> Mapping[str, Any]:
+def _get_type_metadata(kind: inspect.Type) -> Mapping[str, Any]:
     return (kind.extra or {}) if isinstance(kind, inspect.Metadata) else {}
 
 
@@ -105,7 +105,7 @@ class _Speller:
     def _respell_table(self, fields: tuple[inspect.Field, ...], table: dict[str, Any], pointer: str) -> Any:
         for field in fields:
             new = given = field.encode_name
-            old = _get_extra(field.type).get(_NAME)
+            old = _get_type_metadata(field.type).get(_NAME)
             if old and old != new and old in table:
                 given = old
                 self.old_spellings.append(OldSpelling(f"{pointer}/{old}", old, new, is_duplicate=new in table))

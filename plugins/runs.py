@@ -1,4 +1,4 @@
-"""Decides which run replaces which. Every sink that can replace earlier runs asks `select_result`.
+"""Decides which run replaces which. Every sink that can replace earlier runs asks `select_published_runs`.
 
 Runs are ordered by generation, then by id. The published result consists of runs of the newest generation that has a
 complete run. It begins with the last complete run that replaces earlier ones, and includes the appending runs after it.
@@ -54,9 +54,9 @@ def rank_run(generation: int, run: str) -> RunRank:
     return (generation, ordering.to_sort_key(run), run)
 
 
-def select_result(finished: Iterable[FinishedRun]) -> PublishedResult:
+def select_published_runs(finished_runs: Iterable[FinishedRun]) -> PublishedResult:
     """Select the runs that make up the published result."""
-    runs = sorted(finished, key=lambda run: rank_run(run.generation, run.run))
+    runs = sorted(finished_runs, key=lambda run: rank_run(run.generation, run.run))
     complete = [run for run in runs if run.complete]
     floor: RunRank | None = None
     if complete:
@@ -74,7 +74,7 @@ def select_result(finished: Iterable[FinishedRun]) -> PublishedResult:
 
 
 def decide_publication(run: RunSummary, previous: tuple[int, str] | None) -> Publication:
-    """Apply `select_result` in a sink that merges all runs into one table, and remembers only the last of them.
+    """Apply `select_published_runs` in a sink that merges all runs into one table, and remembers only the last of them.
 
     Args:
         run: The run to publish.
@@ -87,7 +87,7 @@ def decide_publication(run: RunSummary, previous: tuple[int, str] | None) -> Pub
     if previous == (run.generation, run.run):
         return Publication.APPEND
     table = RunSummary(task=run.task, generation=previous[0], run=previous[1], replaces=True)
-    result = select_result([table, run])
+    result = select_published_runs([table, run])
     if result.is_superseded(run.generation, run.run):
         return Publication.LATE
     if result.is_superseded(*previous):

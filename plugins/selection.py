@@ -53,9 +53,9 @@ class RecordFilter(msgspec.Struct):
         if all(kept):
             return records, []
         others = itertools.compress(values, map(operator.not_, kept))
-        return list(itertools.compress(records, kept)), self.count_dropped(others)
+        return list(itertools.compress(records, kept)), self.count_dropped_records(others)
 
-    def count_dropped(self, values: Iterable[Any]) -> list[Dropped]:
+    def count_dropped_records(self, values: Iterable[Any]) -> list[Dropped]:
         """Count the dropped records with these values, by reason."""
         if not self.incomparable:
             dropped = list(values)
@@ -166,9 +166,9 @@ def slice_range(request: CollectRequest) -> list[tuple[Any, Any]]:
         raise Permanent(f"range: {error}", code="range") from None
 
 
-def check_field(field: str, columns: Sequence[str], name: str) -> None:
+def check_field_exists(field: str, columns: Sequence[str], source_name: str) -> None:
     """Raise Permanent if the source has no such field."""
     if field not in columns:
         near = find_nearest_name(field, columns)
         hint = f"; did you mean {near!r}?" if near else ""
-        raise Permanent(f"{name}: has no field {field!r}; it has: {', '.join(columns)}{hint}", code="field")
+        raise Permanent(f"{source_name}: has no field {field!r}; it has: {', '.join(columns)}{hint}", code="field")

@@ -42,7 +42,7 @@ def format_task_ids(slot: int, batch: str, indices: Iterable[int]) -> list[str]:
     return [prefix + (_INDEX_SUFFIXES[index] if 0 <= index < _CACHED_INDICES else f"{index:03x}") for index in indices]
 
 
-def parse_indices(ids: Iterable[str]) -> list[int]:
+def parse_task_indices(ids: Iterable[str]) -> list[int]:
     """Return each task's index in its batch: the reverse of `format_task_ids`."""
     return [int(text[-3:], 16) for text in ids]
 
@@ -51,7 +51,7 @@ def is_single_batch(ids: list[str]) -> bool:
     """Check whether the list is not empty and all its ids belong to the same batch."""
     first = parse_task_id(ids[0]) if ids else None
     try:
-        return first is not None and ids == format_task_ids(first.slot, first.batch, parse_indices(ids))
+        return first is not None and ids == format_task_ids(first.slot, first.batch, parse_task_indices(ids))
     except ValueError:
         return False
 

@@ -83,7 +83,7 @@ class Ownership:
             self._live = self.members, frozenset(node for node, member in self.members.items() if _is_live(member))
         return self._live[1]
 
-    def is_ready(self, node: str, boot: int | None = None) -> bool:
+    def is_node_ready(self, node: str, boot: int | None = None) -> bool:
         """Return True if the node is alive or suspect and announces that it can work. If a boot is given, the
         node must still run with that boot.
         """
@@ -96,7 +96,7 @@ class Ownership:
         None while the takeover delay of a dead steward runs, or if no replica is ready.
         """
         _, holder, boot = claim
-        if holder and self.is_ready(holder, boot):
+        if holder and self.is_node_ready(holder, boot):
             return NodeId(holder)
         if holder and self._is_recently_dead(holder, boot, now):
             return None
@@ -106,20 +106,20 @@ class Ownership:
         """Return the first ready replica. If the home region is dead, the node in another region that keeps the copy;
         no other region may take the slot while the home region is alive.
         """
-        replica = next((node for node in self.placement.get_replicas(slot) if self.is_ready(node)), None)
+        replica = next((node for node in self.placement.get_replicas(slot) if self.is_node_ready(node)), None)
         at_home = not self.placement.is_region_empty(slot)
         if replica is not None and at_home:
             return replica
         if not self.regions.is_region_dead(get_region(slot), now):
             return None
         copy = self.placement.get_remote_copy(slot) if at_home else replica
-        return copy if copy is not None and self.is_ready(copy) else None
+        return copy if copy is not None and self.is_node_ready(copy) else None
 
     def find_stewards(self, slots: range, claims: Mapping[int, Token], now: float) -> list[NodeId | None]:
         """Run `find_steward` for slots of one region. Faster, because unclaimed slots share a few replica lists."""
         replicas = list(map(self.placement.get_replicas, slots))
         at_home = not self.placement.is_region_empty(slots[0])
-        first = {owners: next(filter(self.is_ready, owners), None) for owners in set(replicas) if at_home}
+        first = {owners: next(filter(self.is_node_ready, owners), None) for owners in set(replicas) if at_home}
         return [
             (slot not in claims and first.get(owners)) or self.find_steward(slot, claims.get(slot, NO_TOKEN), now)
             for slot, owners in zip(slots, replicas, strict=True)
@@ -141,7 +141,7 @@ class Ownership:
         for node in self.placement.get_replicas(slot):
             if node == self.me:
                 return None
-            if self.is_ready(node) and self._is_stable(node, now):
+            if self.is_node_ready(node) and self._is_node_stable(node, now):
                 return node
         return None
 
@@ -149,21 +149,22 @@ class Ownership:
         """Return when `node` came back, if it must have claimed the slot while it was partitioned. Otherwise None.
 
         That is the case if the node was dead until just now, while most replicas of the slot, including this node,
-        stayed. After a one-way partition two nodes may see each other like this, so `should_reclaim` returns True only
-        once per return.
+        stayed. After a one-way partition two nodes may see each other like this, so `should_reclaim_slot` returns True
+        only once per return.
         """
         member = self.members.get(NodeId(node))
-        if member is None or not self.damping.count_deaths(member.id, now) or self._is_stable(member.id, now):
+        if member is None or not self.damping.count_deaths(member.id, now) or self._is_node_stable(member.id, now):
             return None
         owners = self.placement.get_replicas(slot)
         stayed = [
             owner
             for owner in owners
-            if owner == self.me or (owner != node and self.is_ready(owner) and self.members[owner].since < member.since)
+            if owner == self.me
+            or (owner != node and self.is_node_ready(owner) and self.members[owner].since < member.since)
         ]
         return member.since if self.me in owners and 2 * len(stayed) > len(owners) else None
 
-    def should_reclaim(self, slot: int, node: str, now: float) -> bool:
+    def should_reclaim_slot(self, slot: int, node: str, now: float) -> bool:
         """Check whether this node, the former steward, should claim the slot again because the largest claim was
         made by a partitioned node.
         """
@@ -173,8 +174,8 @@ class Ownership:
         self._reclaimed[slot] = (node, returned_at)
         return True
 
-    def _is_stable(self, node: NodeId, now: float) -> bool:
-        required = self.damping.compute_delay(node, self.config.stable_after, now)
+    def _is_node_stable(self, node: NodeId, now: float) -> bool:
+        required = self.damping.compute_return_delay(node, self.config.stable_after, now)
         return now - self.members[node].since >= required
 
 
@@ -213,12 +214,12 @@ class FlapDamping:
             death_times.popleft()
         return len(death_times) if death_times else 0
 
-    def compute_delay(self, node: NodeId, base: float, now: float) -> float:
+    def compute_return_delay(self, node: NodeId, base_delay: float, now: float) -> float:
         """Return the seconds that a returning node must stay alive before it gets its slots back. base: the value
         for a node that never died.
         """
         deaths = self.count_deaths(node, now)
-        delay = base * FLAP_BACKOFF_FACTOR ** min(max(0, deaths - 1), 16)
+        delay = base_delay * FLAP_BACKOFF_FACTOR ** min(max(0, deaths - 1), 16)
         return min(FLAP_WINDOW, max(delay, MIN_FLAP_DELAY) if deaths >= FLAP_THRESHOLD else delay)
 
 

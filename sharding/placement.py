@@ -19,7 +19,7 @@ from typing import NamedTuple
 import xxhash
 
 from gossip.identity import NodeId
-from sharding.slots import DEFAULT_REGION, SLOTS, get_region, get_slot_number, is_valid_slot
+from sharding.slots import DEFAULT_REGION, SLOTS, get_region, get_slot_in_region, is_valid_slot
 
 _HASH_RANGE = float(1 << 64)
 
@@ -78,7 +78,7 @@ class Placement:
         """Return True if the slot's home region has no candidates."""
         return get_region(slot) not in self._by_region
 
-    def list_eligible(self, slot: int) -> list[NodeId]:
+    def list_eligible_nodes(self, slot: int) -> list[NodeId]:
         """Return the nodes that can be replicas of the slot."""
         return [node for node, _, _ in self._by_region.get(get_region(slot), self._columns)]
 
@@ -86,7 +86,7 @@ class Placement:
         """Return the replicas of the slot, the preferred one first. Fewer than R if there are not enough members."""
         if (replicas := self._cache.get(slot)) is None:
             columns = self._by_region.get(get_region(slot), self._columns)
-            replicas = self._cache[slot] = self._spread_over_zones(_rank_for_slot(columns, slot))
+            replicas = self._cache[slot] = self._spread_over_zones(_rank_nodes_for_slot(columns, slot))
         return replicas
 
     def get_remote_copy(self, slot: int) -> NodeId | None:
@@ -97,7 +97,7 @@ class Placement:
             home = get_region(slot)
             others = [column for region, columns in self._by_region.items() if region != home for column in columns]
             has_remote = bool(others) and home in self._by_region
-            self._copies[slot] = _rank_for_slot(others, slot)[0] if has_remote else None
+            self._copies[slot] = _rank_nodes_for_slot(others, slot)[0] if has_remote else None
         return self._copies[slot]
 
     def get_holders(self, slot: int) -> tuple[NodeId, ...]:
@@ -122,8 +122,8 @@ class Placement:
         return tuple(node for node in ranked if node in chosen)
 
 
-def _rank_for_slot(columns: Iterable[_Column], slot: int) -> list[NodeId]:
-    number = get_slot_number(slot)
+def _rank_nodes_for_slot(columns: Iterable[_Column], slot: int) -> list[NodeId]:
+    number = get_slot_in_region(slot)
     return [node for _, node in sorted((column[number] / weight, node) for node, weight, column in columns)]
 
 

@@ -71,7 +71,7 @@ def get_region(slot: int) -> str:
     return name
 
 
-def get_slot_number(slot: int) -> int:
+def get_slot_in_region(slot: int) -> int:
     """Return the slot's number within its region."""
     return slot % SLOTS
 
@@ -84,7 +84,7 @@ def is_valid_slot(slot: int, slots: int = SLOTS) -> bool:
 @lru_cache(maxsize=SLOTS)
 def format_slot(slot: int, own: str = "") -> str:
     """Format the slot as in task ids: region and hexadecimal number. Leaves the region out if it is `own`."""
-    number = f"{get_slot_number(slot):03x}"
+    number = f"{get_slot_in_region(slot):03x}"
     return number if get_region(slot) == own else f"{get_region(slot)}-{number}"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 Interval = tuple[Any, Any]
 
 
-def _sort_nonempty(ranges: Iterable[Interval], order: Callable[[Any], Any]) -> list[Interval]:
+def _sort_nonempty_ranges(ranges: Iterable[Interval], order: Callable[[Any], Any]) -> list[Interval]:
     nonempty = ((start, end) for start, end in ranges if order(start) < order(end))
     return sorted(nonempty, key=lambda part: (order(part[0]), order(part[1])))
 
@@ -17,7 +17,7 @@ def _sort_nonempty(ranges: Iterable[Interval], order: Callable[[Any], Any]) -> l
 def merge_ranges(ranges: Iterable[Interval], order: Callable[[Any], Any]) -> list[Interval]:
     """Return the union of the ranges as sorted, disjoint ranges. Touching ranges are merged and empty ones dropped."""
     result: list[Interval] = []
-    for start, end in _sort_nonempty(ranges, order):
+    for start, end in _sort_nonempty_ranges(ranges, order):
         if result and order(start) <= order(result[-1][1]):
             if order(end) > order(result[-1][1]):
                 result[-1] = (result[-1][0], end)
@@ -47,7 +47,7 @@ def find_overlaps(covered: Iterable[Interval], order: Callable[[Any], Any]) -> l
     """Return the parts that more than one range covers."""
     result: list[Interval] = []
     max_end: Any = None
-    for start, end in _sort_nonempty(covered, order):
+    for start, end in _sort_nonempty_ranges(covered, order):
         if max_end is not None and order(start) < order(max_end):
             result.append((start, end if order(end) < order(max_end) else max_end))
         if max_end is None or order(end) > order(max_end):

@@ -119,12 +119,12 @@ Drops = dict[str, tuple[BoundedInt, str, bool]]
 """Why records were left out: reason -> (how many, an example, whether the task asked for that)."""
 
 
-def merge_drops(drops: Drops, more: Drops) -> Drops:
+def merge_drop_counts(drops: Drops, other_drops: Drops) -> Drops:
     """Add up both sets of counts. Reasons beyond the first `MAX_REASONS` are counted as `OTHER_REASONS`."""
-    if not more:
+    if not other_drops:
         return drops
     merged = dict(drops)
-    for reason, (count, example, expected) in more.items():
+    for reason, (count, example, expected) in other_drops.items():
         if len(merged) >= MAX_REASONS and reason not in (*merged, OTHER_REASONS):
             reason, example = OTHER_REASONS, reason  # noqa: PLW2901
         known_count, known_example, known_expected = merged.get(reason, (0, "", expected))
@@ -162,7 +162,7 @@ class Totals(Fact, frozen=True, array_like=True):
             self.skipped + other.skipped,
             self.dead + other.dead,
             self.bytes + other.bytes,
-            merge_drops(self.drops, other.drops),
+            merge_drop_counts(self.drops, other.drops),
             merge_fields(self.fields, other.fields),
         )
 
@@ -416,7 +416,7 @@ def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) 
     return fact
 
 
-def make_key(kind: str, *parts: object) -> str:
+def make_fact_key(kind: str, *parts: object) -> str:
     return "|".join((kind, *map(str, parts)))
 
 
@@ -438,14 +438,14 @@ def split_into_fragments(key: str, fact: Fact) -> Iterator[tuple[str, FactFragme
     data = zlib.compress(encode_fact(fact), 1)
     name, starts = xxhash.xxh3_64_hexdigest(data), range(0, len(data), FRAGMENT_BYTES)
     for number, start in enumerate(starts):
-        yield make_key(key, name, number), FactFragment(len(starts), data[start : start + FRAGMENT_BYTES])
+        yield make_fact_key(key, name, number), FactFragment(len(starts), data[start : start + FRAGMENT_BYTES])
 
 
 def build_plan_facts(plan: RunPlan, *key_parts: object) -> list[tuple[str, Fact]]:
     """Return the keys and facts that record a plan. `key_parts`: batch, index, run and writer."""
     if len(encode_fact(plan)) <= MAX_FACT_BYTES:
-        return [(make_key("p", *key_parts), plan)]
-    return list(split_into_fragments(make_key("z", *key_parts), plan))
+        return [(make_fact_key("p", *key_parts), plan)]
+    return list(split_into_fragments(make_fact_key("z", *key_parts), plan))
 
 
 def assemble_fragments(

@@ -86,16 +86,16 @@ class FactIndex:
 
     def _add_task_fact(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
         kind, name, author = parts[0], parts[3], Writer(parts[4])
-        if task.summaries and summaries.is_summarized(task.summaries, kind, name, author):
+        if task.summaries and summaries.is_fact_summarized(task.summaries, kind, name, author):
             return
         if isinstance(fact, FactFragment) and kind == "s":
             if summary := assemble_fragments(self.fragments, "|".join(parts), fact, RunSummary):
                 summaries.add_summary(task, summary)
         elif isinstance(fact, ClearedLetters) and fact.erased:
             task.erased |= set(fact.ids)
-            if not summaries.is_pruned(task.summaries, name):
+            if not summaries.is_run_pruned(task.summaries, name):
                 task.ensure_run(name).writers.setdefault(author, [])
-        elif not (task.summaries and summaries.is_summarized(task.summaries, "r", name, author)):
+        elif not (task.summaries and summaries.is_fact_summarized(task.summaries, "r", name, author)):
             self._add_run_fact(task.ensure_run(name), parts, fact)
         elif isinstance(fact, LetterList):
             _add_letters(task.old_letters.setdefault((name, author), {}), fact)
@@ -122,12 +122,12 @@ class FactIndex:
         elif isinstance(fact, ClearedLetters):
             run.cleared.update(fact.ids)
 
-    def is_summarized(self, key: str) -> bool:
+    def is_fact_summarized(self, key: str) -> bool:
         """Check whether a summary has replaced this fact."""
         try:
             kind, batch, index, name, author, *_ = key.split("|")
             task_summaries = self.batches[batch].tasks[int(index)].summaries
-            return kind in "rpzqdlxs" and summaries.is_summarized(task_summaries, kind, name, author)
+            return kind in "rpzqdlxs" and summaries.is_fact_summarized(task_summaries, kind, name, author)
         except (KeyError, ValueError):
             return False
 

@@ -110,7 +110,7 @@ class Ledger:
             group = self.batches.get(batch) if batch is not None else None
             segment = group.segment if group and group.segment in self._segments else self._open_segment(author)
             written.setdefault(segment, []).append((key, value := model.encode_fact(fact)))
-            self._mark_validated(key, value, fact)
+            self._mark_fact_validated(key, value, fact)
             self._index_fact(segment, key, fact)
             changes.append((key, fact))
             if isinstance(fact, model.SubmitPart) and len(fact.specs) == 1:
@@ -183,7 +183,7 @@ class Ledger:
             changes.append((key, fact))
             if key[0] == "b":
                 self._recent_parts[key] = envelope.seq
-                self._mark_validated(key, value, fact)
+                self._mark_fact_validated(key, value, fact)
         return changes
 
     def _merge_update(self, envelope: Envelope) -> Iterable[tuple[str, bytes]]:
@@ -215,10 +215,10 @@ class Ledger:
                 continue
             values[key] = item.value
             if key[:1] in MUTABLE_KINDS:
-                self._set_location(key, _ValueLocation(segment, parsed.client, item.clock, seq))
+                self._set_key_location(key, _ValueLocation(segment, parsed.client, item.clock, seq))
         return values
 
-    def _set_location(self, key: str, location: _ValueLocation) -> None:
+    def _set_key_location(self, key: str, location: _ValueLocation) -> None:
         if (before := self._locations.get(key)) is not None:
             self._keys_by_entry.pop((before.client, before.clock), None)
         self._locations[key] = location
@@ -229,7 +229,7 @@ class Ledger:
         if isinstance(fact, model.SubmitPart) and segment in self._segments:
             self._segments[segment].tasks += len(fact.specs)
 
-    def _mark_validated(self, key: str, value: bytes, fact: model.Fact) -> None:
+    def _mark_fact_validated(self, key: str, value: bytes, fact: model.Fact) -> None:
         if key[0] == "b" and isinstance(fact, model.SubmitPart) and len(fact.specs) > 1:
             self._validated[key] = hash(value)
 
@@ -265,7 +265,7 @@ class Ledger:
         }
         pruned = {name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries}
         for key, value in self._iter_stored_facts():
-            if pruned and parse_batch_name(key) in pruned and self._index.is_summarized(key):
+            if pruned and parse_batch_name(key) in pruned and self._index.is_fact_summarized(key):
                 continue
             letters = erased.get(parse_batch_name(key)) if key[:1] in "lw" else None
             yield key, remove_erased_records(key, value, letters) if letters else value
@@ -362,9 +362,9 @@ class Ledger:
         except DECODE_ERRORS:
             return None
         self._snapshot_values[fact.key] = fact.value
-        self._mark_validated(fact.key, fact.value, decoded)
+        self._mark_fact_validated(fact.key, fact.value, decoded)
         if fact.key[:1] in MUTABLE_KINDS:
-            self._set_location(fact.key, _ValueLocation(None, fact.client, fact.clock, fact.seq))
+            self._set_key_location(fact.key, _ValueLocation(None, fact.client, fact.clock, fact.seq))
         return fact.key, decoded
 
     def restore_batch(self, facts: Iterable[StoredFact]) -> list[FactChange]:

@@ -263,11 +263,11 @@ def collect_letter_ids(task: TaskFacts) -> set[str]:
 
 
 def _collect_cleared_ids(task: TaskFacts, replay: str) -> set[str]:
-    runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _is_published(run))]
+    runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _is_run_published(run))]
     return {i for run in runs for i in run.cleared} | task.erased
 
 
-def _is_published(run: RunFacts) -> bool:
+def _is_run_published(run: RunFacts) -> bool:
     fact = pick_run_fact(run.facts)
     return fact is not None and fact.state in ("succeeded", "partial")
 

@@ -53,7 +53,7 @@ class LogReplayer(Generic[LocationT]):
             seq += 1
             self._keep((slot, author, seq), location)
 
-    def release_deferred(self, names: list[EnvelopeId]) -> list[bytes]:
+    def release_deferred_envelopes(self, names: list[EnvelopeId]) -> list[bytes]:
         """Return the deferred envelopes, in order, that can follow the named ones. For use after startup."""
         ready = []
         for slot, author, seq in names if self._deferred else ():
@@ -64,7 +64,7 @@ class LogReplayer(Generic[LocationT]):
                 following += 1
         return ready
 
-    def list_deferred(self) -> list[LocationT]:
+    def list_deferred_locations(self) -> list[LocationT]:
         """Return the locations of the envelopes that are held back."""
         return [location for deferred in self._deferred.values() for _, location in deferred.values()]
 

@@ -30,19 +30,19 @@ def parse_run_revision(run: str) -> int | None:
     return int(match[1]) if match else None
 
 
-def is_pruned(summaries: Iterable[RunSummary], run: str) -> bool:
+def is_run_pruned(summaries: Iterable[RunSummary], run: str) -> bool:
     """Check whether the run has ended and is no longer listed."""
     return any(run <= summary.last if is_scheduled_run(run) else run in summary.requested for summary in summaries)
 
 
-def is_summarized(summaries: Iterable[RunSummary], kind: str, run: str, writer: str) -> bool:
+def is_fact_summarized(summaries: Iterable[RunSummary], kind: str, run: str, writer: str) -> bool:
     """Check whether a summary replaces the fact with these key parts. In a summary's own key, `run` is its name."""
     if kind == "s":
         number, _, first_writer = run.partition("-")
         return any(int(number) <= summary.replaces.get(first_writer, 0) for summary in summaries)
     return any(
         run <= max(summary.through.get(writer, ""), summary.through.get(ALL_WRITERS, ""))
-        and is_pruned([summary], run)
+        and is_run_pruned([summary], run)
         and run not in summary.unfinished
         and not (kind in "lx" and run in summary.with_letters)
         for summary in summaries
@@ -51,27 +51,27 @@ def is_summarized(summaries: Iterable[RunSummary], kind: str, run: str, writer: 
 
 def add_summary(task: TaskFacts, summary: RunSummary) -> None:
     """Add a summary that no other replaces, and forget what it replaces."""
-    known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_import_bound)}
-    task.summaries = tuple(known[name] for name in sorted(known) if not is_summarized([summary], "s", name, ""))
+    known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_last_imported_run)}
+    task.summaries = tuple(known[name] for name in sorted(known) if not is_fact_summarized([summary], "s", name, ""))
     letters = dict(task.old_letters)
     for name, run in list(task.runs.items()):
-        for writer in [writer for writer in run.writers if is_summarized([summary], "r", name, writer)]:
+        for writer in [writer for writer in run.writers if is_fact_summarized([summary], "r", name, writer)]:
             letters[name, writer] = {letter: run.letters[letter] for letter in run.writers[writer]}
-            _remove_writer(run, writer)
+            _remove_writer_facts(run, writer)
         if not run.writers:
             del task.runs[name]
     task.old_letters = {
-        key: by_id for key, by_id in letters.items() if by_id and not is_summarized([summary], "l", *key)
+        key: by_id for key, by_id in letters.items() if by_id and not is_fact_summarized([summary], "l", *key)
     }
     dropped_ids = set[str]().union(*letters.values()) - {letter for _, letter in task.collect_letters()}
     task.erased = (task.erased - dropped_ids).union(*(other.erased for other in task.summaries))
 
 
-def _get_import_bound(summary: RunSummary) -> str:
+def _get_last_imported_run(summary: RunSummary) -> str:
     return summary.through.get(ALL_WRITERS, "")
 
 
-def _remove_writer(run: RunFacts, writer: Writer) -> None:
+def _remove_writer_facts(run: RunFacts, writer: Writer) -> None:
     for by_writer in (run.facts, run.plans, run.live, run.writers):
         by_writer.pop(writer, None)
     run.letters = {letter: run.letters[letter] for ids in run.writers.values() for letter in ids}

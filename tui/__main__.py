@@ -19,7 +19,7 @@ def main() -> int:
 
     from rich.console import Console
 
-    from tui.app import print_once, run_live_view
+    from tui.app import print_single_frame, run_live_view
 
     console = Console(highlight=False, no_color="NO_COLOR" in os.environ or None)
     meshes_json = os.environ.get("COLLECT_MESHES")
@@ -29,7 +29,7 @@ def main() -> int:
         urls = tuple(arguments.url or ["http://127.0.0.1:8700"])
         meshes = [Mesh("mesh", urls, os.environ.get("COLLECT_TOKEN"))]
     if arguments.once:
-        return asyncio.run(print_once(meshes, console))
+        return asyncio.run(print_single_frame(meshes, console))
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         sys.stderr.write("the live view needs a terminal; --once prints one frame\n")
         return 2

@@ -50,7 +50,7 @@ _get_query_state = attrgetter("mesh", "screen", "ref", "filter", "sort", "tenant
 _KEY = re.compile(r"\x1b(?:\[\[?|O)[0-9;]*[A-Za-z~]|.", re.DOTALL)
 
 
-async def print_once(meshes: Sequence[Mesh], console: Console) -> int:
+async def print_single_frame(meshes: Sequence[Mesh], console: Console) -> int:
     """Print one frame of each mesh. Returns 4 if a mesh does not answer."""
     async with open_watchers(meshes) as mesh_watchers:
         ui = UiState(meshes=len(mesh_watchers))
@@ -58,7 +58,7 @@ async def print_once(meshes: Sequence[Mesh], console: Console) -> int:
             await watcher.refresh_snapshot(ui, rows=100)
         for index, watcher in enumerate(mesh_watchers):
             if watcher.snapshot.fetched is None:
-                _print_trouble(watcher, named=ui.meshes > 1)
+                _print_watcher_error(watcher, with_name=ui.meshes > 1)
             else:
                 console.print(_render_screen(mesh_watchers, replace(ui, mesh=index), max(24, console.height)))
         return 4 if any(watcher.snapshot.fetched is None for watcher in mesh_watchers) else 0
@@ -70,15 +70,15 @@ async def run_live_view(meshes: Sequence[Mesh], console: Console, *, readonly: b
         await asyncio.gather(*[watcher.refresh_snapshot() for watcher in mesh_watchers])
         if all(watcher.snapshot.fetched is None for watcher in mesh_watchers):
             for watcher in mesh_watchers:
-                _print_trouble(watcher, named=len(meshes) > 1)
+                _print_watcher_error(watcher, with_name=len(meshes) > 1)
             return 4
         with open_keyboard() as read, Live(console=console, screen=True, auto_refresh=False) as screen:
             await TopApp(mesh_watchers, screen, UiState(readonly=readonly, meshes=len(mesh_watchers))).run(read)
     return 0
 
 
-def _print_trouble(watcher: MeshWatcher, *, named: bool) -> None:
-    sys.stderr.write(f"{f'{watcher.name}: ' if named else ''}{watcher.snapshot.trouble}\n")
+def _print_watcher_error(watcher: MeshWatcher, *, with_name: bool) -> None:
+    sys.stderr.write(f"{f'{watcher.name}: ' if with_name else ''}{watcher.snapshot.trouble}\n")
 
 
 def _render_screen(mesh_watchers: Sequence[MeshWatcher], ui: UiState, height: int) -> RenderableType:

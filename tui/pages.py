@@ -7,7 +7,7 @@ import msgspec
 from collect_node import Client
 
 
-async def _fetch_reasons(client: Client, ref: str) -> list[str]:
+async def _fetch_task_explanation(client: Client, ref: str) -> list[str]:
     return (await client.explain_task(ref)).reasons
 
 
@@ -15,7 +15,7 @@ async def _fetch_errors(client: Client, ref: str) -> list[str]:
     return (await client.explain_task(ref)).errors
 
 
-async def _fetch_log(client: Client, ref: str) -> list[str]:
+async def _fetch_task_events(client: Client, ref: str) -> list[str]:
     """Fetch the events of the task, newest first."""
     lines = [f"{error.at}  {error.step} {error.shard}: {error.reason}" for error in await client.list_errors(ref)]
     entries = await client.get_task_log(ref)
@@ -56,9 +56,9 @@ async def _fetch_tenants(client: Client, _: str) -> list[str]:
 
 PageFetcher = Callable[[Client, str], Awaitable[list[str]]]
 TASK_PAGES: dict[str, PageFetcher] = {
-    "why": _fetch_reasons,
+    "why": _fetch_task_explanation,
     "errors": _fetch_errors,
-    "log": _fetch_log,
+    "log": _fetch_task_events,
     "spec": _fetch_spec,
 }
 MESH_PAGES: dict[str, PageFetcher] = {

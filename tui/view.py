@@ -265,7 +265,7 @@ def get_page_lines(snapshot: Snapshot, page: TextPage) -> tuple[str, ...]:
 
 def _list_searchable_texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
     steward = names.get(task.steward or "", task.steward or "")
-    states = f"{task.state} failed" if _is_failing(task) else task.state
+    states = f"{task.state} failed" if _is_task_failing(task) else task.state
     return (task.id.lower(), (task.name or "").lower(), task.tenant.lower(), states, steward.lower())
 
 
@@ -273,7 +273,7 @@ def _make_sort_key(task: Task, sort: str) -> Any:
     """Return the sort key. Equal tasks stay in the order of the nodes, so rows keep their places when more arrive."""
     run = task.run
     return {
-        "state": [("failed" if _is_failing(task) else task.state) not in states for states in STATE_ORDER],
+        "state": [("failed" if _is_task_failing(task) else task.state) not in states for states in STATE_ORDER],
         "name": task.name or task.id,
         "rate": -((run.rate if run else 0) or 0),
         "progress": -((run.progress if run else 0) or 0),
@@ -295,13 +295,15 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         rate=f"{format_number(run.rate)}/s" if run and run.rate is not None and not run.finished_at else "-",
         eta=format_duration(run.eta_s) if run and run.eta_s is not None else "-",
         steward=names.get(task.steward or "", task.steward or "-"),
-        note="; ".join(filter(None, (letters, _format_remark(task) or task.reason or (run.error if run else None)))),
-        trouble=_classify_trouble(task),
+        note="; ".join(
+            filter(None, (letters, _format_task_remark(task) or task.reason or (run.error if run else None)))
+        ),
+        trouble=_classify_task_trouble(task),
     )
 
 
-def _classify_trouble(task: Task) -> str:
-    if _is_failing(task):
+def _classify_task_trouble(task: Task) -> str:
+    if _is_task_failing(task):
         return "failed"
     if (task.reason or "").startswith(NO_NODE):
         return "blocked"
@@ -310,12 +312,12 @@ def _classify_trouble(task: Task) -> str:
     return "unusual" if task.run.anomalies else ""
 
 
-def _is_failing(task: Task) -> bool:
+def _is_task_failing(task: Task) -> bool:
     """Check whether the task has a schedule that is in force, and its last run failed."""
     return task.next_run_at is not None and task.last_run == "failed"
 
 
-def _format_remark(task: Task) -> str:
+def _format_task_remark(task: Task) -> str:
     if task.late_s:
         return "; ".join(filter(None, (f"late by {format_duration(task.late_s)}", task.reason)))
     return "; ".join(anomaly.text for anomaly in task.run.anomalies) if task.run else ""

@@ -37,7 +37,7 @@ class MeshWatcher:
         """Fetch the summary, what `ui` needs, and `rows` tasks below its cursor. After an error, the old data stays."""
         try:
             cluster = await self.client.get_cluster()
-            visible = await self._fetch_visible(ui, cluster, rows) | {"events": tuple(self.events)} if ui else {}
+            visible = await self._fetch_visible_fields(ui, cluster, rows) | {"events": tuple(self.events)} if ui else {}
         except (Unreachable, ProblemError) as error:
             self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
             return
@@ -60,12 +60,12 @@ class MeshWatcher:
         states = [word for word in words if word in TASK_STATES]
         name = max((word for word in words if word not in states), key=len, default=None)
         wanted = (ui.cursor + rows) * (len(cluster.nodes) if ui.screen == "node" else 1)
-        by_id, unsorted = await self._fetch_pages(ui, states, name and f"*{name}*", wanted)
+        by_id, unsorted = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
         if name and (not by_id or any(name in node.name.lower() for node in cluster.nodes)):
-            by_id |= (await self._fetch_pages(ui, states, None, max(wanted, PAGE_SIZE)))[0]
+            by_id |= (await self._fetch_task_pages(ui, states, None, max(wanted, PAGE_SIZE)))[0]
         return list(by_id.values()), unsorted
 
-    async def _fetch_pages(
+    async def _fetch_task_pages(
         self, ui: UiState, states: list[str], name: str | None, wanted: int
     ) -> tuple[dict[str, Task], bool]:
         sort = {"state": None, "name": "name"}.get(ui.sort, f"-{ui.sort}")
@@ -82,7 +82,7 @@ class MeshWatcher:
                     break
         return by_id, unsorted
 
-    async def _fetch_visible(self, ui: UiState, cluster: Cluster, rows: int) -> dict[str, Any]:
+    async def _fetch_visible_fields(self, ui: UiState, cluster: Cluster, rows: int) -> dict[str, Any]:
         """Fetch the fields of the snapshot that are on the screen."""
         if ui.page is not None:
             return {"page": ui.page, "lines": tuple(await self._fetch_page_lines(ui.page))}

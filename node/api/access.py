@@ -13,7 +13,7 @@ from collect_node.schema.access import ROLES
 from node.api.context import Caller, get_caller
 from node.api.route import Route
 from node.problems import Refused, build_refusal
-from node.security.access_tokens import PREFIX, AccessTokenRecord, AccessTokens, hash_access_token, is_damaged
+from node.security.access_tokens import PREFIX, AccessTokenRecord, AccessTokens, hash_access_token, is_token_damaged
 
 CHECK_INTERVAL = 0.25
 """Seconds between two checks for tokens that have become invalid."""
@@ -38,12 +38,14 @@ class TokenClients:
         now, key = time.time(), hash_access_token(text)
         record = self._tokens.get(key)
         if record is None or not record.is_valid(now):
-            raise build_refusal(401, "unauthorized", f"the access token {_explain_invalid(text, record)}. {REMEDY}")
+            raise build_refusal(
+                401, "unauthorized", f"the access token {_explain_invalid_token(text, record)}. {REMEDY}"
+            )
         self._tokens.uses[key] = int(now)
         self._connected[request.protocol] = key
         return Caller(record.name, record.plain_role, record.tenant, record.expires)
 
-    async def disconnect_invalid_forever(self) -> None:
+    async def disconnect_invalid_clients_forever(self) -> None:
         """End the connections of invalid tokens, for as long as the node runs."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
@@ -55,10 +57,10 @@ class TokenClients:
                     connection.transport.abort()
 
 
-def _explain_invalid(text: str, record: AccessTokenRecord | None) -> str:
+def _explain_invalid_token(token: str, record: AccessTokenRecord | None) -> str:
     if record is not None:
         return f"{record.name!r} {'was revoked' if record.withdrawn else 'has expired'}"
-    if is_damaged(text):
+    if is_token_damaged(token):
         return "is damaged (its checksum is wrong): copy the whole token again"
     return "is not known here: it is for another mesh, or expired long ago"
 

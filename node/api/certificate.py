@@ -30,7 +30,7 @@ class Certificate:
 
     def __init__(self, cert: Path, key: Path) -> None:
         self._cert, self._key = cert, key
-        self._seen = self._read_stamps()
+        self._seen = self._read_file_stamps()
         self.context = self._newest = load_tls(cert, key)
         self.context.sni_callback = self._use_newest_context
 
@@ -42,7 +42,7 @@ class Certificate:
 
     def reload_if_changed(self) -> None:
         """Reload the files if they have changed. If the new pair is unusable, keep the old one."""
-        stamp = self._read_stamps()
+        stamp = self._read_file_stamps()
         if stamp == self._seen:
             return
         self._seen = stamp
@@ -56,25 +56,25 @@ class Certificate:
     def _use_newest_context(self, connection: ssl.SSLObject, _name: str | None, _context: ssl.SSLContext) -> None:
         connection.context = self._newest
 
-    def _read_stamps(self) -> tuple[FileStamp, FileStamp]:
-        return _read_stamp(self._cert), _read_stamp(self._key)
+    def _read_file_stamps(self) -> tuple[FileStamp, FileStamp]:
+        return _read_file_stamp(self._cert), _read_file_stamp(self._key)
 
 
 def load_tls(cert: Path, key: Path) -> ssl.SSLContext:
     """Create a server context with this chain and key (PEM), TLS 1.2 or later. Raises TlsError."""
     for name, path in (("http.tls_cert", cert), ("http.tls_key", key)):
-        if _read_stamp(path) == MISSING_FILE:
+        if _read_file_stamp(path) == MISSING_FILE:
             raise TlsError(f"{name}: there is no file {str(path)!r}")
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        context.load_cert_chain(cert, key, password=_no_password)
+        context.load_cert_chain(cert, key, password=_refuse_key_passphrase)
     except (ssl.SSLError, OSError, ValueError) as error:
         raise TlsError(f"http.tls_cert {str(cert)!r} with http.tls_key {str(key)!r}: {error}") from None
     return context
 
 
-def _read_stamp(path: Path) -> FileStamp:
+def _read_file_stamp(path: Path) -> FileStamp:
     try:
         stat = path.stat()
     except OSError:
@@ -82,5 +82,5 @@ def _read_stamp(path: Path) -> FileStamp:
     return stat.st_dev, stat.st_ino, stat.st_mtime_ns
 
 
-def _no_password() -> str:
+def _refuse_key_passphrase() -> str:
     raise ValueError("the key is encrypted; give one without a passphrase, readable by the node alone")

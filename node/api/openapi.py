@@ -43,7 +43,7 @@ class OpenApiRoutes:
 @functools.lru_cache(maxsize=2)
 def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
     """Build the OpenAPI 3.1 document of these routes."""
-    types = {repr(shape): shape for shape in (Problem, *_list_types(routes)) if shape is not None}
+    types = {repr(shape): shape for shape in (Problem, *_list_route_types(routes)) if shape is not None}
     schemas, components = msgspec.json.schema_components(types.values(), ref_template="#/components/schemas/{name}")
     schema_by_type = dict(zip(types, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
@@ -65,7 +65,7 @@ def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
     }
 
 
-def _list_types(routes: Sequence[Route]) -> Iterator[Any]:
+def _list_route_types(routes: Sequence[Route]) -> Iterator[Any]:
     for route in routes:
         yield from (*route.answers.values(), route.body, *(parameter.shape for parameter in route.parameters))
 
@@ -100,7 +100,7 @@ def _describe_parameter(parameter: Param, schema_by_type: dict[str, Any]) -> dic
 
 def _describe_responses(route: Route, schema_by_type: dict[str, Any]) -> dict[str, Any]:
     answers = {
-        status: {} if shape is None else {"content": _describe_content(route, shape, schema_by_type)}
+        status: {} if shape is None else {"content": _describe_response_content(route, shape, schema_by_type)}
         for status, shape in route.answers.items()
     }
     problem = {"content": {PROBLEM: {"schema": schema_by_type[repr(Problem)]}}}
@@ -115,7 +115,7 @@ def list_error_statuses(route: Route) -> set[int]:
     return {*route.problems, *COMMON_PROBLEMS, 403, *(BODY_PROBLEMS if route.method in METHODS_WITH_BODY else ())}
 
 
-def _describe_content(route: Route, shape: Any, schema_by_type: dict[str, Any]) -> dict[str, Any]:
+def _describe_response_content(route: Route, shape: Any, schema_by_type: dict[str, Any]) -> dict[str, Any]:
     """Describe the answer in each media type. NDJSON has no schema of its own: each line is an item of the list."""
     return {
         media: {"schema": {"type": "string"} if media == NDJSON else schema_by_type[repr(shape)]}

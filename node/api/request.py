@@ -126,7 +126,7 @@ def _parse_revision(etag: Annotated[str, _REVISION] = "*") -> int | None:
     return int(text)
 
 
-def _ensure_key(key: GivenKey = None) -> str:
+def _ensure_idempotency_key(key: GivenKey = None) -> str:
     return key or uuid.uuid4().hex
 
 
@@ -152,7 +152,7 @@ def _select_owner(caller: Caller, tenant: NameParam = "default") -> str:
 
 IfMatch = Annotated[int | None, From(_parse_revision)]
 """The revision in If-Match; None if the header is absent or "*"."""
-IdempotencyKey = Annotated[str, From(_ensure_key)]
+IdempotencyKey = Annotated[str, From(_ensure_idempotency_key)]
 """The request's Idempotency-Key, or a new one if the client sent none."""
 TenantFilter = Annotated[str | None, From(_select_tenant)]
 """The tenant of the token, or else the parameter `tenant`. None: all tenants."""

@@ -117,7 +117,7 @@ def declare_route(method: str, path: str, **options: Unpack[RouteOptions]) -> Ca
     """
 
     def attach_routes(function: E) -> E:
-        routes = _expand_actions(_build_route(method, path, function, options))
+        routes = _expand_action_routes(_build_route(method, path, function, options))
         vars(function).setdefault("routes", []).extend(routes)
         return function
 
@@ -175,7 +175,7 @@ def _derive_answer_type(function: Endpoint) -> Any:
     return get_args(returned)[0] if origin is Reply else returned
 
 
-def _expand_actions(route: Route) -> list[Route]:
+def _expand_action_routes(route: Route) -> list[Route]:
     actions = _ACTIONS.search(route.path)
     if actions is None:
         return [route]

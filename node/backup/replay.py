@@ -47,15 +47,15 @@ class BackupReplay:
     def read_mesh(self, mesh: str) -> None:
         """Read the last two days up to `at_ms`, because the later day's copies may be unfinished. Raises OSError."""
         self._mesh = mesh
-        days = [day for day in list_days(self._store, mesh) if day <= objects.format_day(self.at_ms)][-2:]
+        days = [day for day in list_backup_days(self._store, mesh) if day <= objects.format_day(self.at_ms)][-2:]
         listed = {name for day in days for name in self._store.list_objects(f"{mesh}/{day}")}
-        lengths, latest = _measure_series(listed), f"{mesh}/{objects.format_series_time(self.at_ms)}~"
+        lengths, latest = _find_series_lengths(listed), f"{mesh}/{objects.format_series_time(self.at_ms)}~"
         reached = {
             series_name
             for series_name in sorted(lengths)
             if series_name > latest or self._read_series(series_name, lengths[series_name], listed)
         }
-        for series, length in sorted(_measure_series(name for _, name in self._peers if name).items()):
+        for series, length in sorted(_find_series_lengths(name for _, name in self._peers if name).items()):
             if series not in reached and f"{mesh}/{days[0]}" < series < latest:
                 lost = range(lengths.get(series, 0) + 1, length + 1)
                 self.problems += [f"{objects.make_object_name(series, number)} is missing" for number in lost]
@@ -123,7 +123,7 @@ class BackupReplay:
         """Yield the batches with at least one task that is not deleted."""
         for (slot, batch), facts in sorted(self.batches.items()):
             try:
-                history = TaskGroupHistory(slot, batch, self._drop_facts_before_reuse(slot, facts))
+                history = TaskGroupHistory(slot, batch, self._drop_facts_of_reused_name(slot, facts))
             except ValueError as error:
                 self.problems.append(f"task {TaskId(slot, batch, 0)}: {error}")
                 continue
@@ -138,7 +138,7 @@ class BackupReplay:
             return {}
         return {index: merge.merge_commands(task.commands).generation for index, task in history.group.tasks.items()}
 
-    def _drop_facts_before_reuse(self, slot: int, facts: dict[str, StoredFact]) -> Iterable[StoredFact]:
+    def _drop_facts_of_reused_name(self, slot: int, facts: dict[str, StoredFact]) -> Iterable[StoredFact]:
         """Drop the facts of a deleted task whose name was used again, because the mesh had forgotten them."""
         commands = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "w")
         if deleted := [command.at_ms for command in commands if command.kind == "delete"]:
@@ -149,11 +149,11 @@ class BackupReplay:
         return facts.values()
 
 
-def list_days(store: BackupStore, mesh: str) -> list[str]:
+def list_backup_days(store: BackupStore, mesh: str) -> list[str]:
     return list(filter(objects.DAY.fullmatch, store.list_folders(mesh)))
 
 
-def _measure_series(names: Iterable[str]) -> dict[str, int]:
+def _find_series_lengths(names: Iterable[str]) -> dict[str, int]:
     """Map each series to the largest object number among these names."""
     matches = filter(None, map(objects.NAME.fullmatch, sorted(names)))
     return {match["series"]: int(match["number"]) for match in matches}

@@ -40,17 +40,17 @@ def show_audit_log(
         collect audit verify
     """
     if action == "verify":
-        return _verify_logs(output, endpoint)
+        return _verify_audit_logs(output, endpoint)
     filters = {"who": who, "operation": operation, "on": on, "refused": refused, "since": since, "tenant": tenant}
-    result = call_mesh(endpoint, lambda client: _fetch_entries(client, filters, limit or sys.maxsize))
-    rows = [_build_entry_row(entry) for entry in result.entries]
+    result = call_mesh(endpoint, lambda client: _fetch_audit_entries(client, filters, limit or sys.maxsize))
+    rows = [_build_audit_row(entry) for entry in result.entries]
     print_result(result if output == "json" else result.entries, rows, output)
     for node, reason in result.missing.items():
         print_warning(f"the entries of {node} are missing: {reason}")
     return PARTLY if result.missing else OK
 
 
-async def _fetch_entries(client: Client, filters: dict[str, Any], limit: int) -> AuditPage:
+async def _fetch_audit_entries(client: Client, filters: dict[str, Any], limit: int) -> AuditPage:
     """Page back in time. A page may end within a millisecond, so the next page replaces the entries of that instant."""
     result = page = await client.read_audit_log(**filters, limit=min(limit, PAGE_SIZE))
     while len(page.entries) == PAGE_SIZE and len(result.entries) < limit and page.entries[0].at != page.entries[-1].at:
@@ -61,7 +61,7 @@ async def _fetch_entries(client: Client, filters: dict[str, Any], limit: int) ->
     return result
 
 
-def _build_entry_row(entry: AuditEntry) -> dict[str, Any]:
+def _build_audit_row(entry: AuditEntry) -> dict[str, Any]:
     return {
         "at": entry.at,
         "who": entry.who or "-",
@@ -76,7 +76,7 @@ def _build_entry_row(entry: AuditEntry) -> dict[str, Any]:
     }
 
 
-def _verify_logs(output: Output, endpoint: Endpoint) -> int:
+def _verify_audit_logs(output: Output, endpoint: Endpoint) -> int:
     """Exit code 1: a log was changed. 3: a node did not answer."""
     checks = call_mesh(endpoint, Client.check_audit_logs)
     rows = [

@@ -69,7 +69,7 @@ def show_status(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOI
 
         collect backup status
     """
-    return _print_statuses(call_mesh(endpoint, Client.get_backup_status), output)
+    return _print_backup_statuses(call_mesh(endpoint, Client.get_backup_status), output)
 
 
 def run_drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> int:
@@ -79,10 +79,10 @@ def run_drill(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT
 
         collect backup drill
     """
-    return _print_statuses(call_mesh(endpoint, Client.run_backup_drill), output)
+    return _print_backup_statuses(call_mesh(endpoint, Client.run_backup_drill), output)
 
 
-def _print_statuses(backups: list[BackupStatus], output: Output) -> int:
+def _print_backup_statuses(backups: list[BackupStatus], output: Output) -> int:
     print_items(backups, _build_status_row, output)
     return FAILED if any(backup.error or (backup.drill and backup.drill.problems) for backup in backups) else OK
 
@@ -156,11 +156,13 @@ def restore_backup(
         latest = replay.replay_until(_parse_restore_time(None)) if at and not prefix and sinks != "restored" else None
     except OSError as error:
         raise CommandError(f"{backup} cannot be read: {error.strerror or error}") from None
-    candidates = list(_select_candidates(replay, latest, task, tenant, prefix))
-    planned = call_mesh(endpoint, lambda client: _import_candidates(client, candidates, plan=True))
+    candidates = list(_select_tasks_to_restore(replay, latest, task, tenant, prefix))
+    planned = call_mesh(endpoint, lambda client: _import_restored_tasks(client, candidates, plan=True))
     new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
-    _print_plan(replay, new, _count_results(candidates, planned), endpoint, resume=resume, settings=settings)
-    has_problems = _print_problems(replay.problems + _list_refusals(candidates, planned))
+    _print_restore_plan(
+        replay, new, _count_tasks_by_result(candidates, planned), endpoint, resume=resume, settings=settings
+    )
+    has_problems = _print_backup_problems(replay.problems + _list_import_refusals(candidates, planned))
     if not candidates and not settings:
         raise CommandError("the backup has no such tasks at that time; for a deleted task, give an earlier --at")
     if sinks is None and not plan and any(candidate.starts_over for candidate in new):
@@ -170,9 +172,9 @@ def restore_backup(
             ask_confirmation("restore?")
         if settings:
             call_mesh(endpoint, lambda client: _restore_settings(client, replay))
-        done = call_mesh(endpoint, lambda client: _import_candidates(client, new, resume=resume))
-        has_problems |= _print_problems(_list_refusals(new, done))
-        counts = _count_results(new, done)
+        done = call_mesh(endpoint, lambda client: _import_restored_tasks(client, new, resume=resume))
+        has_problems |= _print_backup_problems(_list_import_refusals(new, done))
+        counts = _count_tasks_by_result(new, done)
         print(f"tasks restored: {counts['imported'] + counts['exists']:,}")
     return PARTLY if has_problems else OK
 
@@ -218,9 +220,11 @@ def _read_backup(url: str, mesh: str | None, identities: list[str], at_ms: int) 
 
 
 def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
-    from node.backup.replay import list_days
+    from node.backup.replay import list_backup_days
 
-    meshes = {mesh: days for mesh in store.list_folders("") if mesh.isalnum() and (days := list_days(store, mesh))}
+    meshes = {
+        mesh: days for mesh in store.list_folders("") if mesh.isalnum() and (days := list_backup_days(store, mesh))
+    }
     if wanted in meshes or (wanted is None and len(meshes) == 1):
         return wanted or min(meshes)
     if not meshes:
@@ -234,7 +238,7 @@ def _choose_mesh(store: "BackupStore", url: str, wanted: str | None) -> str:
     raise UsageError("\n".join(lines))
 
 
-def _select_candidates(
+def _select_tasks_to_restore(
     replay: "BackupReplay", latest: "BackupReplay | None", patterns: Sequence[str], tenant: str | None, prefix: str
 ) -> Iterator[RestoreCandidate]:
     from node.backup.replay import advance_generations, find_overtaken_tasks, rename_history
@@ -255,7 +259,7 @@ def _select_candidates(
             raise UsageError(f"--prefix {prefix}: {prefix}{name} is not a valid name for a task; try old-") from None
         if behind := find_overtaken_tasks(history, latest) if latest else {}:
             advance_generations(history, behind)
-        label, unfinished = history.group.name or str(history.id), history.list_unfinished()
+        label, unfinished = history.group.name or str(history.id), history.list_unfinished_tasks()
         if len(data := compress_facts(list(history.ledger.iter_facts()))) > MAX_HISTORY:
             replay.problems.append(f"task {label}: its history has more than {MAX_HISTORY >> 20} MiB")
             continue
@@ -264,7 +268,7 @@ def _select_candidates(
         yield RestoreCandidate(label, history.count_tasks(), len(unfinished), secrets, encoded, bool(behind))
 
 
-async def _import_candidates(
+async def _import_restored_tasks(
     client: Client, candidates: Sequence[RestoreCandidate], *, plan: bool = False, resume: bool = False
 ) -> list[ImportResult]:
     from state.envelope import chunk_by_size
@@ -285,7 +289,7 @@ async def _restore_settings(client: Client, replay: "BackupReplay") -> None:
             print(f"{changed} restored")
 
 
-def _print_plan(
+def _print_restore_plan(
     replay: "BackupReplay",
     new: list[RestoreCandidate],
     counts: Counter[str],
@@ -315,14 +319,14 @@ def _print_plan(
     print(format_pairs({sanitize_text(node): f"read until {end}" for node, end in ends.items()} | lines), flush=True)
 
 
-def _count_results(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> Counter[str]:
+def _count_tasks_by_result(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> Counter[str]:
     counts = Counter[str]()
     for candidate, answer in zip(candidates, answers, strict=True):
         counts[answer.result] += candidate.tasks
     return counts
 
 
-def _list_refusals(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> list[str]:
+def _list_import_refusals(candidates: list[RestoreCandidate], answers: list[ImportResult]) -> list[str]:
     return [
         f"task {candidate.label}: {answer.reason or NAME_TAKEN_MESSAGE}"
         for candidate, answer in zip(candidates, answers, strict=True)
@@ -330,7 +334,7 @@ def _list_refusals(candidates: list[RestoreCandidate], answers: list[ImportResul
     ]
 
 
-def _print_problems(problems: list[str]) -> bool:
+def _print_backup_problems(problems: list[str]) -> bool:
     for problem in problems:
         print_warning(problem)
     return bool(problems)

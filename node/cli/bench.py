@@ -100,16 +100,16 @@ class TaskBenchmark:
         try:
             async with run_control_load(control), asyncio.timeout(timeout):
                 start = perf_counter()
-                await self._submit_all(bodies, self.client.urls, connections)
+                await self._submit_all_bodies(bodies, self.client.urls, connections)
                 submitted = perf_counter() - start
-                while count_ended(await self.client.get_cluster()) < count_ended(before) + len(self.ids):
+                while count_ended_tasks(await self.client.get_cluster()) < count_ended_tasks(before) + len(self.ids):
                     await asyncio.sleep(POLL_INTERVAL)
                 completed = perf_counter() - start
         except TimeoutError:
             accepted = f"{len(self.ids):,} tasks were accepted, but some had not ended"
             raise CommandError(f"{accepted} after {timeout:g} s; raise --timeout") from None
         sample = self.rng.sample(self.ids, min(SAMPLE_SIZE, len(self.ids)))
-        lost = [ref for ref in sample if await self._is_lost(ref)]
+        lost = [ref for ref in sample if await self._is_task_lost(ref)]
         rates = {
             "nodes": str(sum(node.state == "alive" for node in before.nodes)),
             "tasks": f"{len(self.ids):,} of {total:,} accepted, on {self.achieved_durability} disks",
@@ -121,7 +121,7 @@ class TaskBenchmark:
         print(format_pairs(rates))
         return OK if len(self.ids) == total and not lost else FAILED
 
-    async def _submit_all(self, bodies: Sequence[bytes], urls: Sequence[str], connections: int) -> None:
+    async def _submit_all_bodies(self, bodies: Sequence[bytes], urls: Sequence[str], connections: int) -> None:
         """Send all bodies through `connections` clients. Each client starts with a different node."""
         waiting = iter(bodies)
 
@@ -135,7 +135,7 @@ class TaskBenchmark:
 
         await asyncio.gather(*map(submit_bodies, range(connections)))
 
-    async def _is_lost(self, ref: str) -> bool:
+    async def _is_task_lost(self, ref: str) -> bool:
         """Check whether no node knows the task, or it has not ended."""
         try:
             return (await self.client.get_task(ref)).state not in TERMINAL
@@ -143,7 +143,7 @@ class TaskBenchmark:
             return True
 
 
-def count_ended(cluster: Cluster) -> int:
+def count_ended_tasks(cluster: Cluster) -> int:
     return sum(count for state, count in cluster.tasks.items() if state in TERMINAL)
 
 

@@ -61,7 +61,7 @@ def set_fields(
         return [(before, await client.update_task(before.id, wanted)) for before in tasks]
 
     for before, after in call_mesh(endpoint, patch_tasks):
-        _print_changes(before, after)
+        _print_task_changes(before, after)
 
 
 def apply_files(
@@ -161,7 +161,7 @@ async def send_each_spec(
 async def _apply_spec(client: Client, spec: dict[str, Any]) -> None:
     """Replace the task, or submit it if it is new."""
     if before := await find_existing_task(client, spec):
-        _print_changes(before, await client.replace_task(before.id, spec, if_match=before.revision))
+        _print_task_changes(before, await client.replace_task(before.id, spec, if_match=before.revision))
     else:
         task = await client.submit_task(spec)
         print(f"{sanitize_text(task.name or task.id)}: submitted")
@@ -174,7 +174,7 @@ async def find_existing_task(client: Client, spec: dict[str, Any]) -> Task | Non
     return next((task for task in page.items if task.name == spec["name"]), None)
 
 
-def _print_changes(before: Task, after: Task) -> None:
+def _print_task_changes(before: Task, after: Task) -> None:
     name, changes = sanitize_text(after.name or after.id), diff_specs(before.spec, after.spec)
     for line in format_changes(changes):
         print(f"{name}: {line}")

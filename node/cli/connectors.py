@@ -50,14 +50,14 @@ def install_connector(
         collect connectors install tap-mysql --package pipelinewise-tap-mysql==1.5.6
     """
     settings = load_node_config(config, data_dir)
-    link = _locate_link(settings, name)
+    link = _locate_environment_link(settings, name)
     try:
         settings.node.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         link.parent.mkdir(exist_ok=True)
         _install_environment(link, python or sys.executable, package or [name])
     except OSError as error:
         raise CommandError(f"{name} was not installed: {error.filename}: {error.strerror}") from None
-    print(f"installed {_format_versions(link)} in {link}")
+    print(f"installed {_format_package_versions(link)} in {link}")
     if name not in settings.exec.programs:
         print("to allow it, add this to node.toml and restart the node:\n")
         print(f'    [exec.programs]\n    {name} = ["{_guess_command(link)}"]')
@@ -80,7 +80,7 @@ def list_connectors(*, config: ConfigFile = None, data_dir: DataDir = None, outp
         {
             "name": name,
             "state": states.get(name, "not allowed"),
-            "packages": _format_versions(folder / name),
+            "packages": _format_package_versions(folder / name),
             "file": installed.get(name),
         }
         for name in sorted(names)
@@ -95,7 +95,7 @@ def remove_connector(name: Name, /, *, config: ConfigFile = None, data_dir: Data
 
         collect connectors remove target-jsonl
     """
-    link = _locate_link(load_node_config(config, data_dir), name)
+    link = _locate_environment_link(load_node_config(config, data_dir), name)
     if not link.is_symlink():
         raise UsageError(
             f"{name} is not installed in {link.parent}; `collect connectors list` shows the installed programs"
@@ -108,7 +108,7 @@ def remove_connector(name: Name, /, *, config: ConfigFile = None, data_dir: Data
     print(f"removed {name}")
 
 
-def _locate_link(settings: "Config", name: str) -> Path:
+def _locate_environment_link(settings: "Config", name: str) -> Path:
     from node.config.values import PROGRAM
     from node.execution.programs import locate_environments
 
@@ -148,7 +148,7 @@ def _list_requested_packages(link: Path) -> Iterator[importlib.metadata.Distribu
             yield package
 
 
-def _format_versions(link: Path) -> str:
+def _format_package_versions(link: Path) -> str:
     return ", ".join(sorted(f"{package.name} {package.version}" for package in _list_requested_packages(link)))
 
 

@@ -220,7 +220,7 @@ def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
 def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     """Send one request per id. A refusal is reported and does not stop the others."""
 
-    async def apply_to_each(client: Client) -> tuple[list[Task], list[str]]:
+    async def apply_to_each_task(client: Client) -> tuple[list[Task], list[str]]:
         done, refused = list[Task](), list[str]()
         for ref in ids:
             try:
@@ -231,7 +231,7 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
                 refused.append(f"{ref}: {format_problem(error.problem)}")
         return done, refused
 
-    done, refused = call_mesh(request.endpoint, apply_to_each)
+    done, refused = call_mesh(request.endpoint, apply_to_each_task)
     if done:
         print_tasks(done, request.output)
     return report_refusals(refused, len(ids))

@@ -47,20 +47,20 @@ def drain_node(
         node = call_mesh(endpoint, lambda client: client.drain_node(ref, cancel=True))
         print(f"node {sanitize_text(node.name)} is no longer drained and gets its slots back")
     elif wait:
-        call_mesh(endpoint, lambda client: _drain_and_wait(client, ref))
+        call_mesh(endpoint, lambda client: _drain_node_and_wait(client, ref))
     else:
         node = call_mesh(endpoint, lambda client: client.drain_node(ref))
         print(f"node {sanitize_text(node.name)} is being drained; run `collect cluster` to see its progress")
 
 
-async def _drain_and_wait(client: Client, ref: str) -> None:
+async def _drain_node_and_wait(client: Client, ref: str) -> None:
     node = await client.drain_node(ref)
     with closing(DrainBar() if can_draw_bars() else DrainLines()) as display:
-        await _wait_until_empty(client, node, display)
+        await _wait_until_node_empty(client, node, display)
     print(f"node {sanitize_text(node.name)} is empty: other nodes hold all its data, and it is safe to stop")
 
 
-async def _wait_until_empty(client: Client, node: Node, display: "DrainBar | DrainLines") -> None:
+async def _wait_until_node_empty(client: Client, node: Node, display: "DrainBar | DrainLines") -> None:
     """Raise CommandError if the node disappears or the drain is cancelled."""
     last_answer = monotonic()
     while node.drain is None or not node.drain.done:

@@ -49,7 +49,7 @@ def format_problem(problem: Problem) -> str:
         value = "" if item.value is None else f" = {format_json(item.value)}"
         lines.append(f"  {item.pointer or '/'}{value}: {item.message}")
         if item.allowed not in (None, []):
-            lines.append(f"      allowed: {_format_allowed(item.allowed)}")
+            lines.append(f"      allowed: {_format_allowed_values(item.allowed)}")
         if item.remedy:
             lines.append(f"      remedy: {item.remedy}")
     if problem.state_changed:
@@ -72,7 +72,7 @@ def sanitize_text(text: str) -> str:
     return "".join(c if c.isprintable() else "·" for c in text)
 
 
-def _format_allowed(allowed: Any) -> str:
+def _format_allowed_values(allowed: Any) -> str:
     values = allowed if isinstance(allowed, list) else [allowed]
     return ", ".join(value if isinstance(value, str) else format_json(value) for value in values)
 

@@ -32,7 +32,7 @@ def show_cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
     answer = call_mesh(endpoint, Client.get_cluster)
     rows = [build_node_row(node) for node in answer.nodes]
     if output == "table":
-        print(_format_summary(answer))
+        print(_format_cluster_summary(answer))
         if len({node.name for node in answer.nodes}) == len(answer.nodes):
             rows = [{**row, "id": None} for row in rows]
         print(format_table(rows, colour=should_use_colour()))
@@ -97,12 +97,12 @@ def build_node_row(node: Node) -> dict[str, Any]:
         "running": int(load["running"]) if "running" in load else None,
         "queued": int(load["queued"]) if "queued" in load else None,
         "http": node.addresses.get("http"),
-        "note": describe_attention(node),
+        "note": describe_node_problem(node),
         "roles": ",".join(node.roles) if 0 < len(node.roles) < len(NODE_ROLES) else None,
     }
 
 
-def describe_attention(node: Node) -> str | None:
+def describe_node_problem(node: Node) -> str | None:
     """Say what needs attention on this node, or return None."""
     if node.draining:
         if node.drain is None:
@@ -113,16 +113,16 @@ def describe_attention(node: Node) -> str | None:
     return node.reason or ("paused" if node.paused else None)
 
 
-def _format_summary(answer: Cluster) -> str:
-    tasks = "  ".join(f"{count:,} {state}" for state, count in answer.tasks.items() if count) or "none"
-    rates = f"{answer.tasks_per_s:,.1f} tasks/s, {answer.records_per_s:,.1f} records/s"
+def _format_cluster_summary(cluster: Cluster) -> str:
+    tasks = "  ".join(f"{count:,} {state}" for state, count in cluster.tasks.items() if count) or "none"
+    rates = f"{cluster.tasks_per_s:,.1f} tasks/s, {cluster.records_per_s:,.1f} records/s"
     return format_pairs(
         {
-            "health": answer.health and f"{answer.health.state}: {answer.health.summary}",
-            "mesh": answer.id,
-            "answered by": next((node.name for node in answer.nodes if node.id == answer.node), answer.node),
+            "health": cluster.health and f"{cluster.health.state}: {cluster.health.summary}",
+            "mesh": cluster.id,
+            "answered by": next((node.name for node in cluster.nodes if node.id == cluster.node), cluster.node),
             "tasks": tasks,
-            "backlog": answer.backlog,
+            "backlog": cluster.backlog,
             "now": rates,
         }
     )

@@ -46,7 +46,7 @@ def _fetch_node_ids(endpoint: Endpoint) -> set[str]:
 def _transfer_task(task: Task, source: Endpoint, target: Endpoint) -> str:
     """Move the task in such an order that it never runs in both meshes, and always exists in one."""
     try:
-        paused = call_mesh(source, lambda client: _pause_and_wait(client, task))
+        paused = call_mesh(source, lambda client: _pause_task_and_wait(client, task))
         _copy_history(task, source, target, plan=False)
         call_mesh(source, lambda client: client.delete_task(task.id))
     except CommandError as failure:
@@ -57,7 +57,7 @@ def _transfer_task(task: Task, source: Endpoint, target: Endpoint) -> str:
     return f"moved to {target.context}, {moved.state}"
 
 
-async def _pause_and_wait(client: Client, task: Task) -> bool:
+async def _pause_task_and_wait(client: Client, task: Task) -> bool:
     """Wait until no shard runs. Returns whether the task had to be paused for that."""
     active = (await client.get_task(task.id)).state not in (*TERMINAL, "paused")
     if active:

@@ -90,12 +90,12 @@ def format_pairs(pairs: Mapping[str, Any], *, colour: bool = False) -> str:
 def format_changes(changes: dict[str, tuple[Any, Any]]) -> list[str]:
     """Format `key: before -> after` for each field that differs."""
     return [
-        sanitize_text(f"{pointer[1:].replace('/', '.')}: {_format_change(old)} -> {_format_change(new)}")
+        sanitize_text(f"{pointer[1:].replace('/', '.')}: {_format_changed_value(old)} -> {_format_changed_value(new)}")
         for pointer, (old, new) in changes.items()
     ]
 
 
-def _format_change(value: Any) -> str:
+def _format_changed_value(value: Any) -> str:
     return "(default)" if value is None else format_json(value)
 
 

@@ -116,7 +116,7 @@ def create_plugin(
         collect plugins new weather-api
         collect plugins new warehouse --sink
     """
-    _check_name(name, "sink" if sink else "collector")
+    _check_plugin_name(name, "sink" if sink else "collector")
     folder, package = Path(f"collect-{name}"), f"collect_{name.replace('-', '_')}"
     try:
         folder.mkdir()
@@ -133,7 +133,7 @@ def create_plugin(
     print(f"wrote {folder}; now try it:\n\n    cd {folder}", *commands, sep="\n")
 
 
-def _check_name(name: str, kind: str) -> None:
+def _check_plugin_name(name: str, kind: str) -> None:
     from plugins.registry import Registry
 
     if not NAME.fullmatch(name):

@@ -62,7 +62,7 @@ def report_run(
     if output == "json":
         print_result(result, [], output)
     else:
-        print("\n\n".join(_format_sections(result)))
+        print("\n\n".join(_format_report_sections(result)))
 
 
 async def _build_report(client: Client, ref: str, wanted: str | None, tenant: str | None) -> RunReport:
@@ -90,7 +90,7 @@ async def _build_report(client: Client, ref: str, wanted: str | None, tenant: st
         took=measure_seconds(run.started_at, run.finished_at or task.as_of),
         usual=statistics.median(durations) if durations else None,
         stages={stage: round(sum(shard.seconds.get(stage, 0.0) for shard in shards), 3) for stage in ADVICE},
-        nodes=_sum_by_node(shards, names),
+        nodes=_sum_shards_by_node(shards, names),
         slowest=[
             {"slowest shards": shard.id, "attempts": shard.attempt, **_sum_shards([shard])}
             for shard in sorted(shards, key=lambda shard: -sum(shard.seconds.values()))[:MAX_SLOWEST_SHARDS]
@@ -109,7 +109,7 @@ def measure_seconds(begin: str | None, end: str | None) -> float | None:
     return max(0.0, (datetime.fromisoformat(end) - datetime.fromisoformat(begin)).total_seconds())
 
 
-def _sum_by_node(shards: Sequence[Shard], names: Mapping[str, str]) -> list[dict[str, Any]]:
+def _sum_shards_by_node(shards: Sequence[Shard], names: Mapping[str, str]) -> list[dict[str, Any]]:
     groups: defaultdict[str, list[Shard]] = defaultdict(list)
     for shard in shards:
         if shard.node is not None:
@@ -124,7 +124,7 @@ def _sum_shards(shards: Sequence[Shard]) -> dict[str, Any]:
     }
 
 
-def _format_sections(result: RunReport) -> Iterable[str]:
+def _format_report_sections(result: RunReport) -> Iterable[str]:
     records, times = result.run.records, {"waited": result.waited, "took": result.took, "usually": result.usual}
     yield format_pairs(
         {

@@ -79,14 +79,14 @@ def _build_usage_row(use: ResourceUse) -> dict[str, Any]:
     return {
         "setting": use.setting,
         "node": use.node,
-        "used": _format_amount(use, use.used),
-        "limit": _format_amount(use, use.limit),
+        "used": _format_resource_amount(use, use.used),
+        "limit": _format_resource_amount(use, use.limit),
         "waiting": use.waiting,
         "holders": ", ".join(use.holders) or None,
     }
 
 
-def _format_amount(use: ResourceUse, amount: float) -> str:
+def _format_resource_amount(use: ResourceUse, amount: float) -> str:
     if use.resource == "memory":
         return f"{amount / 2**20:,.0f} MiB"
     return f"{amount:g}/s" if use.resource == "rate" else f"{amount:,.0f}"

@@ -140,7 +140,7 @@ def show_task(
         SECTION_PRINTERS[part](ref, tenant, output, endpoint)
 
 
-def _show_summary(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
+def _show_task_summary(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
     (task, *others), names = call_mesh(endpoint, with_node_names(lambda client: client.find_tasks(ref, tenant=tenant)))
     if others:
         print_tasks([task, *others], output)
@@ -328,14 +328,14 @@ def _describe_forecast(task: Task) -> dict[str, str | None]:
     if (forecast := task.forecast) is None:
         return delays
     return delays | {
-        "expected records": _format_band(forecast.records, "{:,.0f}".format),
-        "expected duration": _format_band(forecast.seconds, format_duration),
-        "expected end": f"in {_format_band(forecast.ends_in, format_duration)}" if forecast.ends_in else None,
+        "expected records": _format_forecast_band(forecast.records, "{:,.0f}".format),
+        "expected duration": _format_forecast_band(forecast.seconds, format_duration),
+        "expected end": f"in {_format_forecast_band(forecast.ends_in, format_duration)}" if forecast.ends_in else None,
         "anomalies": "still learning" if forecast.learning else None,
     }
 
 
-def _format_band(band: ForecastRange, text: Callable[[float], str]) -> str:
+def _format_forecast_band(band: ForecastRange, text: Callable[[float], str]) -> str:
     return f"{text(band.expected)} ({text(band.low)} to {text(band.high)})"
 
 
@@ -393,7 +393,7 @@ def _show_coverage(ref: str, tenant: str | None, output: Output, endpoint: Endpo
 
 
 SECTION_PRINTERS = {
-    "task": _show_summary,
+    "task": _show_task_summary,
     "spec": _show_spec,
     "runs": _show_runs,
     "shards": _show_shards,

@@ -33,7 +33,7 @@ def read_specs(name: str) -> Specs:
     text = read_input(name)
     kind = FORMATS.get(Path(name).suffix.lower()) or _guess_format(text)
     try:
-        document = _parse_text(kind, text)
+        document = _parse_spec_text(kind, text)
         tasks = document if isinstance(document, list) else [document]
         if not tasks or not all(isinstance(task, dict) for task in tasks):
             raise UsageError(f"{name}: a task file is a table with a source and a sink, or a list of such tables")
@@ -64,10 +64,10 @@ def _guess_format(text: str) -> str:
     return "TOML"
 
 
-def _parse_text(kind: str, text: str) -> Any:
-    if kind == "TOML":
+def _parse_spec_text(file_format: str, text: str) -> Any:
+    if file_format == "TOML":
         return tomllib.loads(text)
-    if kind == "JSON":
+    if file_format == "JSON":
         return msgspec.json.decode(text)
     import yaml
 

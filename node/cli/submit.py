@@ -84,7 +84,7 @@ def submit_tasks(
             ask_confirmation(
                 f"{bulk}: existing tasks collect everything again, and a sink without a key gets duplicates. Go on?"
             )
-        return _submit_bulk(bulk, durability, output, endpoint, force=force)
+        return _submit_bulk_file(bulk, durability, output, endpoint, force=force)
     specs = read_spec_files(files, "submit")
     if plan:
         return _show_plans(specs, output, endpoint, force=force)
@@ -122,12 +122,12 @@ async def _find_duplicating_tasks(client: Client, specs: Specs) -> list[str]:
     return names
 
 
-def _submit_bulk(path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool) -> int:
+def _submit_bulk_file(path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool) -> int:
     """Submit the lines in large requests. Refused lines are reported with their number."""
 
     async def send_chunks(client: Client) -> BulkSubmitResult:
         total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
-        for first, lines in _read_chunks(path):
+        for first, lines in _read_line_chunks(path):
             answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force)
             for line in answer.rejected:
                 line.line += first
@@ -146,7 +146,7 @@ def _submit_bulk(path: Path, durability: int | None, output: Output, endpoint: E
     return report_refusals(refused, answer.accepted + len(refused))
 
 
-def _read_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
+def _read_line_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
     """Yield (lines before, lines) for each request. Empty lines are kept, so that line numbers match the file."""
     first, min_size = 0, MAX_BULK_BYTES // MAX_BULK_LINES
     try:
@@ -179,11 +179,11 @@ def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool
 def _describe_plan(plan: SubmitPlan) -> str:
     lines = [f"{plan.name or 'the task'} {OUTCOME_TEXTS[plan.does]}", *format_changes(plan.changes)]
     runs = plan.runs_at or "at once" if plan.does in ("create", "run") else None
-    about = {"runs": runs, "collects": _describe_extent(plan), "writes to": ", ".join(plan.sinks)}
+    about = {"runs": runs, "collects": _describe_run_extent(plan), "writes to": ", ".join(plan.sinks)}
     return "\n  ".join([*lines, *format_pairs(about).splitlines()])
 
 
-def _describe_extent(plan: SubmitPlan) -> str | None:
+def _describe_run_extent(plan: SubmitPlan) -> str | None:
     """Say which part of the data the run would collect. None means all of it."""
     if plan.ranges is not None:
         return ", ".join(f"{low} to {high}" for low, high in plan.ranges) or "nothing: all of it is there"

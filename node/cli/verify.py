@@ -29,7 +29,9 @@ def verify_data(
         repair: Repair logs from memory, archives from other replicas, and manifests from the commit records.
         deep: Read every published file and compare its checksum.
     """
-    lines, names = call_mesh(endpoint, with_node_names(lambda client: _fetch_results(client, repair=repair, deep=deep)))
+    lines, names = call_mesh(
+        endpoint, with_node_names(lambda client: _fetch_verify_results(client, repair=repair, deep=deep))
+    )
     findings = [line.finding for line in lines if line.finding is not None]
     summary = lines[-1].summary if lines else None
     if summary is None:
@@ -43,13 +45,13 @@ def verify_data(
             print(f"remedy: {remedy}")
         if summary.parts and not deep:
             print("note: only the sizes of published files were compared; --deep checks their content")
-        print(_format_summary(summary))
+        print(_format_verify_summary(summary))
     else:
         print_result({"findings": findings, "summary": summary} if output == "json" else findings, rows, output)
     return choose_exit_code(failed=summary.differences > 0, partly=summary.unchecked > 0)
 
 
-async def _fetch_results(client: Client, *, repair: bool, deep: bool) -> list[VerifyLine]:
+async def _fetch_verify_results(client: Client, *, repair: bool, deep: bool) -> list[VerifyLine]:
     """Return all lines except those about progress, which are shown on a terminal."""
     results = []
     show_progress = sys.stderr.isatty()
@@ -81,7 +83,7 @@ def _substitute_node_names(value: Any, names: NodeNames) -> Any:
     return value
 
 
-def _format_summary(summary: VerifySummary) -> str:
+def _format_verify_summary(summary: VerifySummary) -> str:
     checked = (
         f"{summary.nodes} nodes, {summary.slots:,} slots, {summary.envelopes:,} envelopes, "
         f"{summary.archived:,} archived batches, "

@@ -20,7 +20,14 @@ from collect_node.plugin.options import about
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
 from node.config.keys import Flag, format_section, list_keys
-from node.config.sources import ConfigError, ConfigItem, RawSetting, gather_settings, get_current_folder, is_present
+from node.config.sources import (
+    ConfigError,
+    ConfigItem,
+    RawSetting,
+    gather_settings,
+    get_current_folder,
+    is_path_present,
+)
 from node.config.stores import STORES, StoreConfig
 from node.config.values import Address
 
@@ -380,11 +387,11 @@ def load_config(
     it exists. Relative paths in the file start at the file's folder, all others at `cwd`.
     """
     cwd = cwd or get_current_folder()
-    if path is None and is_present(cwd / "node.toml"):
+    if path is None and is_path_present(cwd / "node.toml"):
         path = cwd / "node.toml"
     entries, items = gather_settings(path, environ, flags, known=KEYS, cwd=cwd)
-    values = _parse_entries(entries, items)
-    for key, message in _find_conflicts(values, entries):
+    values = _parse_raw_settings(entries, items)
+    for key, message in _find_setting_conflicts(values, entries):
         value = str(values[key]) if isinstance(values.get(key), Address) else values.get(key)
         where = entries[key].where if key in entries else "default"
         items.append(ConfigItem(where=where, key=key, value=value, message=message))
@@ -399,7 +406,7 @@ def read_example_config() -> str:
     return "\n\n".join([EXAMPLE_HEADER, *paragraphs]) + "\n"
 
 
-def _parse_entries(entries: Mapping[str, RawSetting], items: list[ConfigItem]) -> dict[str, Any]:
+def _parse_raw_settings(entries: Mapping[str, RawSetting], errors: list[ConfigItem]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for key, entry in entries.items():
         section, *_, name = key.split(".")
@@ -407,25 +414,25 @@ def _parse_entries(entries: Mapping[str, RawSetting], items: list[ConfigItem]) -
         try:
             values[key] = parser(entry.raw, entry.base)
         except ValueError as error:
-            items.append(ConfigItem(where=entry.where, key=key, value=entry.raw, message=f"must be {error}"))
+            errors.append(ConfigItem(where=entry.where, key=key, value=entry.raw, message=f"must be {error}"))
     return values
 
 
-def _find_conflicts(values: Mapping[str, Any], entries: Mapping[str, RawSetting]) -> Iterator[tuple[str, str]]:
+def _find_setting_conflicts(values: Mapping[str, Any], entries: Mapping[str, RawSetting]) -> Iterator[tuple[str, str]]:
     """Yield a key and a message for each invalid combination of values that are valid on their own."""
     effective = {name: key.default for name, key in KEYS.items()} | dict(values)
     replicas, durability = effective["state.replicas"], effective["state.durability"]
     if replicas < durability:
         yield "state.replicas", f"must be at least state.durability, which is {durability}"
     for first, other in (("http.tls_cert", "http.tls_key"), ("http.tls_key", "http.tls_cert")):
-        if values.get(first) and not _is_set(entries, other):
+        if values.get(first) and not _is_key_set(entries, other):
             yield first, f"needs {other} as well"
-    if values.get("encryption.state") and not _is_set(entries, "encryption.key"):
+    if values.get("encryption.state") and not _is_key_set(entries, "encryption.key"):
         yield "encryption.state", "needs encryption.key as well"
     if values.get("backup.url") and not ("backup.recipients" in entries and entries["backup.recipients"].raw):
         yield "backup.url", "needs backup.recipients as well; `collect backup key` makes one"
     bind, mesh = effective["http.bind"], effective["mesh.bind"]
-    if not (is_loopback(bind.host) or _is_set(entries, "http.tls_cert") or values.get("http.insecure")):
+    if not (is_loopback(bind.host) or _is_key_set(entries, "http.tls_cert") or values.get("http.insecure")):
         remedy = "set http.tls_cert and http.tls_key, or http.insecure = true if something else encrypts"
         yield "http.bind", f"is not a loopback address: {remedy}"
     if mesh.port and 0 <= bind.port - mesh.port < v.MESH_PORTS and _is_same_host(bind, mesh):
@@ -448,7 +455,7 @@ def _is_same_host(first: Address, second: Address) -> bool:
     return len(hosts) == 1 or any(address.is_wildcard for address in (first, second))
 
 
-def _is_set(entries: Mapping[str, RawSetting], key: str) -> bool:
+def _is_key_set(entries: Mapping[str, RawSetting], key: str) -> bool:
     """Check whether the user set `key`. An invalid value counts; it is reported separately."""
     return key in entries and entries[key].raw != ""
 
@@ -473,13 +480,13 @@ def _build_config(source: Path | None, values: Mapping[str, Any], cwd: Path) -> 
             sections[group][name] = SECTIONS.get(section, RootConfig)(**table)
         else:
             sections[group] = SECTIONS[section](**table)
-    if "default" not in sections["roots"] and cwd != Path("/") and not is_home(cwd):
+    if "default" not in sections["roots"] and cwd != Path("/") and not is_home_folder(cwd):
         sections["roots"]["default"] = RootConfig(path=cwd)
     sections["roots"] = dict(sorted(sections["roots"].items()))
     return Config(source=source, **sections)
 
 
-def is_home(folder: Path) -> bool:
+def is_home_folder(folder: Path) -> bool:
     """Check whether the folder is this user's home, or holds any user's SSH keys. Tasks must not read it then."""
     try:
         home = Path(pwd.getpwuid(os.getuid()).pw_dir)

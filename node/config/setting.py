@@ -77,7 +77,7 @@ def _parse_amounts(shape: Any, value: Any, pointer: str, problems: SpecProblems)
     return value
 
 
-def _check_policy(policy: TenantPolicy) -> None:
+def _check_tenant_policy(policy: TenantPolicy) -> None:
     if "default" in policy.roots:
         raise ValueError("roots: 'default' holds the folders of all tenants; declare another root in node.toml")
     for network in policy.networks:
@@ -92,6 +92,6 @@ TENANTS: Setting[TenantPolicy | None] = Setting(
     TenantPolicy,
     None,
     "What a tenant may use. `collect tenant` changes it.",
-    check=_check_policy,
+    check=_check_tenant_policy,
 )
 """Each tenant is a setting, so its changes have a history and merge like any other."""

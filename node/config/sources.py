@@ -60,7 +60,7 @@ def get_current_folder() -> Path:
         raise ConfigError([ConfigItem(where="collect-node", key="", message=message)]) from None
 
 
-def is_present(path: Path) -> bool:
+def is_path_present(path: Path) -> bool:
     """Check whether `path` exists, even as a broken link or an unreadable file, which must be reported."""
     try:
         path.lstat()
@@ -80,20 +80,20 @@ def gather_settings(
     """Return the winning entry of each known key, and the errors: an unreadable file, unknown keys."""
     items: list[ConfigItem] = []
     sections = {name.split(".")[0] for name in known}
-    written = [*_read_file(path, items, sections), *_read_environ(environ, cwd)]
+    written = [*_read_config_file(path, items, sections), *_read_environ(environ, cwd)]
     written += [
         (key, RawSetting(raw, f"flag {flag.name}", cwd)) for key, raw in flags.items() if (flag := known[key].flag)
     ]
     entries: dict[str, RawSetting] = {}
     for key, entry in written:
-        if _generalize_key(key) in known:
+        if _to_wildcard_key(key) in known:
             entries[key] = entry
         else:
             items.append(ConfigItem(where=entry.where, key=key, message=_explain_unknown_key(key, list(known))))
     return entries, items
 
 
-def _generalize_key(key: str) -> str:
+def _to_wildcard_key(key: str) -> str:
     """Turn `roots.NAME.path` into `roots.*.path`. A key with an invalid root name stays, and is then unknown."""
     parts = key.split(".")
     if len(parts) == 3 and parts[0] == "roots" and ROOT_NAME.fullmatch(parts[1]):
@@ -112,14 +112,16 @@ def _explain_unknown_key(key: str, known: Sequence[str]) -> str:
         return f"is a section, not a value; its keys are {key}.NAME"
     if parts[0] in sections:
         names = [name for name in known if name.startswith(parts[0] + ".")]
-        near = difflib.get_close_matches(_generalize_key(key), names, n=1, cutoff=0.0)[0]
+        near = difflib.get_close_matches(_to_wildcard_key(key), names, n=1, cutoff=0.0)[0]
         return f"is unknown; the nearest key is {near}"
     near_keys = difflib.get_close_matches(key, known, n=1, cutoff=0.5)
     hint = f"the nearest key is {near_keys[0]}" if near_keys else f"sections: {', '.join(sections)}"
     return f"is unknown; {hint}"
 
 
-def _read_file(path: Path | None, items: list[ConfigItem], sections: Container[str]) -> list[tuple[str, RawSetting]]:
+def _read_config_file(
+    path: Path | None, errors: list[ConfigItem], sections: Container[str]
+) -> list[tuple[str, RawSetting]]:
     if path is None:
         return []
     try:
@@ -141,7 +143,7 @@ def _read_file(path: Path | None, items: list[ConfigItem], sections: Container[s
     except (ValueError, RecursionError) as error:
         message = f"is not valid TOML: a number is too long, or brackets are nested too deeply ({error})"
     line = re.search(r"\(at line (\d+), column \d+\)", message)
-    items.append(ConfigItem(where=f"{path}:{line[1]}" if line else str(path), key="", message=message))
+    errors.append(ConfigItem(where=f"{path}:{line[1]}" if line else str(path), key="", message=message))
     return []
 
 

@@ -42,7 +42,7 @@ def _check_sql_url(url: str) -> None:
         raise ValueError(f"corrected, because it {error}") from None
 
 
-def _declare_store(store: str, purpose: str, pattern: str, example: str) -> type[StoreConfig]:
+def _declare_store_section(store: str, purpose: str, pattern: str, example: str) -> type[StoreConfig]:
     """Return the struct of a store's section. Its `url` must match `pattern`. Only SQL databases have the key `tls`."""
     description = f"Optional: {purpose} (docs/stores.md). Give all nodes the same stores."
     is_sql = store in ("mysql", "postgresql")
@@ -73,7 +73,7 @@ def _declare_store(store: str, purpose: str, pattern: str, example: str) -> type
 
 
 STORES = {
-    store: _declare_store(store, *details)
+    store: _declare_store_section(store, *details)
     for store, *details in (
         ("mysql", "tasks and runs as tables", rf"(mysql|mariadb)://\S+@{_DATABASE}", "mysql://user@host/database"),
         ("postgresql", "the same tables", rf"postgres(ql)?://\S+@{_DATABASE}", "postgresql://user@host/database"),

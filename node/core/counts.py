@@ -36,26 +36,31 @@ def count_tasks(
             continue
         for name, task_group in list(ledger.batches.items()):
             if name in ledger.batches:
-                yield _count_batch(core, slot, name, task_group, live_indices.get((slot, name), ()), into)
+                yield _count_batch_tasks(core, slot, name, task_group, live_indices.get((slot, name), ()), into)
 
 
-def _count_batch(
-    core: Core, slot: int, name: str, task_group: TaskGroup, live_indices: Iterable[int], into: Counter[tuple[str, str]]
+def _count_batch_tasks(
+    core: Core,
+    slot: int,
+    name: str,
+    task_group: TaskGroup,
+    live_indices: Iterable[int],
+    counts: Counter[tuple[str, str]],
 ) -> int:
     individual = BitMap(task_group.tasks)
     bulk = task_group.present - individual
     for state, amount in task_group.count_outcomes(bulk).items():
-        into[task_group.tenant, state] += amount
+        counts[task_group.tenant, state] += amount
     unfinished = bulk - task_group.done
     leased = min(len(unfinished), sum(len(group.leased) for group in core.scheduler.bulk.get((slot, name), ())))
     individual |= BitMap(live_indices)
-    into[task_group.tenant, "running"] += leased
-    into[task_group.tenant, "pending"] += max(0, len(unfinished - individual) - leased)
+    counts[task_group.tenant, "running"] += leased
+    counts[task_group.tenant, "pending"] += max(0, len(unfinished - individual) - leased)
     individual &= task_group.present
     for index in individual:
         reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
         if not reader.desired.deleted:
-            into[task_group.tenant, reader.get_counted_state()] += 1
+            counts[task_group.tenant, reader.get_counted_state()] += 1
     return len(individual)
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from node.core.scheduling.task import LiveTask
 from node.core.user_facts import FactWrite
-from node.spec.effective import apply_changes, validate_fact
+from node.spec.effective import apply_spec_changes, validate_fact
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import facts as model
@@ -24,7 +24,7 @@ from state.envelope import Writer
 from state.facts import Fact, FinishedShards, RunProgress, SubmitPart, build_plan_facts, split_into_fragments
 from state.ledger import Ledger
 from state.snapshot import StoredFact, parse_batch_name
-from state.summaries import ALL_WRITERS, is_pruned
+from state.summaries import ALL_WRITERS, is_run_pruned
 
 MAX_SHARDS_PER_FACT = 200
 """Finished shards per fact. With their positions and errors they stay far below the 1 MiB of an envelope."""
@@ -47,14 +47,14 @@ class TaskGroupHistory:
     def build_task(self, index: int = 0) -> LiveTask:
         facts = self.group.tasks.get(index)
         desired = merge.merge_commands(facts.commands if facts else ())
-        spec = apply_changes(self.ledger.get_spec(self.id.batch, index), desired)
+        spec = apply_spec_changes(self.ledger.get_spec(self.id.batch, index), desired)
         return LiveTask(self.id._replace(group_index=index), self.group, spec, desired)
 
     def count_tasks(self) -> int:
         """Count the tasks that are not deleted."""
         return self.group.count - sum(merge.merge_commands(task.commands).deleted for task in self.group.tasks.values())
 
-    def list_unfinished(self) -> list[LiveTask]:
+    def list_unfinished_tasks(self) -> list[LiveTask]:
         """Return the tasks that have a run to do, now or by their schedule."""
         group = self.group
         tasks = (self.build_task(index) for index in group.present if index in group.tasks or index not in group.done)
@@ -67,13 +67,13 @@ class TaskGroupHistory:
     def is_superset(self, other: "TaskGroupHistory") -> bool:
         """Check whether this history has all runs of the other, and all its user requests."""
         tasks, missing = self.group.tasks, other.collect_run_ids() - self.collect_run_ids()
-        pruned = all(index in tasks and is_pruned(tasks[index].summaries, run) for index, run in missing)
+        pruned = all(index in tasks and is_run_pruned(tasks[index].summaries, run) for index, run in missing)
         return self.has_same_submit(other) and other.group.command_names <= self.group.command_names and pruned
 
     def generalize_summaries(self) -> None:
         """Make the summaries apply to all writers, because each mesh knows the same runs under other writers."""
         for task in self.group.tasks.values():
-            late = [name for name in sorted(task.runs) if is_pruned(task.summaries, name)]
+            late = [name for name in sorted(task.runs) if is_run_pruned(task.summaries, name)]
             task.summaries = tuple(
                 replace(summary, through={**summary.through, ALL_WRITERS: summary.last}, unfinished=late)
                 for summary in task.summaries
@@ -98,7 +98,7 @@ class TaskGroupHistory:
                 yield self._build_write(fact, kind, *key_parts[:2], writer, _hash_fact(fact))
         for index, task in self.group.tasks.items():
             for summary in task.summaries:
-                key = model.make_key("s", self.id.batch, index, summary.name, writer)
+                key = model.make_fact_key("s", self.id.batch, index, summary.name, writer)
                 yield from ((self.id.batch, *fragment) for fragment in split_into_fragments(key, summary))
             for name, run in task.runs.items():
                 yield from self._rewrite_run(run, index, name, writer)
@@ -119,7 +119,7 @@ class TaskGroupHistory:
             yield self._build_write(finished, "d", *key_parts, _hash_fact(finished))
 
     def _build_write(self, fact: Fact, kind: str, *key_parts: object) -> FactWrite:
-        return self.id.batch, model.make_key(kind, self.id.batch, *key_parts), fact
+        return self.id.batch, model.make_fact_key(kind, self.id.batch, *key_parts), fact
 
 
 def _clear_token(fact: FencedFact) -> FencedFact:

@@ -96,7 +96,7 @@ class Core:
             region=config.region,
             rng=rng,
             owned_slots=owned_slots,
-            has_all=self.copies.has_confirmed,
+            has_all=self.copies.has_replica_confirmed,
             is_region_empty=self.leases.electorates.is_region_empty,
         )
         self.executor = Executor(
@@ -154,7 +154,7 @@ class Core:
         task_id = parse_task_id(task)
         return self.find_steward(task_id.slot) if task_id is not None else None
 
-    def is_holder(self, slot: int) -> bool:
+    def is_slot_holder(self, slot: int) -> bool:
         """Check whether this node stores the slot, as a replica or as the copy in another region."""
         return self.me in self.ownership.placement.get_holders(slot)
 
@@ -262,17 +262,17 @@ class Core:
         the envelopes that this node lacks.
         """
         self.replication_lag.record_heads(sender, slots, self.now)
-        wanted = {slot: heads for slot, heads in slots.items() if self.copies.should_fetch(slot)}
+        wanted = {slot: heads for slot, heads in slots.items() if self.copies.should_fetch_slot(slot)}
         if len(wanted) < len(slots):
             rest = {slot: heads for slot, heads in slots.items() if slot not in wanted}
             self.replicator.handle_message(sender, messages.Heads(rest, answer=False), self.now)
         self.replicator.handle_message(sender, messages.Heads(wanted, answer=answer), self.now)
 
-    def on_appended(self, batch: int, now: float, wall_ms: int) -> None:
+    def on_log_appended(self, batch: int, now: float, wall_ms: int) -> None:
         self._set_time(now, wall_ms)
-        self.replicator.on_appended(batch)
-        self.copies.on_appended(batch)
-        self.steward.on_appended(batch)
+        self.replicator.on_log_appended(batch)
+        self.copies.on_log_appended(batch)
+        self.steward.on_log_appended(batch)
 
     def on_promises_saved(self, batch: int, now: float, wall_ms: int) -> None:
         """Continue now that this node's promises as a voter are on disk."""
@@ -336,14 +336,14 @@ class Core:
     def _on_facts_changed(self, slot: int, changes: list[FactChange], author: Writer) -> set[str]:
         if self._loading:
             return set()
-        if newer := self._load_archived(slot, changes):
+        if newer := self._load_archived_batches(slot, changes):
             changes = [change for change in changes if change[0] not in newer]
         self.steward.on_facts_changed(slot, changes, author)
         for listener in self.listeners:
             listener(slot, changes, author)
         return newer
 
-    def _load_archived(self, slot: int, changes: list[FactChange]) -> set[str]:
+    def _load_archived_batches(self, slot: int, changes: list[FactChange]) -> set[str]:
         """Load archived batches to which new facts refer, before these are mistaken for facts of a new batch. Returns
         the keys of the loaded facts, which are never older than the new ones.
         """

@@ -53,7 +53,7 @@ class ShardReader:
     def read_page(self, page: slice, *, by_state: bool) -> list[tuple[str, PlannedShard, ShardStatus | None]]:
         """Return state, plan and last progress of a page of shards: by `STATE_ORDER` if `by_state`, else as planned."""
         if live := self.live:
-            shards = live.shards.list_in_states(*STATE_ORDER) if by_state else live.shards.values()
+            shards = live.shards.list_shards_in_states(*STATE_ORDER) if by_state else live.shards.values()
             return [
                 (shard.state, shard.plan, shard.to_progress(live.token))
                 for shard in islice(shards, page.start, page.stop)

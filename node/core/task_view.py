@@ -24,13 +24,13 @@ from collect_node.schema.tasks import (
     Task,
 )
 from gossip.identity import NodeId
-from node.core.forecast.prediction import estimate_remaining
+from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
 from node.core.scheduling.run import OPEN_STATES, LiveRun
-from node.core.scheduling.run_start import find_cursor, list_covered_parts
+from node.core.scheduling.run_start import find_cursor, list_covered_range_parts
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
-from node.spec.effective import EffectiveSpec, apply_changes
+from node.spec.effective import EffectiveSpec, apply_spec_changes
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
@@ -39,7 +39,7 @@ from state.entries import RunFacts, TaskFacts, TaskGroup
 from state.facts import FIRST_RUN, STAGES, ShardProgress, Totals
 from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
-from state.summaries import is_pruned
+from state.summaries import is_run_pruned
 
 NO_FACTS, NO_RUN = TaskFacts(), RunFacts()
 _NOT_STARTED = ShardProgress(NO_TOKEN, "pending")
@@ -77,35 +77,35 @@ class TaskReader:
 
     @functools.cached_property
     def effective(self) -> EffectiveSpec:
-        return apply_changes(self.raw_spec, self.desired)
+        return apply_spec_changes(self.raw_spec, self.desired)
 
     # ---- state
 
     def get_state(self) -> tuple[str, str | None]:
         """Return the task's state, and a human-readable reason."""
         request = self.live_task.find_next_request()
-        started = self._has_started(request)
+        started = self._has_run_started(request)
         if self.desired.paused and (request is not None or self.live_task.scheduled):
             if self.desired.quarantine:
                 return "paused", f"{QUARANTINED}: {self.desired.quarantine}"
-            stopping = len(self.live_run.list_leased()) if self.live_run is not None else 0
+            stopping = len(self.live_run.list_leased_shards()) if self.live_run is not None else 0
             by = f" by {self.desired.paused_by}" if self.desired.paused_by else ""
             more = f"; shards still committing: {stopping}" if stopping else ""
             return "paused", f"paused{by}{more}"
         if request is not None and self.live_task.is_awaiting_command(request):
             return "running", "waits for the request for this run from another node; cancel it if that node is lost"
         if started:
-            return "running", explain_waiting(self.core, self.live_task) or self._explain_running()
+            return "running", explain_waiting_task(self.core, self.live_task) or self._explain_live_run()
         if request is not None and request.kind != "schedule":
-            return "pending", explain_waiting(self.core, self.live_task)
+            return "pending", explain_waiting_task(self.core, self.live_task)
         if self.live_task.scheduled:
-            waits = explain_waiting(self.core, self.live_task) if request is not None else None
+            waits = explain_waiting_task(self.core, self.live_task) if request is not None else None
             return "scheduled", waits or self._explain_last_run()
         return self._get_final_state()
 
-    def _has_started(self, request: RunRequest | None) -> bool:
+    def _has_run_started(self, request: RunRequest | None) -> bool:
         if self.live_run is not None:
-            return self.live_run.phase != "plan" or bool(self.live_run.list_leased())
+            return self.live_run.phase != "plan" or bool(self.live_run.list_leased_shards())
         if request is None:
             return self.live_task.has_unrecorded_end
         run = self.facts.runs.get(request.run)
@@ -113,11 +113,11 @@ class TaskReader:
             return True
         return self.core.scheduler.find_bulk_group(self.id) is not None
 
-    def _explain_running(self) -> str | None:
+    def _explain_live_run(self) -> str | None:
         run = self.live_run
         if run is None:
             return None
-        for shard in (*run.shards.list_begun(), run.step):
+        for shard in (*run.shards.list_begun_shards(), run.step):
             if shard.error and shard.state in OPEN_STATES:
                 return f"shard {shard.key}: {shard.error} (attempt {shard.attempt})"
         return {"plan": "being planned", "wait": "being planned", "publish": "being published"}.get(run.phase)
@@ -170,7 +170,7 @@ class TaskReader:
         names = {*self.facts.runs, *[FIRST_RUN] * (self.id.group_index in self.group.done)}
         if summaries := self.facts.summaries:
             last = max(summary.last for summary in summaries)
-            names = {name for name in names if name > last or not is_pruned(summaries, name)}
+            names = {name for name in names if name > last or not is_run_pruned(summaries, name)}
         return sorted(names if self.live_run is None else {*names, self.live_run.name})
 
     def _describe_bulk_run(self) -> Run:
@@ -225,12 +225,12 @@ class TaskReader:
         live = self.live_run if self.live_run is not None and self.live_run.name == name else None
         return ShardReader(self.facts.runs.get(name, NO_RUN), live)
 
-    def _get_current_name(self) -> str | None:
+    def _get_current_run_name(self) -> str | None:
         names = self._list_run_names()
         return next((name for name in reversed(names) if not self._get_run_outcome(name)), names[-1]) if names else None
 
     def describe_current_run(self) -> Run | None:
-        return None if (name := self._get_current_name()) is None else self._describe_run(name)
+        return None if (name := self._get_current_run_name()) is None else self._describe_run(name)
 
     def attach_anomalies(self, run: Run) -> Run:
         if self.facts.runs and (past := self.live_task.past.recent.get(run.id)):
@@ -242,7 +242,7 @@ class TaskReader:
             return None
         past, live = self.live_task.past, self.live_run
         planned = self.live_task.scheduled and not self.desired.paused
-        next_ms = self.live_task.next_start_after(self.wall_ms) if planned else self.wall_ms
+        next_ms = self.live_task.find_next_start_time(self.wall_ms) if planned else self.wall_ms
         records = past.predict_records(live.request.at_ms if live else next_ms - self.live_task.delay_ms)
         seconds = past.predict_duration()
         if records is None or seconds is None:
@@ -251,7 +251,7 @@ class TaskReader:
         if live is not None and not self.desired.paused:
             elapsed = (self.wall_ms - live.started_ms) / 1000
             ends = sorted(
-                estimate_remaining(duration, elapsed=elapsed, progress=run.progress, by_rate=run.eta_s)
+                estimate_remaining_seconds(duration, elapsed=elapsed, progress=run.progress, by_rate=run.eta_s)
                 for duration in durations
             )
         elif planned:
@@ -263,7 +263,7 @@ class TaskReader:
 
     def describe_task(self) -> Task:
         state, reason = self.get_state()
-        reason = explain_blocked(self.core, self.live_task) or reason
+        reason = explain_blocked_task(self.core, self.live_task) or reason
         spec = self.effective.spec
         last_run, last_error = self._find_last_outcome() or (None, None)
         run = self.describe_current_run()
@@ -291,14 +291,14 @@ class TaskReader:
             spec={**msgspec.to_builtins(self.effective.current), "priority": self.effective.priority},
             run=run and self.attach_anomalies(run),
             forecast=forecast,
-            pruned=self._describe_pruned() if self.facts.summaries else None,
+            pruned=self._describe_pruned_runs() if self.facts.summaries else None,
             lag_s=self.live_task.measure_lag(self.wall_ms),
             late_s=self.live_task.measure_lateness(self.wall_ms),
             as_of=format_timestamp(self.wall_ms),
             warnings=[self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits],
         )
 
-    def _describe_pruned(self) -> PrunedRuns | None:
+    def _describe_pruned_runs(self) -> PrunedRuns | None:
         summary = merge.pick_largest_summary(self.facts)
         return PrunedRuns(summary.states, totals_to_records(summary.totals), summary.totals.bytes) if summary else None
 
@@ -315,7 +315,7 @@ class TaskReader:
 
     def list_shards(self, name: str | None, page: slice, *, by_state: bool = False) -> list[Shard]:
         """Return a page of a run's shards; of the current run if `name` is None. See `ShardReader.read_page`."""
-        if (run := name or self._get_current_name()) is None:
+        if (run := name or self._get_current_run_name()) is None:
             return []
         if run == FIRST_RUN and self.id.group_index in self.group.done:
             bulk_run = self._describe_bulk_run()
@@ -346,7 +346,7 @@ class TaskReader:
 
     def compute_coverage(self) -> Coverage:
         spec = self.effective.spec
-        covered = list_covered_parts(self.live_task, self.effective.generation)
+        covered = list_covered_range_parts(self.live_task, self.effective.generation)
         section = spec.range
         wanted = [section.from_, section.to] if section is not None else None
         missing = ranges.find_gaps([(wanted[0], wanted[1])], covered, ordering.to_sort_key) if wanted else []
@@ -428,22 +428,22 @@ def estimate_time_left(progress: float | None, read: int, rate: float | None) ->
     return round(read * (1.0 - progress) / progress / rate, 1)
 
 
-def explain_blocked(core: Core, task: LiveTask) -> str | None:
+def explain_blocked_task(core: Core, task: LiveTask) -> str | None:
     """Say why no node can run the task, now or at its next scheduled time. Only its steward knows."""
     desired = task.desired
     if task.id.slot not in core.scheduler.owned_slots or desired.paused or desired.deleted or task.leased_count:
         return None
-    if not core.scheduler.can_run_here(task) or not (task.scheduled or task.run or task.find_next_request()):
+    if not core.scheduler.can_run_in_region(task) or not (task.scheduled or task.run or task.find_next_request()):
         return None
     return core.steward.leasing.explain_no_node(task.needs)
 
 
-def explain_waiting(core: Core, task: LiveTask) -> str | None:
+def explain_waiting_task(core: Core, task: LiveTask) -> str | None:
     """Say why the task waits for its slot's lease or its home region; None if it does not."""
     if task.run is None:
         if task.id.slot not in core.scheduler.owned_slots:
             return None
-        if not core.scheduler.can_run_here(task):
+        if not core.scheduler.can_run_in_region(task):
             return _explain_unreachable_region(task)
     return _explain_missing_lease(core, task.id.slot) if task.needs_quorum else None
 

@@ -81,7 +81,7 @@ def build_submit_facts(
             name=submission.name,
             roots=dict(origin.roots),
         )
-        facts.append((submission.batch, model.make_key("b", submission.batch, start, origin.writer), part))
+        facts.append((submission.batch, model.make_fact_key("b", submission.batch, start, origin.writer), part))
         start += len(specs)
     return facts
 
@@ -104,7 +104,7 @@ def build_command_fact(
     tasks = ledger.batches[batch].tasks
     known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
     fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=indices, by=by)
-    return (batch, model.make_key("w", batch, derive_command_name(command.kind, key, indices), writer), fact)
+    return (batch, model.make_fact_key("w", batch, derive_command_name(command.kind, key, indices), writer), fact)
 
 
 def build_erase_facts(
@@ -115,7 +115,7 @@ def build_erase_facts(
     return [
         (
             task.batch,
-            model.make_key("x", task.batch, task.group_index, run, writer, f"{key}-{number}"),
+            model.make_fact_key("x", task.batch, task.group_index, run, writer, f"{key}-{number}"),
             ClearedLetters(chunk, erased=True),
         )
         for number, chunk in enumerate(chunk_by_size(sorted(ids), len, CHUNK_BYTES))

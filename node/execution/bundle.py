@@ -55,7 +55,7 @@ class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
     last: bool = False
     slow: bool = False
 
-    def remove_from(self, members: set[JobKey]) -> None:
+    def remove_from_members(self, members: set[JobKey]) -> None:
         members.difference_update(self.left, *[keys for _, keys in self.done])
 
 

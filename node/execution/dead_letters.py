@@ -61,17 +61,17 @@ class DeadLetters:
         )
         self._append_letter(letter)
 
-    def add_rejected(self, batch: Batch, step: str, ordinal: int = 0) -> None:
+    def add_rejected_records(self, batch: Batch, step: str, ordinal: int = 0) -> None:
         """Add the rejected records of a batch. Their numbers follow those of its other records."""
         for index, rejected in enumerate(batch.rejected, start=len(batch.records)):
             self.add(batch, (step, ordinal, index), code=rejected.code, reason=rejected.reason, record=rejected.raw)
 
-    def merge_from(self, other: "DeadLetters") -> None:
+    def merge_letters(self, other: "DeadLetters") -> None:
         """Count the dead letters of `other` here as well. Raises Permanent if there are more than allowed."""
         for letter in other.uncommitted:
             self._append_letter(letter)
 
-    def drop_uncommitted(self) -> None:
+    def drop_uncommitted_letters(self) -> None:
         """Forget the dead letters of uncommitted batches: reading those again produces the same ones."""
         self.count -= len(self.uncommitted)
         self.uncommitted = []
@@ -116,7 +116,7 @@ class RejectionTracker:
         self._batch = msgspec.structs.replace(self._batch, records=records)
         return self._batch
 
-    def reject_matching(self, errors: Mapping[int, RecordError]) -> int:
+    def reject_failed_records(self, errors: Mapping[int, RecordError]) -> int:
         """Reject the records of this batch that have an error, by their `id`. Returns how many there were."""
         matching = [errors[id(record)] for record in self._batch.records if id(record) in errors]
         for error in matching:
@@ -146,16 +146,16 @@ def _to_json_value(value: Any) -> Any:
     try:
         msgspec.msgpack.encode(plain)
     except (OverflowError, UnicodeEncodeError):
-        return _make_storable(plain)
+        return _to_msgpack_value(plain)
     return plain
 
 
-def _make_storable(value: Any) -> Any:
+def _to_msgpack_value(value: Any) -> Any:
     """Convert wide integers and lone surrogates, because MessagePack cannot hold them."""
     if isinstance(value, dict):
-        return {_make_storable(key): _make_storable(item) for key, item in value.items()}
+        return {_to_msgpack_value(key): _to_msgpack_value(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_make_storable(item) for item in value]
+        return [_to_msgpack_value(item) for item in value]
     if isinstance(value, str):
         return replace_surrogates(value)
     if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:

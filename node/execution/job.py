@@ -30,7 +30,14 @@ from collect_node.plugin import (
     Sink,
     Source,
 )
-from node.core.protocol.jobs import FixedPlan, Job, JobReport, explain_missing_cursor, explain_unusable, hash_position
+from node.core.protocol.jobs import (
+    FixedPlan,
+    Job,
+    JobReport,
+    explain_missing_cursor,
+    explain_unusable_run,
+    hash_position,
+)
 from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import Pipeline
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
@@ -81,7 +88,7 @@ class JobRun:
         waited: list[bool] = []
         asyncio.get_running_loop().call_soon(waited.append, True)
         try:
-            fields = await self._run_by_kind()
+            fields = await self._dispatch_job()
         except asyncio.CancelledError:
             if not self.control.absorb_cancellation():
                 raise
@@ -119,7 +126,7 @@ class JobRun:
         elif self._pipeline is not None:
             self._pipeline.on_tick(now)
 
-    async def _run_by_kind(self) -> dict[str, Any]:
+    async def _dispatch_job(self) -> dict[str, Any]:
         match self.job.key.kind:
             case "plan":
                 return await self._plan_shards()
@@ -178,7 +185,7 @@ class JobRun:
             await source.shutdown()
         if plans is None:
             return self._describe_early_stop()
-        _check_plans(plans)
+        _check_shard_plans(plans)
         plan = FixedPlan(tuple(plans), self.job.since, dict(source.source_state))
         await self._create_verified_sinks()
         plan = await self._agree_on_plan(plan)
@@ -213,7 +220,7 @@ class JobRun:
         if publish:
             await pipeline.close()
             progress, counts = pipeline.progress, pipeline.progress.counts
-            if error := explain_unusable(counts.read, progress.records, counts.drops, min_records=self.job.least):
+            if error := explain_unusable_run(counts.read, progress.records, counts.drops, min_records=self.job.least):
                 raise Permanent(error, code="nothing-usable")
             if error := explain_missing_cursor(self.job.since, progress.max_cursor, progress.records):
                 raise Permanent(error, code="field")
@@ -301,12 +308,12 @@ def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] 
     return build_report(job, "failed", error=fault.message, code=fault.code, retryable=fault.retryable)
 
 
-def _is_within_limits(plan: bytes) -> bool:
-    return len(plan) <= MAX_PLAN_BYTES and len(zlib.compress(plan, 1)) <= MAX_COMPRESSED_BYTES
+def _is_plan_within_limits(encoded_plan: bytes) -> bool:
+    return len(encoded_plan) <= MAX_PLAN_BYTES and len(zlib.compress(encoded_plan, 1)) <= MAX_COMPRESSED_BYTES
 
 
-def _check_plans(plans: Sequence[ShardPlan]) -> None:
-    if len(plans) > MAX_SHARDS or not _is_within_limits(msgspec.msgpack.encode(plans, enc_hook=repr)):
+def _check_shard_plans(plans: Sequence[ShardPlan]) -> None:
+    if len(plans) > MAX_SHARDS or not _is_plan_within_limits(msgspec.msgpack.encode(plans, enc_hook=repr)):
         raise Permanent(
             f"the plan of {len(plans):,} shards is too large: at most {MAX_SHARDS:,} shards and "
             f"{MAX_PLAN_BYTES >> 20} MiB, or {MAX_COMPRESSED_BYTES >> 20} MiB when compressed; "

@@ -148,10 +148,10 @@ class TimeSlice:
         waiter = loop.create_future()
         self._waiters.append(waiter)
         if len(self._waiters) == 1:
-            loop.call_soon(self._resume_next)
+            loop.call_soon(self._resume_next_waiter)
         await waiter
 
-    def _resume_next(self) -> None:
+    def _resume_next_waiter(self) -> None:
         self.restart()
         while self._waiters:
             first = self._waiters.popleft()
@@ -159,7 +159,7 @@ class TimeSlice:
                 first.set_result(None)
                 break
         if self._waiters:
-            asyncio.get_running_loop().call_soon(self._resume_next)
+            asyncio.get_running_loop().call_soon(self._resume_next_waiter)
 
 
 MAX_WAITING_JOBS = 8
@@ -189,7 +189,7 @@ class JobLoop(Generic[T]):
         self._queue[tenant].append(item)
         self._open_lane()
 
-    def _pop_next(self) -> T:
+    def _pop_next_job(self) -> T:
         tenant = next(iter(self._queue))
         items = self._queue.pop(tenant)
         item = items.popleft()
@@ -221,21 +221,21 @@ class JobLoop(Generic[T]):
         if len(self._tasks) == 1:
             turn.restart()  # no job has run in this round of the event loop
         while self._queue:
-            item = self._pop_next()
+            item = self._pop_next_job()
             self._ready = False
             if not self._check_scheduled:  # as soon as this lane waits, another one can take the next job
                 self._check_scheduled = True
-                asyncio.get_running_loop().call_soon(self._open_if_needed)
+                asyncio.get_running_loop().call_soon(self._open_lane_if_needed)
             await self._run(item, task)
             if turn.is_over():
                 self._ready = True
                 await turn.yield_turn()
         self._ready = False
 
-    def _open_if_needed(self) -> None:
+    def _open_lane_if_needed(self) -> None:
         self._check_scheduled = False
         if self._queue and len(self._turn) < MAX_WAITING_JOBS:
             self._open_lane()
         elif self._queue:
             self._check_scheduled = True
-            asyncio.get_running_loop().call_later(TURN_SECONDS, self._open_if_needed)
+            asyncio.get_running_loop().call_later(TURN_SECONDS, self._open_lane_if_needed)

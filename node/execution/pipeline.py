@@ -172,7 +172,7 @@ class Pipeline:
         """Read the source from `resume` until it ends or the job must stop, and commit what was written."""
         self._read_to, self._at_first_batch, self._exhausted = resume, True, False
         self.progress.start = resume
-        self._sinks.activate_at(resume, self.progress.letters)
+        self._sinks.activate_at_position(resume, self.progress.letters)
         if self._first_pass:
             self.progress.position = resume
         self._step = self._source_step
@@ -187,7 +187,7 @@ class Pipeline:
             await close_stream(stream)
         if self._exhausted:
             self._sinks.on_source_end(self._read_to, self.progress.letters)
-        await self._commit_final()
+        await self._commit_last_writes()
         self._record_stage_time("sinks")
         await self._close_source()
 
@@ -203,7 +203,7 @@ class Pipeline:
             self._exhausted = True
             return None
         except CollectError:  # even a permanent one: `retry` then continues from here
-            await self._commit_final()
+            await self._commit_last_writes()
             raise
         finally:
             self._record_stage_time("source")
@@ -236,16 +236,16 @@ class Pipeline:
     async def _process_batch(self, batch: Batch) -> None:
         """Send one batch through the transforms and sinks, then commit or report if that is due."""
         await self._await_background_commit()
-        self._check_continuity(batch)
-        self._sinks.activate_at(batch.start, self.progress.letters)
+        self._check_batch_continuity(batch)
+        self._sinks.activate_at_position(batch.start, self.progress.letters)
         if self._first_pass:
-            self.progress.count_read(batch, self._step)
+            self.progress.count_read_records(batch, self._step)
         if self._sinks.last_sink_active or (self._first_pass and self._sinks.opened_at.max_cursor is None):
             self.progress.advance_cursor(batch)
         transformed, skipped = self._apply_transforms(batch) if self._plugins.spec.transform else (batch, 0)
         self._step = ""
         written = await self._sinks.write(transformed, self.progress.letters)
-        self.progress.count_written(written=written, skipped=skipped if self._first_pass else 0)
+        self.progress.count_written_records(written=written, skipped=skipped if self._first_pass else 0)
         self._dirty = self._dirty or not is_same_position(batch.end, self._read_to)
         self._read_to, self._at_first_batch = batch.end, False
         self._bytes += batch.bytes
@@ -271,7 +271,7 @@ class Pipeline:
     def _record_stage_time(self, stage: str) -> None:
         self.progress.record_stage_time(stage, self._now())
 
-    def _check_continuity(self, batch: Batch) -> None:
+    def _check_batch_continuity(self, batch: Batch) -> None:
         if self._at_first_batch and batch.records and batch.start is None and self._read_to is not None:
             raise Permanent(
                 f"faulty plugin: it starts over instead of continuing after {self._read_to!r}, so records would be "
@@ -297,11 +297,11 @@ class Pipeline:
         transformed = self._transforms.apply(batch, letters)
         self._record_stage_time("transforms")
         if self._first_pass:
-            self.progress.count_dropped(transformed.dropped)
+            self.progress.count_dropped_records(transformed.dropped)
             self.progress.add_new_fields(self._transforms.new_fields)
         return transformed, max(0, len(batch.records) - (letters.count - rejected_before) - len(transformed.records))
 
-    async def _commit_final(self) -> None:
+    async def _commit_last_writes(self) -> None:
         """Commit what was written, unless the job must stop at once."""
         if self._control.stop_reason is not StopReason.STOP:
             await self._await_background_commit()
@@ -324,7 +324,7 @@ class Pipeline:
 
         async def store_new_letters(unwritten: int) -> None:
             nonlocal stored, stored_count
-            self.progress.count_written(written=-unwritten, skipped=0)
+            self.progress.count_written_records(written=-unwritten, skipped=0)
             if letters := self.progress.list_uncommitted_letters()[stored_count:]:
                 stored = stored and await self._store_letters(letters)
                 stored_count += len(letters)
@@ -427,5 +427,5 @@ class ShardTransforms:
                 check_batch_type(result)
                 if result.rejected:
                     rejected = msgspec.structs.replace(batch, rejected=result.rejected)
-                    letters.add_rejected(rejected, self.step, 1 + index)
+                    letters.add_rejected_records(rejected, self.step, 1 + index)
                 return result

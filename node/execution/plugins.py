@@ -114,7 +114,7 @@ class PluginHost:
         if job.policy is None or self.sandboxes is None:
             remedy = f"if it was deleted, run `collect tenant create {job.tenant}`"
             raise Retryable(f"this node does not know the tenant {job.tenant}; {remedy}", code="tenant")
-        roots, network, web = self.sandboxes.get_or_create(job.tenant, job.policy)
+        roots, network, web = self.sandboxes.ensure_sandbox(job.tenant, job.policy)
         return replace(self, programs={}, roots=roots, network=network, http=web.get_session)
 
 
@@ -324,7 +324,7 @@ class JobPlugins:
             budget=budget,
             metrics=host.metrics(plugin),
             clock=host.clock,
-            log=functools.partial(self._log_masked, plugin),
+            log=functools.partial(self._log_masked_event, plugin),
             alert=self.raise_alert,
             http=host.http,
             network=host.network,
@@ -353,7 +353,7 @@ class JobPlugins:
     def _describe_holder(self) -> str:
         return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")
 
-    def _log_masked(self, plugin: str, event: str, **fields: Any) -> None:
+    def _log_masked_event(self, plugin: str, event: str, **fields: Any) -> None:
         if self.secret_values:
             event, fields = mask_record(event, self.secret_values), mask_record(fields, self.secret_values)
         self._host.log(event, plugin=plugin, task=self.key.task, **fields)

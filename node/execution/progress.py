@@ -11,11 +11,11 @@ import msgspec
 
 from collect_node.plugin import Batch, Dropped, Position
 from collect_node.plugin.ordering import get_field, is_text_cursor, resume_maximum
-from node.core.forecast.streams import MAX_STREAMS, is_valid_name, update_profile
+from node.core.forecast.streams import MAX_STREAMS, is_storable_name, update_profile
 from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport
 from node.execution.dead_letters import DeadLetters, add_digests
 from node.execution.plugins import Cadence, JobPlugins
-from state.facts import STAGES, Drops, Fields, StageTimes, StreamProfile, merge_drops, merge_fields
+from state.facts import STAGES, Drops, Fields, StageTimes, StreamProfile, merge_drop_counts, merge_fields
 
 MAX_EXAMPLE_LENGTH = 100
 """Characters kept of the example for a dropped record."""
@@ -78,26 +78,26 @@ class ShardProgress:
             self._max_cursor = self._max_cursor.include_cursor(max_cursor)
             self._pending_cursor = self._pending_cursor.include_cursor(max_cursor)
 
-    def count_read(self, batch: Batch, step: str) -> None:
+    def count_read_records(self, batch: Batch, step: str) -> None:
         self._live.read += len(batch.records) + len(batch.rejected)
         self._live.bytes += batch.bytes
         self._reached = batch.end
         if batch.rejected:
-            self.letters.add_rejected(batch, step)
-        self.count_dropped(batch.dropped)
+            self.letters.add_rejected_records(batch, step)
+        self.count_dropped_records(batch.dropped)
         if self._recurring and (batch.records or batch.rejected):
             profile = self._streams.get(batch.stream)
-            if profile or (len(self._streams) < MAX_STREAMS and is_valid_name(batch.stream)):
+            if profile or (len(self._streams) < MAX_STREAMS and is_storable_name(batch.stream)):
                 self._streams[batch.stream] = update_profile(profile, batch.records, len(batch.rejected))
 
-    def count_dropped(self, dropped: Sequence[Dropped]) -> None:
+    def count_dropped_records(self, dropped: Sequence[Dropped]) -> None:
         """Count the records that the source or a transform has dropped."""
         if dropped:
             drops: Drops = {}
             for drop in dropped:
                 example = drop.example[:MAX_EXAMPLE_LENGTH]
-                drops = merge_drops(drops, {drop.reason: (drop.count, example, drop.expected)})
-            self._live.drops = merge_drops(self._live.drops, drops)
+                drops = merge_drop_counts(drops, {drop.reason: (drop.count, example, drop.expected)})
+            self._live.drops = merge_drop_counts(self._live.drops, drops)
 
     def add_new_fields(self, fields: Fields) -> None:
         """Report fields that no published run has seen."""
@@ -111,7 +111,7 @@ class ShardProgress:
                 values if batch.max_cursor is None else [batch.max_cursor]
             )
 
-    def count_written(self, *, written: int, skipped: int) -> None:
+    def count_written_records(self, *, written: int, skipped: int) -> None:
         """Count a batch that the sinks have taken."""
         self._live.written += written
         self._live.skipped += skipped
@@ -136,7 +136,7 @@ class ShardProgress:
 
     def roll_back(self) -> None:
         """Discard the counts of uncommitted batches."""
-        self.letters.drop_uncommitted()
+        self.letters.drop_uncommitted_letters()
         self._live = msgspec.structs.replace(self.counts)
         self._reached = None
         self._pending_cursor = self._max_cursor

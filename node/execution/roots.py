@@ -55,7 +55,7 @@ class FolderRoots:
         folder.
         """
         root, relative = split_root(path)
-        real = _resolve_inside(self._find_folder(path), relative, root)
+        real = _resolve_inside_root(self._find_folder(path), relative, root)
         if (
             real.name in RESERVED_NAMES
             or any(real.is_relative_to(private.resolve()) for private in self.private)
@@ -159,7 +159,7 @@ def _create_marker(marker: Path) -> None:
     temporary = marker.with_name(f"{MARKER}.{secrets.token_hex(8)}")
     try:
         with temporary.open("wb") as file:
-            _write_id(file, secrets.token_hex(16))
+            _write_root_id(file, secrets.token_hex(16))
         with contextlib.suppress(FileExistsError):
             os.link(temporary, marker)
     finally:
@@ -176,12 +176,12 @@ def _repair_marker(marker: Path, root_id: str) -> str:
             return repaired
         file.seek(0)
         file.truncate()
-        _write_id(file, root_id)
+        _write_root_id(file, root_id)
     log.warning("the marker of a shared root was empty or damaged, and has been repaired", file=str(marker))
     return root_id
 
 
-def _write_id(file: BinaryIO, root_id: str) -> None:
+def _write_root_id(file: BinaryIO, root_id: str) -> None:
     file.write(f"{root_id}\n".encode())
     file.flush()
     os.fsync(file.fileno())
@@ -195,7 +195,7 @@ def _read_machine_id() -> str:
     return f"{uuid.getnode():012x}"
 
 
-def _resolve_inside(folder: Path, relative: str, root: str) -> Path:
+def _resolve_inside_root(folder: Path, relative: str, root: str) -> Path:
     real_root = os.path.realpath(folder)
     real = Path(os.path.realpath(os.path.join(real_root, relative)))  # noqa: PTH118 -- an absolute path must win here
     if not real.is_relative_to(real_root) or relative.startswith("/"):

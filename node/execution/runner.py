@@ -126,8 +126,8 @@ class Runner:
             programs=programs or {},
             cadence=cadence or Cadence(),
         )
-        self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_item, self._host.turn)
-        self._queue = BundleQueue(self._host, emit=self._on_progress, schedule=self._loop.add)
+        self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)
+        self._queue = BundleQueue(self._host, emit=self._on_bundle_progress, schedule=self._loop.add)
         setup = WorkerSetup(
             registry=worker_registry,
             roots={name: str(folder) for name, folder in roots.folders.items()},
@@ -141,7 +141,7 @@ class Runner:
         owner = WorkerOwner(
             setup=setup,
             emit=self._on_job_report,
-            on_progress=self._on_progress,
+            on_progress=self._on_bundle_progress,
             on_prompt=self._nonblocking_plugins.add,
             log=log,
             counters=self._counters,
@@ -159,7 +159,7 @@ class Runner:
         """
         if self._closed:
             return
-        entry = self._find_entry(job.key)
+        entry = self._find_job_entry(job.key)
         if entry is None:
             entry = self._entries[job.key] = _JobEntry(job)
             self._loop.add(entry, job.tenant)
@@ -172,7 +172,7 @@ class Runner:
         if isinstance(jobs, JobBundle) and not self._closed:
             if (entry := self._plan_bundle(jobs)) is not None:
                 self._bundles[number := next(self._numbers)] = entry
-                entry.executor.start_bundle(number, JobBundle(self._attach_policy(jobs.first), jobs.specs))
+                entry.executor.start_bundle(number, JobBundle(self._attach_tenant_policy(jobs.first), jobs.specs))
                 return
             self._on_report(BundleReport(jobs, [], 0.0, last=True))
         for job in jobs:
@@ -184,7 +184,7 @@ class Runner:
         `drain`: commit what was written before stopping. A job that waits for its source or its rate limit
         stops at once.
         """
-        if (entry := self._find_entry(key)) is not None:
+        if (entry := self._find_job_entry(key)) is not None:
             entry.successor = None
             self._request_stop(entry, StopReason.DRAIN if drain else StopReason.STOP)
 
@@ -198,20 +198,20 @@ class Runner:
         elif entry.pooled:
             self._pool.set_rate(key, rate)
 
-    def list_running(self) -> tuple[JobKey, ...]:
+    def list_running_jobs(self) -> tuple[JobKey, ...]:
         """Return the jobs that have not sent their final report yet."""
         members = (key for entry in self._bundles.values() for key in entry.members)
         return tuple(dict.fromkeys((*self._entries, *members)))
 
     def __len__(self) -> int:
-        return len(self.list_running())
+        return len(self.list_running_jobs())
 
     def get_plugin_counts(self) -> dict[str, dict[str, int]]:
         """Return the counters of all plugins since the start: plugin -> name -> sum."""
         return self._counters.copy_counts()
 
     def list_worker_pids(self) -> list[int]:
-        return [worker.pid for worker in self._pool.list_live()]
+        return [worker.pid for worker in self._pool.list_live_workers()]
 
     async def run_in_worker(self, job: Job, seconds: float) -> JobReport:
         """Run an `UNLEASED_KINDS` job in a worker, which is killed after `seconds`. The core is not informed.
@@ -221,7 +221,7 @@ class Runner:
         reports = self._unleased[job.key] = asyncio.Queue()
         try:
             scopes = self.memory.find_scopes(job, decode_job_spec(job.spec))
-            self._pool.submit_job(self._attach_policy(job), timeout=seconds, scopes=scopes)
+            self._pool.submit_job(self._attach_tenant_policy(job), timeout=seconds, scopes=scopes)
             async with asyncio.timeout(2 * seconds):
                 return await reports.get()
         except TimeoutError:
@@ -237,7 +237,7 @@ class Runner:
     async def close(self) -> None:
         """Drain all jobs for at most `SHUTDOWN_TIMEOUT` seconds, then stop the workers. Later jobs are ignored."""
         self._closed = True
-        for key in self.list_running():
+        for key in self.list_running_jobs():
             self.stop_job(key, drain=True)
         if self._entries:
             self._all_ended = asyncio.Event()
@@ -255,11 +255,11 @@ class Runner:
         await self._web.close()
         await self._sandboxes.close()
 
-    def _attach_policy(self, job: Job) -> Job:
+    def _attach_tenant_policy(self, job: Job) -> Job:
         policy = self._policy_of(job.tenant)
         return job if policy is None else msgspec.structs.replace(job, policy=policy)
 
-    def _find_entry(self, key: JobKey) -> _JobEntry | None:
+    def _find_job_entry(self, key: JobKey) -> _JobEntry | None:
         """Return the job's entry. For a member of a bundle, create it now."""
         for bundle_entry in self._bundles.values():
             if key in bundle_entry.members and key not in self._entries:
@@ -267,18 +267,18 @@ class Runner:
                 entry.bundled = bundle_entry.executor
         return self._entries.get(key)
 
-    def _run_item(self, item: _JobEntry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
+    def _run_job_or_bundle(self, item: _JobEntry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
         return self._run_job(item, task) if isinstance(item, _JobEntry) else self._queue.run_bundle(item)
 
     async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
-        job = self._attach_policy(entry.job)
+        job = self._attach_tenant_policy(entry.job)
         if entry.stop_reason is not None:
             self._on_job_report(build_report(job, "stopped"))
             return
         try:
             plugins = JobPlugins(job, self._host)
             scopes = self.memory.find_scopes(job, plugins.spec) if self.memory.limits else ()
-            if not scopes and job.key.task not in self._pool.suspects.records and self._is_inline(plugins):
+            if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
                 timeout = plugins.spec.limits.timeout
@@ -287,7 +287,7 @@ class Runner:
                     job, timeout=None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS, scopes=scopes
                 )
                 if plugins.spec.schedule is not None:
-                    self._pool.keep_warm(job.tenant)
+                    self._pool.keep_warm_worker(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(build_refusal_report(job, error))
             return
@@ -299,7 +299,7 @@ class Runner:
     def _plan_bundle(self, bundle: JobBundle) -> _BundleEntry | None:
         """Return the entry for running the bundle as a whole, or None if its members must run one by one."""
         with contextlib.suppress(Exception):  # each job reports the error
-            plugins = JobPlugins(self._attach_policy(bundle.first), self._host)
+            plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
             simple = plugins.names in self._nonblocking_plugins and can_skip_pipeline(plugins, self._host)
             if simple and (executor := self._choose_executor(plugins, len(bundle.specs))) is not None:
                 return _BundleEntry(bundle, set(bundle.specs), plugins.names, executor)
@@ -307,15 +307,15 @@ class Runner:
 
     def _choose_executor(self, plugins: JobPlugins, members: int) -> BundleQueue | Worker | None:
         scopes = self.memory.find_scopes(plugins.job, plugins.spec)
-        if scopes or not self._is_inline(plugins):
+        if scopes or not self._can_run_inline(plugins):
             return self._pool.choose_worker(plugins.job.tenant, scopes)
         spare = self._pool.find_spare_worker(plugins.job.tenant, members) if members >= LARGE_BUNDLE else None
         return spare or self._queue
 
-    def _on_progress(self, progress: BundleProgress) -> None:
+    def _on_bundle_progress(self, progress: BundleProgress) -> None:
         if (bundle_entry := self._bundles.get(progress.number)) is None:
             return
-        progress.remove_from(bundle_entry.members)
+        progress.remove_from_members(bundle_entry.members)
         if not bundle_entry.members:
             del self._bundles[progress.number]
         if progress.slow:
@@ -324,7 +324,7 @@ class Runner:
         self._on_report(BundleReport(bundle_entry.bundle, progress.done, progress.seconds, last))
         for _, keys in progress.done:
             for key in self._entries.keys() & keys:  # it was told to stop, but too late
-                if (successor := self._remove_entry(key)) is not None:
+                if (successor := self._remove_job_entry(key)) is not None:
                     self.submit_job(successor)
         for key, report in progress.left.items():
             self._on_member_left(bundle_entry.bundle.build_job(key), report)
@@ -337,7 +337,7 @@ class Runner:
         else:
             self._on_job_report(final_report)
 
-    def _is_inline(self, plugins: JobPlugins) -> bool:
+    def _can_run_inline(self, plugins: JobPlugins) -> bool:
         """Check whether all plugins of the job may run on this event loop."""
         spec, registry, kind = plugins.spec, self._host.registry, plugins.job.key.kind
         if kind != "publish" and not plugins.job.letters and not registry.get_source(plugins.source).inline:
@@ -363,12 +363,12 @@ class Runner:
             if report.key in self._unleased:
                 self._unleased[report.key].put_nowait(report)
             return
-        successor = self._remove_entry(report.key) if report.state != "progress" else None
+        successor = self._remove_job_entry(report.key) if report.state != "progress" else None
         self._on_report(report)
         if successor is not None:
             self.submit_job(successor)
 
-    def _remove_entry(self, key: JobKey) -> Job | None:
+    def _remove_job_entry(self, key: JobKey) -> Job | None:
         entry = self._entries.pop(key, None)
         if self._all_ended is not None and not self._entries:
             self._all_ended.set()

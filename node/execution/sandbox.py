@@ -48,7 +48,7 @@ class Sandboxes:
         self._roots, self._network = roots, network
         self._sandboxes: dict[object, Sandbox] = {}
 
-    def get_or_create(self, tenant: str, policy: TenantPolicy) -> Sandbox:
+    def ensure_sandbox(self, tenant: str, policy: TenantPolicy) -> Sandbox:
         key = tenant, policy.roots, policy.networks
         if key not in self._sandboxes:
             rules = TenantRules(self._network, tenant, policy.networks)

@@ -57,7 +57,7 @@ class Secrets:
                 return ()
         return None if listed is None else tuple(listed.replace(",", " ").split())
 
-    def list_bindings(self) -> dict[str, tuple[str, ...]]:
+    def list_host_bindings(self) -> dict[str, tuple[str, ...]]:
         """Return the secrets that are restricted to certain hosts, with those hosts."""
         return {name: hosts for name in sorted(self.list_names()) if (hosts := self.read_hosts(name)) is not None}
 
@@ -67,7 +67,7 @@ class Secrets:
         Raises Retryable (code "secret") if this node has no value: it may be added later, or another node may
         have it. Raises Permanent if `name` is not a valid name.
         """
-        if not is_valid_name(name):
+        if not is_valid_secret_name(name):
             raise Permanent(f"secret {name!r}: not a valid name; use up to 64 letters, digits, _ . -", code="secret")
         value = self._environment.get(VARIABLE_PREFIX + name)
         if value is None and self.folder is not None:
@@ -87,7 +87,7 @@ class Secrets:
             raise _build_secret_error(name, "it is being replaced")
         return value, hosts
 
-    def find_variable(self, name: str) -> str | None:
+    def find_env_variable(self, name: str) -> str | None:
         """Return the environment variable that sets the secret or its hosts, if any. It overrides the file."""
         variables = (VARIABLE_PREFIX + name, VARIABLE_PREFIX + name + HOSTS_VARIABLE)
         return next((variable for variable in variables if variable in self._environment), None)
@@ -104,7 +104,7 @@ class Secrets:
             replace_file(hosts_file, "".join(f"{host}\n" for host in hosts).encode())
         replace_file(self.folder / name, self.cipher.encrypt(value.encode()))
 
-    def encrypt_all(self) -> None:
+    def encrypt_all_files(self) -> None:
         """Encrypt all files with the newest key. Links and files on a read-only mount stay as they are."""
         assert self.folder is not None
         for name in self.list_names():
@@ -122,7 +122,7 @@ class Secrets:
         return existed
 
 
-def is_valid_name(name: str) -> bool:
+def is_valid_secret_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 

@@ -73,19 +73,19 @@ class SharedRate:
         request, permit, renewal = uuid.uuid4().hex, Permit(), None
         try:
             await self.claim_permit(request)
-            renewal = asyncio.create_task(self._renew_forever(request))
+            renewal = asyncio.create_task(self._renew_permit_forever(request))
             yield permit
         finally:
             if renewal is not None:
                 renewal.cancel()
-            await self._send_update(RequestPermit(self._key, request, "release", permit.outcome))
+            await self._send_permit_update(RequestPermit(self._key, request, "release", permit.outcome))
 
-    async def _renew_forever(self, request: str) -> None:
-        while not _is_cancelled():  # on Python 3.11 a call can swallow the cancel
+    async def _renew_permit_forever(self, request: str) -> None:
+        while not _is_current_task_cancelled():  # on Python 3.11 a call can swallow the cancel
             await asyncio.sleep(RENEWAL_INTERVAL)
-            await self._send_update(RequestPermit(self._key, request, "renew"))
+            await self._send_permit_update(RequestPermit(self._key, request, "renew"))
 
-    async def _send_update(self, call: RequestPermit) -> None:
+    async def _send_permit_update(self, call: RequestPermit) -> None:
         """Renew or release a permit. If the message is lost, the permit simply expires."""
         with contextlib.suppress(Refused, TimeoutError):
             async with asyncio.timeout(RENEWAL_INTERVAL):
@@ -113,7 +113,7 @@ class SharedRate:
         return bool(granted and read_boottime() <= sent_at + round_trip + wait + max(MAX_LATENESS, interval / 2))
 
 
-def _is_cancelled() -> bool:
+def _is_current_task_cancelled() -> bool:
     """Check the current task. Do not keep it in its own coroutine: only a garbage collection, a stall, frees it."""
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0

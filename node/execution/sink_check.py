@@ -1,8 +1,8 @@
 """Checks that a sink and the mesh agree about the past of a task.
 
 The mesh keeps a task's cursor and the sink keeps its records, so either can go back in time without the other. Every
-run therefore compares them twice: before it stores anything, and again before it is published. `find_conflict` makes
-the decision. Sinks only report facts, and only if they are `verifiable`.
+run therefore compares them twice: before it stores anything, and again before it is published. `find_sink_conflict`
+makes the decision. Sinks only report facts, and only if they are `verifiable`.
 
     foreign   The sink was written by another task with the same id. Ids derive from names and the first run is always
               "0-submit", so the sink would take the other task's run for this one.
@@ -43,7 +43,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True):
     run: str = ""
     after: str = ""
 
-    def belongs_to(self, past: TaskPast) -> bool:
+    def belongs_to_task(self, past: TaskPast) -> bool:
         """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
         repeated = abs(self.created_ms - past.created_ms[0]) < RESUBMIT_WINDOW_MS
         return self.created_ms in past.created_ms or (repeated and self.request == past.request)
@@ -94,7 +94,7 @@ class ShardsLost(Retryable):
         self.shards = shards
 
 
-def find_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
+def find_sink_conflict(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> ConflictReason | None:
     """Decide whether the run may write to the sink. Returns None if it may."""
     conflict = _compare_with_sink(job, spec, past, sink)
     if conflict is None:
@@ -116,7 +116,7 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     unknown = _has_unknown_run(job, past, sink)
     # Version 1.0.0 stored no identity. The id of a task without a name is random, so such a sink is its own.
     suspicious = spec.name is not None and (unknown or sink.has_leftovers)
-    foreign = suspicious if identity is None else not identity.belongs_to(past)
+    foreign = suspicious if identity is None else not identity.belongs_to_task(past)
     if foreign:
         submitted = f", submitted at {_format_time(identity.created_ms)}" if identity else ""
         reason = (
@@ -132,7 +132,7 @@ def _compare_with_sink(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts
     if unknown and not sink.deduplicates:
         reason = f"it has run {history.run}, which this mesh does not know, so records would be stored twice"
         return ConflictReason("sink-ahead", f"{reason}; {went_back}", "accept duplicates")
-    if loss := _describe_loss(job, spec, past, sink):
+    if loss := _describe_sink_loss(job, spec, past, sink):
         return ConflictReason("sink-behind", loss, "accept the gap")
     return None
 
@@ -157,15 +157,15 @@ def _has_unknown_run(job: Job, past: TaskPast, sink: SinkFacts) -> bool:
         return True
     # An earlier attempt may have published this very run, and died before it could report that.
     if identity is None:
-        return not _has_begun(job)
+        return not _has_job_begun(job)
     return (identity.run, identity.after) != (job.sink_run, past.last_run)
 
 
-def _has_begun(job: Job) -> bool:
+def _has_job_begun(job: Job) -> bool:
     return job.key.kind == "publish" or job.resume is not None
 
 
-def _describe_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> str:
+def _describe_sink_loss(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts) -> str:
     history, expected = sink.history, past.last_run_with_records
     if not expected or (history.generation, history.run) >= (job.generation, expected):
         hint = "If another program removes them on purpose, set expect.consumed = true"
@@ -193,8 +193,8 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
     job, past, task = plugins.job, plugins.job.past, task or plugins.job.key.task
     if past is None:
         return
-    facts = await _read_facts(plugins, index, sink, task, past)
-    if conflict := find_conflict(job, plugins.spec, past, facts):
+    facts = await _read_sink_facts(plugins, index, sink, task, past)
+    if conflict := find_sink_conflict(job, plugins.spec, past, facts):
         raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
     identity = TaskIdentity(created_ms=past.created_ms[0], request=past.request, generation=job.generation)
     if job.mode != "full":
@@ -211,15 +211,15 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
         )
 
 
-async def _read_facts(plugins: JobPlugins, index: int, sink: Sink, task: str, past: TaskPast) -> SinkFacts:
+async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Sink, task: str, past: TaskPast) -> SinkFacts:
     job, spec = plugins.job, plugins.spec
     history = await sink.read_history(task)
     identity = _decode_identity(history.identity)
     missing, has_leftovers = "", False
-    own = identity is None or identity.belongs_to(past) or past.accept_sink
+    own = identity is None or identity.belongs_to_task(past) or past.accept_sink
     if job.mode != "full" and own and history.run and history.generation == job.generation:
         missing = await sink.verify_published(task, accept=past.accept_sink or spec.expect.consumed)
-    is_new = job.sink_run == FIRST_RUN and not (_has_begun(job) or past.later_runs)
+    is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
     if identity is None and spec.name and is_new:
         positions = await sink.verify_shards(plugins.build_sink_context(index), ("plan", "0"), discard=False)
         has_leftovers = any(position is not None for position in positions.values())

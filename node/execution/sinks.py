@@ -58,7 +58,7 @@ class ShardSink:
                 await self.plugin.commit(self.position, to)
         except RecordsRefused as refused:
             errors = {id(error.record): error for error in refused.errors}
-            count = sum(batch.reject_matching(errors) for batch in self._uncommitted)
+            count = sum(batch.reject_failed_records(errors) for batch in self._uncommitted)
             if count != len(refused.errors):
                 raise build_foreign_record_error(refused) from refused
             return count
@@ -73,7 +73,7 @@ class ShardSink:
     def adopt_earlier_rejects(self, letters: DeadLetters) -> None:
         """Count the rejects collected so far: they come from exactly the batches that the sink has committed."""
         if self.earlier_rejects is not None:
-            letters.merge_from(self.earlier_rejects)
+            letters.merge_letters(self.earlier_rejects)
             self.earlier_rejects = None
 
     async def _deliver_batch(
@@ -122,7 +122,7 @@ class ShardSinks:
         """The position of the last sink that is not finished."""
         return next(sink.position for sink in reversed(self._sinks) if not sink.finished)
 
-    def activate_at(self, start: Position, letters: DeadLetters) -> None:
+    def activate_at_position(self, start: Position, letters: DeadLetters) -> None:
         """Start writing to the sinks whose position is `start`."""
         for sink in self._sinks:
             if sink.active or sink.finished:

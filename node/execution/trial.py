@@ -111,7 +111,7 @@ async def _fill_sample(
                 letters = DeadLetters("", secrets=plugins.secret_values)
                 transformed = transforms.apply(batch, letters)
                 left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
-                letters.add_rejected(batch, "")
+                letters.add_rejected_records(batch, "")
                 left_out.update(letter.reason for letter in letters.uncommitted)
                 for drop in (*batch.dropped, *transformed.dropped):
                     left_out[drop.reason] += drop.count

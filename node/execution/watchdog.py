@@ -180,7 +180,7 @@ class Suspects:
         if task in self.records:
             self.records[task].cleared = True
 
-    def drop_expired(self, now: float) -> None:
+    def drop_expired_incidents(self, now: float) -> None:
         while self.records:
             task, record = next(iter(self.records.items()))
             if now - record.last_incident < INCIDENT_TTL:
@@ -225,10 +225,12 @@ class MemoryLimits:
         return tuple(scope for scope in candidates if scope in self.limits)
 
     def count_allowed_workers(self, scopes: Scopes, maximum: int) -> int:
-        shares = (limit // BYTES_PER_WORKER for scope, limit in self.limits.items() if _applies_to(scope, scopes))
+        shares = (
+            limit // BYTES_PER_WORKER for scope, limit in self.limits.items() if _is_scope_applicable(scope, scopes)
+        )
         return max(1, min([maximum, *shares]))
 
-    def find_offenders(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, KillReason]]:
+    def find_workers_over_limit(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, KillReason]]:
         """Yield the index of each worker to kill, and the reason. `workers`: the scopes and memory use of each."""
         sizes = {index: size for index, (_, size) in enumerate(workers)}
         self.largest, self.used = max(sizes.values(), default=0), {}
@@ -236,21 +238,24 @@ class MemoryLimits:
             if self.worker_limit is not None and size > self.worker_limit:
                 del sizes[index]
                 remedy = "worker_memory in node.toml or in `collect config`"
-                yield index, KillReason(_explain_limit("resources.worker_memory", self.worker_limit, remedy), "crash")
+                yield (
+                    index,
+                    KillReason(_explain_memory_limit("resources.worker_memory", self.worker_limit, remedy), "crash"),
+                )
         for scope, limit in sorted(self.limits.items(), key=lambda item: item[1]):
-            within = [index for index in sizes if _applies_to(scope, workers[index][0])]
+            within = [index for index in sizes if _is_scope_applicable(scope, workers[index][0])]
             self.used[scope] = sum(sizes[index] for index in within)
             if self.used[scope] > limit:
                 size = sizes.pop(index := max(within, key=sizes.__getitem__))
-                reason = _explain_limit(scope.setting, limit, "that limit with `collect config set`")
+                reason = _explain_memory_limit(scope.setting, limit, "that limit with `collect config set`")
                 yield index, KillReason(reason, "crash" if size > limit else "memory")
 
 
-def _applies_to(scope: MemoryScope, scopes: Scopes) -> bool:
+def _is_scope_applicable(scope: MemoryScope, scopes: Scopes) -> bool:
     return scope.kind == "node" or scope in scopes
 
 
-def _explain_limit(key: str, limit: int, remedy: str) -> str:
+def _explain_memory_limit(key: str, limit: int, remedy: str) -> str:
     return (
         f"more memory was used than {key} = {limit >> 20} MiB; lower limits.batch_bytes or the size options of the "
         f"task, or raise {remedy}"

@@ -79,7 +79,7 @@ class NodeConnection(asyncio.Protocol):
         for message in self._frames.feed(data):
             match message:
                 case WorkerSetup():
-                    self._set_up(message)
+                    self._apply_setup(message)
                 case StartBundle(number, bundle):
                     self._bundles.start_bundle(number, bundle)
                 case StartJob(job):
@@ -94,7 +94,7 @@ class NodeConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- nothing can be reported any more
         os._exit(0)
 
-    def _set_up(self, setup: WorkerSetup) -> None:
+    def _apply_setup(self, setup: WorkerSetup) -> None:
         rules = NetworkRules(**setup.network)
         module, _, factory = setup.registry.partition(":")
         roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
@@ -150,7 +150,7 @@ class NodeConnection(asyncio.Protocol):
     def _send_report(self, report: JobReport) -> None:
         ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
         if ended:
-            self._send_counts()  # the worker may be replaced before its next tick
+            self._send_plugin_counts()  # the worker may be replaced before its next tick
         self._send(JobReported(report, ended.plugins.names if ended and ended.ran_without_waiting else ()))
 
     def _report_bundle(self, progress: BundleProgress) -> None:
@@ -170,10 +170,10 @@ class NodeConnection(asyncio.Protocol):
         for job_run in list(self._job_runs.values()):
             job_run.on_tick(now)
         self._send(Heartbeat([key for key, run in self._job_runs.items() if run.control.committing]))
-        self._send_counts()
+        self._send_plugin_counts()
         asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
 
-    def _send_counts(self) -> None:
+    def _send_plugin_counts(self) -> None:
         if counts := self._counters.take_counts():
             self._send(PluginCounted(counts))
 

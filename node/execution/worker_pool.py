@@ -113,7 +113,7 @@ class WorkerPool:
         """
         if self._queues:
             return None
-        free = [worker for worker in self._list_available(tenant, ()) if worker.ready and not worker.jobs]
+        free = [worker for worker in self._list_available_workers(tenant, ()) if worker.ready and not worker.jobs]
         best = min(free, key=lambda worker: worker.load, default=None)
         max_workers = min(self._memory.count_allowed_workers((), self._size), (os.cpu_count() or 1) - 1)
         if (best is None or best.load) and len(self._workers) < max_workers:
@@ -124,7 +124,7 @@ class WorkerPool:
                     self._workers.append(Worker(self._owner, self, tenant))
         return best
 
-    def keep_warm(self, tenant: str) -> None:
+    def keep_warm_worker(self, tenant: str) -> None:
         """Keep one idle worker, because more jobs of the tenant will come."""
         self._warm_until[tenant] = _get_loop_time() + KEEP_WARM_SECONDS
 
@@ -154,18 +154,18 @@ class WorkerPool:
         self._last_tick = now
         if not self._workers:
             return
-        for worker in self.list_live():
+        for worker in self.list_live_workers():
             worker.check_health(elapsed)
-            self._count_probation(worker, elapsed)
-        live = self.list_live()
-        for index, verdict in self._memory.find_offenders([(worker.scopes, worker.memory) for worker in live]):
+            self._count_down_probation(worker, elapsed)
+        live = self.list_live_workers()
+        for index, verdict in self._memory.find_workers_over_limit([(worker.scopes, worker.memory) for worker in live]):
             live[index].kill(verdict)
         self._stop_idle_workers(now)
-        self.suspects.drop_expired(now)
+        self.suspects.drop_expired_incidents(now)
         self._interrupted = {key: last for key, last in self._interrupted.items() if now - last[2] < 86_400}
         self._dispatch_jobs()
         for queue_key, queue in self._sort_queues():
-            self._drain_for(queue_key, waited=now - queue.since, now=now)
+            self._drain_worker_for_queue(queue_key, waited=now - queue.since, now=now)
 
     async def close(self) -> None:
         """Stop all workers at once. Uncommitted rows are discarded, and their jobs send no more reports."""
@@ -178,14 +178,14 @@ class WorkerPool:
 
     # ---- assigning jobs
 
-    def list_live(self) -> list[Worker]:
+    def list_live_workers(self) -> list[Worker]:
         return [worker for worker in self._workers if not worker.leaving]
 
-    def _list_available(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
+    def _list_available_workers(self, tenant: str, scopes: Scopes, suspect: str = "") -> list[Worker]:
         """Return the workers that can take a job now. `suspect`: the job's task, if it must run alone."""
         return [
             worker
-            for worker in self.list_live()
+            for worker in self.list_live_workers()
             if (worker.tenant, worker.scopes) == (tenant, scopes)
             and not (worker.draining or worker.unresponsive)
             and (worker.reserved_for == suspect or not worker.load)
@@ -193,7 +193,7 @@ class WorkerPool:
 
     def _count_workers(self, scopes: Scopes) -> Counter[str]:
         """Count the busy workers of each tenant in this group."""
-        return Counter(worker.tenant for worker in self.list_live() if worker.scopes == scopes and worker.load)
+        return Counter(worker.tenant for worker in self.list_live_workers() if worker.scopes == scopes and worker.load)
 
     def _sort_queues(self) -> list[tuple[_QueueKey, _Queue]]:
         """Order the queues: first those of the tenants with the fewest workers, then those that have waited longest."""
@@ -239,7 +239,7 @@ class WorkerPool:
 
     def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
         """Return the worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
-        best = min(self._list_available(tenant, scopes, suspect), key=lambda worker: worker.load, default=None)
+        best = min(self._list_available_workers(tenant, scopes, suspect), key=lambda worker: worker.load, default=None)
         if best is not None and (suspect or not best.load):
             if not best.load and len(self._queues) <= 1:  # nobody else waits
                 best.turn_began = _get_loop_time()
@@ -250,7 +250,7 @@ class WorkerPool:
             return self._workers[-1]
         if any(worker.leaving for worker in group):  # its place is free in a moment
             return best if any(worker.leaving and worker.load for worker in group) else None
-        idle = [worker for worker in group if _is_replaceable(worker, urgent=best is None)]
+        idle = [worker for worker in group if _is_worker_replaceable(worker, urgent=best is None)]
         if not idle:
             return best
         min(idle, key=lambda worker: worker.idle_since).disconnect()
@@ -260,7 +260,7 @@ class WorkerPool:
 
     def _stop_idle_workers(self, now: float) -> None:
         warm = {tenant for tenant, until in self._warm_until.items() if now < until}
-        for worker in self.list_live():
+        for worker in self.list_live_workers():
             if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
                 worker.kill(KillReason("it kept computing after its last job", "stop"))
             elif worker.tenant in warm:
@@ -268,7 +268,7 @@ class WorkerPool:
             elif not worker.load and now - worker.idle_since > IDLE_TIMEOUT:
                 worker.disconnect()
 
-    def _drain_for(self, queue_key: _QueueKey, *, waited: float, now: float) -> None:
+    def _drain_worker_for_queue(self, queue_key: _QueueKey, *, waited: float, now: float) -> None:
         """Drain a busy worker for the jobs of this queue, unless room is already being made."""
         group = [worker for worker in self._workers if worker.scopes == queue_key.scopes]
         freeing = sum(worker.draining or worker.leaving or not worker.load for worker in group)
@@ -276,7 +276,7 @@ class WorkerPool:
             return
         counts = self._count_workers(queue_key.scopes)
         busy = [worker for worker in group if worker.load and not (worker.draining or worker.leaving)]
-        candidates = [worker for worker in busy if self._must_yield(worker, queue_key.tenant, counts, now)]
+        candidates = [worker for worker in busy if self._must_yield_worker(worker, queue_key.tenant, counts, now)]
         if not candidates or (freeing and counts[queue_key.tenant]):
             return
         worker = min(candidates, key=lambda other: (-counts[other.tenant], other.unresponsive, other.turn_began))
@@ -284,7 +284,7 @@ class WorkerPool:
         for key in worker.jobs:
             worker.stop_job(key, drain=True)
 
-    def _must_yield(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
+    def _must_yield_worker(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
         """Decide whether the worker must make room for this tenant's job. `counts`: the busy workers of each tenant.
 
         A turn does not end while the worker starts or does not respond. It could only be killed then, and a task that
@@ -301,7 +301,7 @@ class WorkerPool:
         interruptions = max((self._interrupted.get(key, (0,))[0] for key in worker.jobs), default=0)
         return now - worker.turn_began >= TIME_SLICE * (1 << interruptions)
 
-    def _count_probation(self, worker: Worker, elapsed: float) -> None:
+    def _count_down_probation(self, worker: Worker, elapsed: float) -> None:
         if worker.reserved_for and worker.ready:
             worker.probation -= elapsed
             if worker.probation <= 0 and worker.watchdog.responsive:
@@ -350,7 +350,7 @@ def _get_loop_time() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _is_replaceable(worker: Worker, *, urgent: bool) -> bool:
+def _is_worker_replaceable(worker: Worker, *, urgent: bool) -> bool:
     """Check whether the worker is idle and may make room for another tenant. `urgent`: that one has no worker."""
     if worker.load:
         return False

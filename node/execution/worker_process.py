@@ -203,7 +203,7 @@ class Worker(asyncio.Protocol):
                         self._owner.on_prompt(prompt)
                     self._on_report(report)
                 case BundleProgress():
-                    self._on_progress(message)
+                    self._on_bundle_progress(message)
                 case Ready():
                     self.ready, self.turn_began = True, asyncio.get_running_loop().time()
                 case Heartbeat(committing):
@@ -220,7 +220,7 @@ class Worker(asyncio.Protocol):
         self.send(await answer_call(request, self._owner.ask))
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- the exit status says more
-        self._ending = asyncio.get_running_loop().create_task(self._reap_and_notify())
+        self._ending = asyncio.get_running_loop().create_task(self._reap_and_report_exit())
 
     def _on_report(self, report: JobReport) -> None:
         if report.key not in self.jobs:
@@ -233,11 +233,11 @@ class Worker(asyncio.Protocol):
         self._pool.on_report(report)
         self._notify_if_idle()
 
-    def _on_progress(self, progress: BundleProgress) -> None:
+    def _on_bundle_progress(self, progress: BundleProgress) -> None:
         if (members := self.bundles.get(progress.number)) is None:
             return
         stopping = self.watchdog.stops.keys() & members
-        progress.remove_from(members)
+        progress.remove_from_members(members)
         for key in stopping - members:
             self.watchdog.forget_job(key)
         if not members:
@@ -250,7 +250,7 @@ class Worker(asyncio.Protocol):
             self.idle_since, self.idle_cpu = asyncio.get_running_loop().time(), 0.0
             self._pool.on_idle(self)
 
-    async def _reap_and_notify(self) -> None:
+    async def _reap_and_report_exit(self) -> None:
         self.leaving = True
         status = await asyncio.to_thread(_reap_process, self._process, kill_at_once=not self._disconnected)
         exit_reason = KillReason(_describe_exit(status), "crash" if self.ready else "host")

@@ -91,11 +91,13 @@ async def decide_startup(
         store_cluster_key(data_dir, given_key)
         stored = given_key
     if stored is None:
-        return await _decide_without_key(data_dir, options, finder)
+        return await _decide_keyless_startup(data_dir, options, finder)
     return StartDecision(stored, addresses=addresses)
 
 
-async def _decide_without_key(data_dir: Path, options: JoinOptions, finder: Finder) -> StartDecision | RefuseDecision:
+async def _decide_keyless_startup(
+    data_dir: Path, options: JoinOptions, finder: Finder
+) -> StartDecision | RefuseDecision:
     if options.seeds:
         return RefuseDecision(f"--seed {options.seeds[0]} names a mesh, but this node has no key for it. {REMEDY}")
     if (data_dir / ROSTER_FILE).exists():

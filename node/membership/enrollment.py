@@ -74,9 +74,9 @@ class Enrollment:
         self.sync.broadcast_records(self.join_tokens, *filter(None, withdrawn))
         return key
 
-    async def set_revoked(self, node: NodeId, *, revoked: bool) -> RosterEntry | None:
+    async def set_node_revoked(self, node: NodeId, *, revoked: bool) -> RosterEntry | None:
         """Revoke or readmit a member. Returns its entry, or None if it is not on the roster."""
-        if self.roster.set_revoked(node, revoked=revoked):
+        if self.roster.set_node_revoked(node, revoked=revoked):
             self.sync.broadcast_entries([node])
             await asyncio.to_thread(self.save)
         return self.roster.get_entry(node)

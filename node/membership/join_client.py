@@ -32,7 +32,7 @@ from node.membership.join_server import (
 )
 from node.security.join_tokens import OneTimeToken
 from node.security.keyring import KeyRing
-from node.security.keys import ClusterKey, KeyPair, load_keys, store_cluster_key, unpack_cluster_key
+from node.security.keys import ClusterKey, KeyPair, load_node_keys, store_cluster_key, unpack_cluster_key
 from node.security.roster import ROSTER_FILE, Roster, RosterEntry
 from node.transport.base import Backoff, SyncContext, SyncSocket
 
@@ -284,7 +284,7 @@ async def enroll_with_token(data_dir: Path, name: str, token: OneTimeToken) -> C
     Raises JoinFailed; you can then try again with this token or another. Until it expires, the token stays valid
     for this node key, so a crash halfway does no harm.
     """
-    keys = load_keys(data_dir)
+    keys = load_node_keys(data_dir)
     context: SyncContext = zmq.Context()
     try:
         me = RosterEntry(public_key=keys.pair.public, name=name)

@@ -206,9 +206,9 @@ class JoinServer:
             return JoinRefusal(
                 JoinReason.WRONG_KEY, "the hello does not prove that its sender has the key of this mesh"
             )
-        return self._check_not_revoked(hello)
+        return self._check_node_not_revoked(hello)
 
-    def _check_not_revoked(self, hello: Hello) -> Hello | JoinRefusal:
+    def _check_node_not_revoked(self, hello: Hello) -> Hello | JoinRefusal:
         try:
             hello.entry.validate()
         except BadRoster as error:

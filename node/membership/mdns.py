@@ -106,7 +106,7 @@ class MdnsBrowser:
             self._waiting[self._rng.randrange(MAX_WAITING)] = name
 
     def _start_lookup(self, name: str) -> None:
-        task = asyncio.ensure_future(self._look_up(name))
+        task = asyncio.ensure_future(self._look_up_advert(name))
         self._tasks.add(task)
         task.add_done_callback(self._on_lookup_done)
 
@@ -117,7 +117,7 @@ class MdnsBrowser:
             self._waiting[position], self._waiting[-1] = self._waiting[-1], self._waiting[position]
             self._start_lookup(self._waiting.pop())
 
-    async def _look_up(self, name: str) -> None:
+    async def _look_up_advert(self, name: str) -> None:
         with contextlib.suppress(ZeroconfError, BadAddress, UnicodeDecodeError, OSError):
             info = AsyncServiceInfo(self._service, name)
             if await info.async_request(self._zeroconf, LOOKUP_TIMEOUT_MS):

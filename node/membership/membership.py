@@ -138,7 +138,7 @@ class Membership:
         """Try to join a node that may be at one of these addresses. Cheap for known addresses and recent attempts."""
         self._post_to_loop(self._driver.propose_addresses, addresses)
 
-    def propose_untrusted(self, *addresses: str) -> None:
+    def propose_untrusted_addresses(self, *addresses: str) -> None:
         """Propose addresses that anyone on the network may have made up. They never displace trusted ones."""
         self._post_to_loop(lambda: self._driver.propose_addresses(addresses, untrusted=True))
 

@@ -75,25 +75,27 @@ class IsolationCheck:
         if admitted_by and self._since is None:
             self._since = now
         if not others and refusing:
-            self._warn(f"the other members ({_join_truncated(refusing)}) {REVOKED_MESSAGE}", anew=not self._refused)
+            self._set_warning(
+                f"the other members ({_join_first_words(refusing)}) {REVOKED_MESSAGE}", should_log=not self._refused
+            )
         elif self._met or self._since is None or now - self._since < ISOLATION_WARNING_DELAY:
             self.warning = None
         else:
             warning = (
-                _describe_unreachable(admitted_by, self._address)
+                _describe_unreachable_address(admitted_by, self._address)
                 if admitted_by
                 else _describe_isolation(self._names, self._seeds, failures)
             )
-            self._warn(warning, anew=self.warning is None)
+            self._set_warning(warning, should_log=self.warning is None)
         self._refused = not others and bool(refusing)
 
-    def _warn(self, warning: str, *, anew: bool) -> None:
+    def _set_warning(self, warning: str, *, should_log: bool) -> None:
         self.warning = warning
-        if anew:
+        if should_log:
             log.warning(warning)
 
 
-def _describe_unreachable(admitted_by: str, address: str) -> str:
+def _describe_unreachable_address(admitted_by: str, address: str) -> str:
     return (
         f"{admitted_by} has admitted this node, but no member can reach it at {address}, the address that it "
         "advertises. It works alone until one can. Check that no firewall blocks its three ports, and that "
@@ -102,13 +104,13 @@ def _describe_unreachable(admitted_by: str, address: str) -> str:
 
 
 def _describe_isolation(names: Sequence[str], seeds: Sequence[str], failures: Mapping[str, str]) -> str:
-    whom = f"none of the other members ({_join_truncated(names)})" if names else "no other member"
-    reasons = list(failures.values()) or ([f"no node answers at {_join_truncated(seeds)}"] if seeds else [])
+    whom = f"none of the other members ({_join_first_words(names)})" if names else "no other member"
+    reasons = list(failures.values()) or ([f"no node answers at {_join_first_words(seeds)}"] if seeds else [])
     because = f": {'; '.join(reasons[:MAX_LISTED])}" if reasons else ""
     return f"this node has met {whom} since it started{because.rstrip('.?')}. {REMEDY}"
 
 
-def _join_truncated(words: Sequence[str]) -> str:
+def _join_first_words(words: Sequence[str]) -> str:
     return ", ".join(words[:MAX_LISTED]) + (", ..." if len(words) > MAX_LISTED else "")
 
 
@@ -131,15 +133,19 @@ class AddressCheck:
         if not self._watched:
             return
         host_addresses = list_local_addresses(socket.AF_INET, socket.AF_INET6) if addresses is None else addresses
-        latest = self._describe_mismatch([address for address in map(_parse_ip, host_addresses) if address is not None])
+        latest = self._describe_address_mismatch(
+            [address for address in map(_parse_ip, host_addresses) if address is not None]
+        )
         earlier, self.warning = self.warning, latest if latest == self._before else self.warning
         self._before = latest  # counts once two checks agree: the host may just be renewing its address
         if self.warning and self.warning != earlier:
             log.warning(self.warning)
 
-    def _describe_mismatch(self, own: Sequence[ipaddress.IPv4Address | ipaddress.IPv6Address]) -> str | None:
-        others = [str(address) for address in own if not address.is_loopback]
-        if not others or (self._advertised in own and str(self._advertised) in others):
+    def _describe_address_mismatch(
+        self, own_addresses: Sequence[ipaddress.IPv4Address | ipaddress.IPv6Address]
+    ) -> str | None:
+        others = [str(address) for address in own_addresses if not address.is_loopback]
+        if not others or (self._advertised in own_addresses and str(self._advertised) in others):
             return None
         return (
             f"this node advertises the address {self._advertised}, but its host now has "

@@ -32,7 +32,7 @@ from structlog import get_logger
 from gossip.identity import Boot, NodeId
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
-from node.security.roster import BUCKETS, BadRoster, Roster, RosterEntry, get_bucket
+from node.security.roster import BUCKETS, BadRoster, Roster, RosterEntry, get_roster_bucket
 from node.security.shared_records import R, SharedRecords
 from state.envelope import chunk_by_size
 
@@ -123,7 +123,7 @@ class RosterExchange:
     def encode_key_update(self) -> list[bytes]:
         """Return messages with the revocation list and the cluster key. The last one has the key."""
         assert self._ring is not None
-        *more, last = list(_chunk_items(self.roster.list_revoked())) or [[]]
+        *more, last = list(_chunk_items(self.roster.list_revoked_entries())) or [[]]
         return [
             *(_encode(EntryUpdate(chunk)) for chunk in more),
             _encode(KeyUpdate(self._ring.current.to_bytes(), last)),
@@ -183,14 +183,14 @@ class RosterExchange:
 
     def _merge_records(self, message: RecordUpdate, now: float) -> tuple[Sequence[bytes], frozenset[NodeId]]:
         store = self._stores.get(message.name)
-        changed = [] if store is None else store.merge_encoded(message.records, now)
+        changed = [] if store is None else store.merge_encoded_records(message.records, now)
         if store is not self._join_tokens:
             return [], frozenset()
         late = [node for join_token in changed for node in sorted(join_token.excess_users)]
-        revoked = frozenset(node for node in late if self._revoke_late(node))
+        revoked = frozenset(node for node in late if self._revoke_late_joiner(node))
         return self.encode_entries(revoked), revoked
 
-    def _revoke_late(self, node: NodeId) -> bool:
+    def _revoke_late_joiner(self, node: NodeId) -> bool:
         """Revoke a node that joined with a spent token, unless an operator has revoked or readmitted it since."""
         known = self.roster.get_entry(node)
         return known is not None and known.verdict_count == 0 and self.roster.revoke_node(node)
@@ -208,18 +208,18 @@ class RosterExchange:
 
     def _encode_bucket(self, number: int) -> list[bytes]:
         """Return messages with all entries of a bucket."""
-        chunks = list(_chunk_items(self._list_bucket(number))) or [[]]
+        chunks = list(_chunk_items(self._list_bucket_entries(number))) or [[]]
         return [_encode(EntryUpdate(chunk, number if len(chunks) == 1 else -1)) for chunk in chunks]
 
     def _encode_missing_entries(self, message: EntryUpdate) -> list[bytes]:
         if message.bucket < 0:
             return []
         peer_entries = {entry.id: entry for entry in message.entries}
-        lacking = [entry for entry in self._list_bucket(message.bucket) if peer_entries.get(entry.id) != entry]
+        lacking = [entry for entry in self._list_bucket_entries(message.bucket) if peer_entries.get(entry.id) != entry]
         return [_encode(EntryUpdate(chunk)) for chunk in _chunk_items(lacking)]
 
-    def _list_bucket(self, number: int) -> list[RosterEntry]:
-        return [entry for entry in self.roster.list_entries() if get_bucket(entry.id) == number]
+    def _list_bucket_entries(self, number: int) -> list[RosterEntry]:
+        return [entry for entry in self.roster.list_entries() if get_roster_bucket(entry.id) == number]
 
 
 def encode_records(store: SharedRecords[R], records: Sequence[R]) -> list[bytes]:
@@ -274,17 +274,17 @@ class RosterSync:
 
     def broadcast_entries(self, ids: Iterable[NodeId]) -> None:
         """Send entries that changed here to all live members."""
-        self._send_all(self.exchange.encode_entries(ids))
+        self._broadcast_messages(self.exchange.encode_entries(ids))
 
     def broadcast_records(self, store: SharedRecords[R], *records: R) -> None:
         """Send records that changed here to all live members."""
-        self._send_all(encode_records(store, records))
+        self._broadcast_messages(encode_records(store, records))
 
     def broadcast_key(self) -> None:
         """Send the current cluster key to all live members."""
-        self._send_all(self.exchange.encode_key_update())
+        self._broadcast_messages(self.exchange.encode_key_update())
 
-    def _send_all(self, messages: Iterable[bytes]) -> None:
+    def _broadcast_messages(self, messages: Iterable[bytes]) -> None:
         receivers = self.live()
         for message in messages:
             for node in receivers:

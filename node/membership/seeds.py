@@ -141,11 +141,11 @@ class SeedDiscovery:
 
     async def _poll_seed(self, entry: str, propose: ProposeAddresses) -> None:
         while True:
-            for address in await self._resolve_or_warn(entry):
+            for address in await self._resolve_seed_or_warn(entry):
                 propose(*self._list_candidates(address))
             await asyncio.sleep(self._backoff.record_failure(entry, 0.0))
 
-    async def _resolve_or_warn(self, entry: str) -> list[str]:
+    async def _resolve_seed_or_warn(self, entry: str) -> list[str]:
         """Return the addresses of a seed. Logs a failure once, and again when its reason changes."""
         try:
             addresses = await resolve_seed(entry)

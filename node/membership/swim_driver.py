@@ -168,7 +168,7 @@ class SwimDriver:
         self._sync.close()
         await self.join_attempts.close()
         self._stack.close()
-        self._save_all(self._swim.list_contacts())
+        self._save_contacts_and_records(self._swim.list_contacts())
 
     def handle_event(self, event: Event) -> None:
         """Pass an event to the SWIM machine and carry out the effects. Does nothing after `close`."""
@@ -214,7 +214,7 @@ class SwimDriver:
                 self._new_member.clear()
                 await asyncio.sleep(SAVE_DEBOUNCE)
             try:
-                await asyncio.to_thread(self._save_all, self._swim.list_contacts())
+                await asyncio.to_thread(self._save_contacts_and_records, self._swim.list_contacts())
             except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started
                 log.warning("cannot save contacts and roster", error=str(error))
 
@@ -342,9 +342,9 @@ class SwimDriver:
 
     def _on_entries_learned(self, ids: frozenset[NodeId]) -> None:
         """Contact new roster entries after a probe interval. By then gossip has usually made them members."""
-        self._loop.call_later(self._probe_interval, self._contact_absent, sorted(ids)[:MAX_NEW_CONTACTS])
+        self._loop.call_later(self._probe_interval, self._contact_absent_nodes, sorted(ids)[:MAX_NEW_CONTACTS])
 
-    def _contact_absent(self, ids: list[NodeId]) -> None:
+    def _contact_absent_nodes(self, ids: list[NodeId]) -> None:
         for node in ids:
             entry = self._roster.get_entry(node)
             member = self._swim.members.get(node)
@@ -386,7 +386,7 @@ class SwimDriver:
         if entry is not None and entry.join:
             self.join_attempts.try_join((entry.join,))
 
-    def _save_all(self, contacts: list[tuple[NodeId, str]]) -> None:
+    def _save_contacts_and_records(self, contacts: list[tuple[NodeId, str]]) -> None:
         with self._saving:
             encoded = msgspec.msgpack.encode(contacts)
             if encoded != self._saved:

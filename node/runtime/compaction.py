@@ -101,7 +101,7 @@ class Compactor:
                     self.core.replicator.restore_batch(slot, self.batches.take_facts(slot, row.batch))
         self._next_expiry = now = self._clock()
         self._changed_at = dict.fromkeys(self.core.replicator.ledgers, now)
-        self.core.listeners.append(lambda slot, _changes, _author: self.mark_changed(slot))
+        self.core.listeners.append(lambda slot, _changes, _author: self.mark_slot_changed(slot))
 
     async def run(self) -> None:
         while True:
@@ -117,17 +117,17 @@ class Compactor:
     def run_round(self) -> Iterator[None]:
         """Do what is due now. Yields wherever other work may run."""
         now = self._clock()
-        self._track_orphans(now)
+        self._track_orphan_batches(now)
         for slot in self._pick_due_slots(now):
             self.compact_slot(slot)
             yield
-        self.commit_staged()
+        self.commit_staged_rows()
         if now >= self._next_expiry:
             self._next_expiry = now + EXPIRY_INTERVAL
             self._cached_row = None
-            self._delete_expired()
+            self._delete_expired_batches()
 
-    def mark_changed(self, slot: int) -> None:
+    def mark_slot_changed(self, slot: int) -> None:
         """Record a change to the slot, so that it does not count as quiet."""
         self._changed_at[slot] = self._clock()
 
@@ -182,11 +182,11 @@ class Compactor:
         self.compactions += 1
 
     def stage_snapshot(self, slot: int, ledger: Ledger) -> None:
-        """Stage the slot's snapshot for the next `commit_staged`."""
+        """Stage the slot's snapshot for the next `commit_staged_rows`."""
         self.batches.archive.stage_snapshot(slot, snapshot.encode_snapshot(ledger.build_snapshot()))
         self._staged[slot] = dict(ledger.floors)
 
-    def commit_staged(self) -> None:
+    def commit_staged_rows(self) -> None:
         """Make the staged rows durable, then remove the log that they replace."""
         if not (self.batches.archive.has_staged_writes or self._staged):
             return
@@ -205,7 +205,7 @@ class Compactor:
 
         def rotate_files() -> None:
             with contextlib.suppress(OSError):  # on a full disk, the work that frees space must not wait
-                storage.log.rotate_if_active(last)
+                storage.log.rotate_file_if_active(last)
             self.batches.archive.truncate_wal()
 
         def on_rotated() -> None:
@@ -216,11 +216,11 @@ class Compactor:
 
         storage.run_on_log_thread(rotate_files, on_rotated)
 
-    def _delete_expired(self) -> None:
+    def _delete_expired_batches(self) -> None:
         """Delete batches whose retention is over."""
         before = int(self.core.scheduler.wall_ms - self.policy.retention * 1000)
-        if expired := self.batches.forget_expired(before):
-            self.storage.run_on_log_thread(lambda: self.batches.archive.delete_expired(before), lambda: None)
+        if expired := self.batches.forget_expired_batches(before):
+            self.storage.run_on_log_thread(lambda: self.batches.archive.delete_expired_rows(before), lambda: None)
             log.info("finished tasks were deleted after their retention", batches=expired)
 
     # ---- archived batches
@@ -251,7 +251,7 @@ class Compactor:
             self.core.replicator.restore_batch(slot, self.batches.take_facts(slot, batch))
         except CorruptData:
             raise build_damage_error(self.batches.archive.path, batch) from None
-        self.mark_changed(slot)
+        self.mark_slot_changed(slot)
         self._flush_soon()
 
     def import_row(self, slot: int, row: ArchiveRow) -> None:
@@ -261,10 +261,10 @@ class Compactor:
             listener(slot, row)
         ledger = self.core.replicator.ledgers.get(slot)
         if ledger is not None and row.batch in ledger.batches:
-            self.batches.mark_live(slot, row)
+            self.batches.mark_batch_live(slot, row)
             self.core.replicator.restore_batch(slot, decompress_facts(row.data))
 
-    def _track_orphans(self, now: float) -> None:
+    def _track_orphan_batches(self, now: float) -> None:
         """Record when each unknown batch was first seen, and find the batches whose facts changed after archiving."""
         orphans, self.core.orphan_batches = self.core.orphan_batches, set()
         for slot, batch in sorted(orphans):

@@ -144,9 +144,9 @@ class CoreDriver:
         """Carry out the effects at the end of this turn of the loop."""
         if not self._flush_scheduled and not self._closed:
             self._flush_scheduled = True
-            self._loop.call_soon(self._flush_pending)
+            self._loop.call_soon(self._flush_pending_effects)
 
-    def _flush_pending(self) -> None:
+    def _flush_pending_effects(self) -> None:
         self._flush_scheduled = False
         if self._reports:
             reports, self._reports = self._reports, []
@@ -194,7 +194,7 @@ class CoreDriver:
         if len(self._waiters) > WRITE_BATCHING_THRESHOLD:
             self.flush_soon()
         else:
-            self.flush()  # at once, for the same reason as in `_on_appended`
+            self.flush()  # at once, for the same reason as in `_on_log_appended`
         return future
 
     def start_job(self, job: Job) -> None:
@@ -248,11 +248,13 @@ class CoreDriver:
 
     def _append_to_log(self, batch: int, items: list[tuple[int, str, int, bytes]]) -> None:
         names = [item[:3] for item in items]
-        self.storage.append([item[3] for item in items], lambda locations: self._on_appended(batch, names, locations))
+        self.storage.append(
+            [item[3] for item in items], lambda locations: self._on_log_appended(batch, names, locations)
+        )
 
-    def _on_appended(self, batch: int, names: list[tuple[int, str, int]], locations: list[LogLocation]) -> None:
-        released = self.storage.on_appended(names, locations)
-        self.core.on_appended(batch, read_boottime(), read_wall_ms())
+    def _on_log_appended(self, batch: int, names: list[tuple[int, str, int]], locations: list[LogLocation]) -> None:
+        released = self.storage.on_log_appended(names, locations)
+        self.core.on_log_appended(batch, read_boottime(), read_wall_ms())
         if released:
             self.core.handle_message(self.core.me, messages.Envelopes(released), read_boottime(), read_wall_ms())
         self.flush()  # at once: an answer waits for this, and a turn of a busy loop takes milliseconds

@@ -41,7 +41,7 @@ class EventStream:
         queue: asyncio.Queue[StreamEvent] = asyncio.Queue(MAX_LISTENER_BACKLOG)
         self._listeners.add(queue)
         try:
-            missed = deque(self.list_since(after))
+            missed = deque(self.list_events_after(after))
             yield None
             while True:
                 event = missed.popleft() if missed else await queue.get()
@@ -57,7 +57,7 @@ class EventStream:
                 if event is not None:
                     return
 
-    def list_since(self, after: int | None) -> list[StreamEvent]:
+    def list_events_after(self, after: int | None) -> list[StreamEvent]:
         """Return the remembered events after `after`. A "reset" stands for forgotten events."""
         if after is None or after == self.last_number:
             return []

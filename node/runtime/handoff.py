@@ -101,7 +101,7 @@ class SlotTransfer:
         self._compactor.compact_slot(slot)
         names = self._batches.archive.list_batch_names(slot)
         data = encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.batches]))
-        self._compactor.commit_staged()
+        self._compactor.commit_staged_rows()
         serial = next(self._serials)
         rows = ((name, self._batches.get(slot, name)) for name in names)
         intact = ((name, encode_row(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
@@ -167,6 +167,6 @@ class SlotTransfer:
         }
         self._core.replicator.merge_snapshot(snapshot, rows)
         self._compactor.stage_snapshot(slot, ledger)
-        self._compactor.mark_changed(slot)
-        self._compactor.commit_staged()
+        self._compactor.mark_slot_changed(slot)
+        self._compactor.commit_staged_rows()
         self._flush_soon()

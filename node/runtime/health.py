@@ -20,7 +20,7 @@ from structlog import get_logger
 from collect_node.schema.cluster import NODE_ROLES
 from gossip.effects import Conflict
 from gossip.identity import Boot
-from gossip.member import LIVE, Meta, describe_incompatible
+from gossip.member import LIVE, Meta, describe_incompatible_members
 from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.clock import read_boottime, read_wall_ms
 from node.config.config import Config
@@ -200,7 +200,7 @@ class NodeHealth:
 
     # ---- what it reports
 
-    def build_facts(self) -> messages.NodeFacts:
+    def build_node_facts(self) -> messages.NodeFacts:
         """Return what peers need to know to lease to this node, and to show it."""
         node = self._config.node
         return messages.NodeFacts(
@@ -217,7 +217,7 @@ class NodeHealth:
             region=node.region,
             zone=node.zone,
             holds=sorted({get_region(slot) for slot, ledger in self._core.replicator.ledgers.items() if ledger.heads}),
-            bindings=self._secrets.list_bindings(),
+            bindings=self._secrets.list_host_bindings(),
             root_errors=self.root_errors,
         )
 
@@ -243,12 +243,12 @@ class NodeHealth:
 
     def broadcast_facts(self) -> None:
         """Tell every live node what this node has."""
-        facts = self.build_facts()
+        facts = self.build_node_facts()
         self._core.handle_message(self._core.me, facts, read_boottime(), read_wall_ms())
         for node in sorted(self._core.ownership.get_live_nodes() - {self._core.me}):
             self._driver.send(node, facts)
 
-    def build_meta(self) -> Meta:
+    def build_gossip_meta(self) -> Meta:
         """Return what gossip reports about this node."""
         node = self._config.node
         reason = self._fitness.reason if self.synced else "compares its state with its peers"
@@ -279,7 +279,7 @@ class NodeHealth:
         """
         now = read_boottime()
         if not self.synced:
-            self.synced = self._has_synced(now - self._began)
+            self.synced = self._has_synced_with_peers(now - self._began)
         if self.synced and self._data.format < FORMAT and self._core.protocol == PROTOCOL:
             with contextlib.suppress(OSError):  # the next check tries again
                 self._data.record_version(self._version)
@@ -296,9 +296,9 @@ class NodeHealth:
             log.warning(GIVES_UP_SLOTS_MESSAGE, reason=reason)
         elif before and not reason:
             log.info("this node takes slots again")
-        return self.build_meta()
+        return self.build_gossip_meta()
 
-    def _has_synced(self, waited: float) -> bool:
+    def _has_synced_with_peers(self, waited: float) -> bool:
         """Check whether this node has compared its state with every live peer, or has waited long enough."""
         others = self._core.ownership.get_live_nodes() - {self._core.me}
         if others:
@@ -314,7 +314,7 @@ class NodeHealth:
         if late > MAX_LOOP_LAG:
             grace = 0.0 if late > LOOP_LAG_GRACE else LOOP_LAG_GRACE
             issues.append(HealthIssue("loop", "its loop is late", grace, fatal=False))
-        if self._core.replication_lag.count_missing(now) > MAX_REPLICATION_LAG:
+        if self._core.replication_lag.count_missing_envelopes(now) > MAX_REPLICATION_LAG:
             issues.append(HealthIssue("behind", "is far behind the other replicas", REPLICATION_LAG_GRACE, fatal=False))
         return issues
 
@@ -342,7 +342,7 @@ class NodeHealth:
             reasons.append(obstacle)
         return not reasons, reasons
 
-    def check_intake(self) -> None:
+    def require_disk_room(self) -> None:
         """Raise Refused 507 while the disk has no room."""
         if (obstacle := self.explain_disk_problem()) is not None:
             detail = f"node {self._config.node.name} takes nothing new: {obstacle}"
@@ -368,7 +368,9 @@ class StopConditions:
             self._on_boot_reused(self._core.boot)
         elif joining:
             others = sorted(self._core.ownership.get_live_nodes() - {self._core.me})
-            if incompatible := describe_incompatible(self._core.ownership.members[node].meta for node in others):
+            if incompatible := describe_incompatible_members(
+                self._core.ownership.members[node].meta for node in others
+            ):
                 self._stop_node(
                     f"no common protocol with the mesh: {incompatible[0]}; first use a version that speaks both"
                 )

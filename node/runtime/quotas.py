@@ -58,7 +58,7 @@ class Quotas:
     def get_policy(self, tenant: str) -> TenantPolicy | None:
         return self.tenants.get(tenant)
 
-    def find_exhausted(self, tenant: str) -> QuotaExcess | None:
+    def find_exhausted_quota(self, tenant: str) -> QuotaExcess | None:
         """Return the quota that keeps the tenant from collecting anything now, if any."""
         policy = self.tenants.get(tenant, NO_LIMITS)
         for quota in ("storage", "records_per_day", "bytes_per_day"):
@@ -70,7 +70,7 @@ class Quotas:
 
     def explain_delays(self, tenant: str) -> list[str]:
         """Describe the quota that keeps shards of the tenant waiting, for `collect why`."""
-        if (exhausted := self.find_exhausted(tenant)) is not None:
+        if (exhausted := self.find_exhausted_quota(tenant)) is not None:
             return [str(exhausted)]
         max_running = self.tenants.get(tenant, NO_LIMITS).running
         if max_running is not None and self.used[tenant]["running"] >= max_running:
@@ -90,21 +90,21 @@ class Quotas:
             if (wait := ahead - max(0.0, BURST_SECONDS - 1 / rate)) > 0:
                 state = f"is {math.ceil(ahead * rate):,} tasks ahead of its rate per second"
                 raise build_quota_error(QuotaExcess(tenant, "submit_rate", round(rate, 6), state, min(wait, 365 * DAY)))
-        self._add_usage(tenant, count)
+        self._add_task_usage(tenant, count)
 
     def release_tasks(self, tenant: str, count: int) -> None:
         """Undo the reservation of tasks that were not created."""
-        self._add_usage(tenant, -count)
+        self._add_task_usage(tenant, -count)
 
-    def _add_usage(self, tenant: str, count: int) -> None:
+    def _add_task_usage(self, tenant: str, count: int) -> None:
         if tenant in self.tenants:
             self.submitted[tenant] += count
-            self.charge_rate(tenant, count)
+            self.charge_submit_rate(tenant, count)
             if self.tenants[tenant].tasks is not None:
                 self.used[tenant]["tasks"] += count
                 self._recent[tenant].append((self._clock(), count))
 
-    def charge_rate(self, tenant: str, count: int) -> None:
+    def charge_submit_rate(self, tenant: str, count: int) -> None:
         """Charge the tenant's submit rate for tasks that any node has admitted."""
         if (rate := self.tenants.get(tenant, NO_LIMITS).submit_rate) is not None:
             self._paid_at[tenant] = max(self._paid_at.get(tenant, -math.inf), self._clock()) + count / rate

@@ -66,7 +66,7 @@ class MeshSettings:
         """Return the value, or the default. `name`: the part that replaces the * in the key."""
         return cast("T", self._values.get(setting.prefix + name, setting.default))
 
-    def get_all(self, setting: Setting[T | None]) -> dict[str, T]:
+    def get_all_values(self, setting: Setting[T | None]) -> dict[str, T]:
         """Return the values of all keys of this setting that are set, by name: the part that replaces the *."""
         return {
             key.removeprefix(setting.prefix): value

@@ -113,11 +113,11 @@ class Storage:
         """Why the log cannot be written now."""
         return self._writer.stalled
 
-    def on_appended(self, names: Sequence[EnvelopeId], locations: Sequence[LogLocation]) -> list[bytes]:
+    def on_log_appended(self, names: Sequence[EnvelopeId], locations: Sequence[LogLocation]) -> list[bytes]:
         """Record where these envelopes are stored. Returns the envelopes in the log that waited for one of them."""
         for name, location in zip(names, locations, strict=True):
             self.log_index.record_location(*name, location)
-        return self._replayer.release_deferred(list(names))
+        return self._replayer.release_deferred_envelopes(list(names))
 
     def list_log_gaps(self, head: Callable[[int, str], int]) -> list[LogGap]:
         """Return the envelopes that are durable here but not applied, because an earlier envelope is missing."""
@@ -125,7 +125,7 @@ class Storage:
 
     def find_deferred_files(self) -> set[int]:
         """Return the log files with envelopes that wait for an earlier one."""
-        return {location.file for location in self._replayer.list_deferred()}
+        return {location.file for location in self._replayer.list_deferred_locations()}
 
     def trim_log(self) -> None:
         """Remove the log files that nothing needs any more."""
@@ -165,7 +165,7 @@ class ArchivedBatches:
             self.archive.adjust_counts(slot, before, 1)
         self.archive.stage_row(slot, row)
 
-    def mark_live(self, slot: int, row: ArchiveRow) -> None:
+    def mark_batch_live(self, slot: int, row: ArchiveRow) -> None:
         """Mark the row's batch as live: its ledger counts it from now on."""
         if (slot, row.batch) not in self._live_rows:
             self._live_rows[slot, row.batch] = row
@@ -177,7 +177,7 @@ class ArchivedBatches:
         if row is None:
             return []
         facts = decompress_facts(row.data)
-        self.mark_live(slot, row)
+        self.mark_batch_live(slot, row)
         return facts
 
     def take_intact_facts(self, slot: int, batch: str) -> list[StoredFact]:
@@ -187,7 +187,7 @@ class ArchivedBatches:
         except CorruptData:
             return []
 
-    def forget_expired(self, before_ms: int) -> int:
+    def forget_expired_batches(self, before_ms: int) -> int:
         """Forget the batches that ended before this. Returns how many; their rows are still to be deleted."""
         expired = self.archive.list_expired(before_ms)
         for slot, row in expired:
@@ -222,7 +222,7 @@ class LogIndex:
         positions = self._positions.get((slot, author), array("Q"))[max(0, first - floor - 1) : max(0, last - floor)]
         return [LogLocation(*divmod(position, 1 << 40)) for position in positions]
 
-    def list_after(self, start: tuple[int, str, int], count: int) -> list[tuple[int, str, int, LogLocation]]:
+    def list_envelopes_after(self, start: tuple[int, str, int], count: int) -> list[tuple[int, str, int, LogLocation]]:
         """Return the next envelopes, ordered by slot, author and sequence."""
         envelopes: list[tuple[int, str, int, LogLocation]] = []
         for slot, author in sorted(name for name in list(self._positions) if name >= start[:2]):

@@ -32,7 +32,7 @@ class TaskCounts:
     async def read(self) -> Counter[tuple[str, str]]:
         """Return the number of tasks by (tenant, state). Concurrent callers wait for the same count."""
         if self._count_task is None and read_boottime() >= self._expires_at:
-            self._count_task = asyncio.get_running_loop().create_task(self._count_all())
+            self._count_task = asyncio.get_running_loop().create_task(self._count_all_tasks())
         if self._count_task is not None:
             timeout = COUNT_TIMEOUT if self._counts is not None else None
             for counted in (await asyncio.wait([self._count_task], timeout=timeout))[0]:
@@ -40,14 +40,14 @@ class TaskCounts:
         assert self._counts is not None
         return self._counts
 
-    async def read_for_users(self) -> Counter[tuple[str, str]]:
+    async def read_user_counts(self) -> Counter[tuple[str, str]]:
         """Count as `read` does, but scheduled tasks whose last run failed count as "failed"."""
         counts = Counter[tuple[str, str]]()
         for (tenant, state), number in (await self.read()).items():
             counts[tenant, "failed" if state == FAILING else state] += number
         return counts
 
-    async def _count_all(self) -> None:
+    async def _count_all_tasks(self) -> None:
         counts, began, since_yield = Counter[tuple[str, str]](), read_boottime(), 0
         try:
             for tasks_read in count_tasks(self._core, self._archived, counts):

@@ -115,9 +115,9 @@ def generate_token() -> str:
     return PREFIX + secret + _compute_checksum(secret)
 
 
-def is_damaged(text: str) -> bool:
+def is_token_damaged(token: str) -> bool:
     """Check whether an access token was changed, for example by a typing error."""
-    body = text.removeprefix(PREFIX)
+    body = token.removeprefix(PREFIX)
     return _compute_checksum(body[:-CHECKSUM_DIGITS]) != body[-CHECKSUM_DIGITS:]
 
 

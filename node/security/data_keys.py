@@ -76,7 +76,7 @@ class DataKeys:
         if self._new or self.needs_rewrite:
             self._write_key_file(-1 if self.needs_rewrite else self._wanted)
 
-    def mark_rewritten(self) -> None:
+    def mark_data_reencrypted(self) -> None:
         self._write_key_file(self._wanted)
 
     def _write_key_file(self, state: int) -> None:

@@ -94,7 +94,7 @@ class OneTimeToken:
 
 def parse_token(text: str) -> JoinToken | OneTimeToken:
     """Parse the text of a join token. Raises BadToken."""
-    body = _decode_body(text.strip())
+    body = _decode_token_body(text.strip())
     try:
         kind, secret, addresses, *more = msgspec.msgpack.decode(body, type=tuple[Any, ...])
         if kind not in (CLUSTER_KEY, ONE_TIME, ROTATED_KEY):
@@ -122,7 +122,7 @@ def _encode_token(body: tuple[Any, ...]) -> str:
     return PREFIX + to_base32(_compute_checksum(encoded) + encoded)
 
 
-def _decode_body(text: str) -> bytes:
+def _decode_token_body(text: str) -> bytes:
     if not text.startswith(PREFIX):
         raise BadToken(f"a join token begins with {PREFIX}: copy the whole token that a member printed")
     try:
@@ -203,10 +203,10 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True
         valid = (
             len(self.verifier) == VERIFIER_LENGTH
             and 1 <= self.uses <= MAX_USES
-            and _is_valid_id(self.issuer)
+            and _is_valid_node_id(self.issuer)
             and len(self.used) <= MAX_CLAIMS
             and 0 <= self.expires <= now + 2 * MAX_TOKEN_TTL
-            and all(0 <= at < 1 << 53 and _is_valid_id(node) for node, at in self.used)
+            and all(0 <= at < 1 << 53 and _is_valid_node_id(node) for node, at in self.used)
         )
         if not valid:
             raise BadRoster("the record of a join token has a value out of bounds")
@@ -269,5 +269,5 @@ def hash_join_secret(secret: bytes) -> bytes:
     return hashlib.blake2b(secret, digest_size=VERIFIER_LENGTH, person=b"join-ticket").digest()
 
 
-def _is_valid_id(node: NodeId) -> bool:
+def _is_valid_node_id(node: NodeId) -> bool:
     return len(node) <= MAX_ID_LENGTH and node.isascii()

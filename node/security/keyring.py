@@ -39,7 +39,7 @@ class KeyRing:
 
     def rotate_key(self) -> ClusterKey:
         """Make the next generation and switch to it."""
-        self._switch_key(self.current.generate_next())
+        self._switch_key(self.current.generate_next_key())
         return self.current
 
     def merge_key(self, encoded: bytes, now: float) -> bool:

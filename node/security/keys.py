@@ -77,7 +77,7 @@ class ClusterKey:
         message = public_key + self.join_server.public
         return hashlib.blake2b(message, digest_size=32, key=self.secret, person=b"join-proof").digest()
 
-    def generate_next(self) -> "ClusterKey":
+    def generate_next_key(self) -> "ClusterKey":
         """Return the next generation of this mesh's key, with a new random secret."""
         return ClusterKey(secrets.token_bytes(SECRET_LENGTH), self.generation + 1, bytes.fromhex(self.mesh_id))
 
@@ -152,7 +152,7 @@ def load_cluster_key(data_dir: Path) -> ClusterKey | None:
     path = data_dir / CLUSTER_KEY_FILE
     if not path.exists():
         return None
-    _require_private(path)
+    _require_private_file(path)
     return read_cluster_key(path)
 
 
@@ -160,14 +160,14 @@ def store_cluster_key(data_dir: Path, key: ClusterKey) -> None:
     replace_file(data_dir / CLUSTER_KEY_FILE, key.to_text().encode() + b"\n")
 
 
-def load_keys(data_dir: Path) -> NodeKeys:
+def load_node_keys(data_dir: Path) -> NodeKeys:
     """Return the node key in this data directory, which is made on first use. Raises BadKey."""
     path = data_dir / NODE_KEY_FILE
     if not path.exists():
         public, secret = zmq.curve_keypair()
         replace_file(path, secret + b"\n")
         return NodeKeys(KeyPair(public, secret), derive_node_id(public))
-    _require_private(path)
+    _require_private_file(path)
     secret = path.read_bytes().strip()
     try:
         public = zmq.curve_public(secret)
@@ -209,6 +209,6 @@ def peek_next_boot(data_dir: Path, above: int = 0) -> Boot:
     return Boot(max(int(last), above) + 1)
 
 
-def _require_private(path: Path) -> None:
+def _require_private_file(path: Path) -> None:
     if path.stat().st_mode & 0o077:
         raise BadKey(f"{path} can be read by others: chmod 600 {path}")

@@ -104,7 +104,7 @@ class Revisions(SharedRecords[Revision]):
     def merge_records(self, records: Iterable[Revision], now: float) -> list[Revision]:
         changed = super().merge_records(records, now)
         newest_first = sorted(self._records.values(), key=lambda revision: revision.stamp, reverse=True)
-        needed = list(_select_retained(newest_first, now))
+        needed = list(_select_retained_revisions(newest_first, now))
         self._records = {revision.key: revision for revision in needed}
         self.ordered = needed[::-1]
         return [revision for revision in changed if revision.key in self._records]
@@ -136,9 +136,9 @@ def find_effective_revisions(ordered: Iterable[Revision], now: float) -> dict[st
     return {key: revision for revision in ordered if now < revision.expires_at for key in revision.edits}
 
 
-def find_conflicts(ordered: Iterable[Revision]) -> Iterator[SettingConflict]:
+def find_revision_conflicts(revisions: Iterable[Revision]) -> Iterator[SettingConflict]:
     last: dict[str, Revision] = {}
-    for revision in ordered:
+    for revision in revisions:
         for key, edit in revision.edits.items():
             before = last.get(key)
             if before and edit.replaces < before.stamp and edit.value != before.edits[key].value:
@@ -146,7 +146,7 @@ def find_conflicts(ordered: Iterable[Revision]) -> Iterator[SettingConflict]:
             last[key] = revision
 
 
-def _select_retained(newest_first: Sequence[Revision], now: float) -> Iterator[Revision]:
+def _select_retained_revisions(newest_first: Sequence[Revision], now: float) -> Iterator[Revision]:
     """Yield the history, plus the older revisions that provide its initial values."""
     yield from newest_first[:MAX_HISTORY]
     settled: set[str] = set()

@@ -119,11 +119,11 @@ class RosterView:
         """One digest (8 bytes) for each bucket. A bucket has the ids that begin with the same hex digit."""
         hashes = [hashlib.blake2b(digest_size=8) for _ in range(BUCKETS)]
         for id_ in sorted(self.entries):
-            hashes[get_bucket(id_)].update(_encode(self.entries[id_]))
+            hashes[get_roster_bucket(id_)].update(_encode(self.entries[id_]))
         return tuple(digest.digest() for digest in hashes)
 
 
-def get_bucket(node: NodeId) -> int:
+def get_roster_bucket(node: NodeId) -> int:
     return int(node[0], 16)
 
 
@@ -165,7 +165,7 @@ class Roster:
         """Public keys of the nodes that may speak. Immutable, so any thread may read it."""
         return self.view.keys
 
-    def find_admitted(self, public_key: bytes) -> NodeId | None:
+    def find_admitted_node(self, public_key: bytes) -> NodeId | None:
         """Return the node with this public key, or None if it may not speak."""
         return self.view.admitted.get(public_key)
 
@@ -218,16 +218,16 @@ class Roster:
 
     def revoke_node(self, node: NodeId) -> bool:
         """Refuse this node from now on. False if it is unknown or already revoked."""
-        return self.set_revoked(node, revoked=True)
+        return self.set_node_revoked(node, revoked=True)
 
-    def set_revoked(self, node: NodeId, *, revoked: bool) -> bool:
+    def set_node_revoked(self, node: NodeId, *, revoked: bool) -> bool:
         """Revoke or readmit a node. False if it is unknown, or already in that state."""
         known = self.get_entry(node)
         if known is None or known.revoked == revoked:
             return False
         return bool(self.merge_entries([known.with_verdicts(known.verdict_count + 1)]))
 
-    def list_revoked(self) -> list[RosterEntry]:
+    def list_revoked_entries(self) -> list[RosterEntry]:
         """Return the revocation list, by id."""
         return [entry for entry in self.list_entries() if entry.revoked]
 

@@ -71,7 +71,7 @@ class SharedRecords(Generic[R]):
         if path.exists():
             try:
                 _, records = msgspec.msgpack.decode(path.read_bytes(), type=tuple[int, msgspec.Raw])
-                store.merge_encoded(records, now)
+                store.merge_encoded_records(records, now)
             except (msgspec.MsgspecError, RecursionError, BadRoster) as error:
                 raise BadRoster(
                     f"{path} is damaged ({error}): remove it, and the node fetches the {cls.label} from other members"
@@ -107,7 +107,7 @@ class SharedRecords(Generic[R]):
         self._records = by_key
         return changed
 
-    def merge_encoded(self, records: bytes, now: float) -> list[R]:
+    def merge_encoded_records(self, records: bytes, now: float) -> list[R]:
         """Merge an encoded list. Returns the records that changed. Raises BadRoster, and then changes nothing."""
         try:
             decoded = msgspec.msgpack.decode(records, type=GenericAlias(list, self.record_type))

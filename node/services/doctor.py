@@ -189,7 +189,7 @@ class DoctorService(Service):
 
     @handles
     async def _examine_node(self, _: ExamineNode) -> Examination:
-        host, facts = self.host, self.host.health.build_facts()
+        host, facts = self.host, self.host.health.build_node_facts()
         examination = Examination(
             name=facts.name,
             version=host.version,

@@ -109,11 +109,13 @@ class EnrollmentService(Service):
         Every live node closes its connections to the node within a second, and the node cannot rejoin. The mesh key
         is also rotated, unless `keep_key` is set.
         """
-        entry = _find_entry(node, [entry for entry in self.host.roster.list_entries() if not entry.revoked])
+        entry = _find_roster_entry(node, [entry for entry in self.host.roster.list_entries() if not entry.revoked])
         if entry.id == self.host.core.me:
             raise build_refusal(409, "oneself", "a node cannot shut itself out: ask another node to")
         # Revoke before rotating, so that no member passes the new key to the revoked node.
-        await run_enrollment(self.host.membership, lambda enrollment: enrollment.set_revoked(entry.id, revoked=True))
+        await run_enrollment(
+            self.host.membership, lambda enrollment: enrollment.set_node_revoked(entry.id, revoked=True)
+        )
         if not body.keep_key:
             await self.rotate_join_key()
         return self._describe_revocation(entry)
@@ -121,21 +123,23 @@ class EnrollmentService(Service):
     @post("/v1/nodes/{id}/readmit", role="admin", problems=(404, 409, 503))
     async def readmit_node(self, node: PathId) -> Revocation:
         """Undo a revocation."""
-        entry = _find_entry(node, self.host.roster.list_revoked(), "revoked ")
-        await run_enrollment(self.host.membership, lambda enrollment: enrollment.set_revoked(entry.id, revoked=False))
+        entry = _find_roster_entry(node, self.host.roster.list_revoked_entries(), "revoked ")
+        await run_enrollment(
+            self.host.membership, lambda enrollment: enrollment.set_node_revoked(entry.id, revoked=False)
+        )
         return self._describe_revocation(entry)
 
     @get("/v1/revocations", role="admin")
     async def list_revocations(self) -> list[Revocation]:
         """List the nodes that are shut out."""
-        return list(map(self._describe_revocation, self.host.roster.list_revoked()))
+        return list(map(self._describe_revocation, self.host.roster.list_revoked_entries()))
 
     def _describe_revocation(self, entry: RosterEntry) -> Revocation:
         entry, generation = self.host.roster.get_entry(entry.id) or entry, self.host.ring.current.generation
         return Revocation(node=entry.id, name=entry.name, revoked=entry.revoked, generation=generation)
 
 
-def _find_entry(ref: str, entries: list[RosterEntry], kind: str = "") -> RosterEntry:
+def _find_roster_entry(ref: str, entries: list[RosterEntry], kind: str = "") -> RosterEntry:
     """Find a node by id, name or id prefix. Raises Refused 404, 409."""
     matches = (
         [entry for entry in entries if entry.id == ref]
@@ -153,7 +157,7 @@ def _find_entry(ref: str, entries: list[RosterEntry], kind: str = "") -> RosterE
 def _describe_token(join_token: JoinTokenRecord) -> JoinToken:
     return JoinToken(
         id=join_token.id,
-        state=_derive_state(join_token),
+        state=_derive_token_state(join_token),
         uses=join_token.uses,
         used=[str(node) for node in join_token.users_in_order],
         expires_at=format_timestamp(join_token.expires * 1000),
@@ -161,7 +165,7 @@ def _describe_token(join_token: JoinTokenRecord) -> JoinToken:
     )
 
 
-def _derive_state(join_token: JoinTokenRecord) -> Literal["open", "used", "expired", "withdrawn"]:
+def _derive_token_state(join_token: JoinTokenRecord) -> Literal["open", "used", "expired", "withdrawn"]:
     if join_token.withdrawn:
         return "withdrawn"
     if len(join_token.used) >= join_token.uses:

@@ -99,7 +99,7 @@ class MeshEvents:
             return EventPage(self.epoch, self.own.last_number)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.own.wait_for_event(call.after), LONG_POLL_TIMEOUT)
-        events = self.own.list_since(call.after)
+        events = self.own.list_events_after(call.after)
         page = events[:MAX_EVENTS]
         return EventPage(
             self.epoch,
@@ -223,7 +223,7 @@ class EventService(Service):
         await response.prepare(request)
         source = self._events.listen(after=last_number, task=task, mesh=whole_mesh)
         if caller.tenant is not None:
-            source = (event async for event in source if event is None or _is_visible(event, caller.tenant))
+            source = (event async for event in source if event is None or _is_event_visible(event, caller.tenant))
         with contextlib.suppress(ConnectionError):  # the client went away
             if last_id and last_number is None:
                 reason = "the id is from another node or start"
@@ -232,7 +232,7 @@ class EventService(Service):
         return response
 
 
-def _is_visible(event: StreamEvent, tenant: str) -> bool:
+def _is_event_visible(event: StreamEvent, tenant: str) -> bool:
     return event[1] in PUBLIC_EVENT_KINDS or event[2].get("tenant") == tenant
 
 

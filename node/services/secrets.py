@@ -19,7 +19,7 @@ from node.api.request import read_typed_body
 from node.api.route import delete, get, put
 from node.api.signature import From, Param
 from node.calls import Call, handles
-from node.execution.secrets import is_valid_name
+from node.execution.secrets import is_valid_secret_name
 from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
 from node.service import Service
 from node.spec.model import RequestBody
@@ -67,8 +67,8 @@ class DeleteSecret(Call[bool], name="secret-delete"):
     name: str
 
 
-def _check_name(name: Annotated[str, _NAME], caller: Caller) -> str:
-    if not is_valid_name(name):
+def _check_secret_name(name: Annotated[str, _NAME], caller: Caller) -> str:
+    if not is_valid_secret_name(name):
         allowed = "1 to 64 letters, digits, _ . -, not ending in .hosts or __HOSTS"
         raise build_parameter_error("name", "is not a valid name for a secret", value=name[:64], allowed=allowed)
     if caller.tenant is not None and not owns_secret(caller.tenant, name):
@@ -77,7 +77,7 @@ def _check_name(name: Annotated[str, _NAME], caller: Caller) -> str:
     return name
 
 
-SecretName = Annotated[str, From(_check_name)]
+SecretName = Annotated[str, From(_check_secret_name)]
 
 
 class SecretService(Service):
@@ -149,7 +149,7 @@ class SecretService(Service):
     @contextlib.contextmanager
     def _guard_change(self, name: str) -> Iterator[None]:
         """Refuse a change that cannot last, and tell the other nodes of it before the caller gets its answer."""
-        if (variable := self.host.secrets.find_variable(name)) is not None:
+        if (variable := self.host.secrets.find_env_variable(name)) is not None:
             raise build_refusal(409, "environment", f"the environment variable {variable} sets it there; change that")
         try:
             yield

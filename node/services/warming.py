@@ -37,15 +37,17 @@ class WarmingService(Service):
         while True:
             requests = (
                 self.host.rpc.call_all(self._predict_nodes(task), WarmUp(str(task.id), task.tenant, task.effective.raw))
-                for task in itertools.islice(self._find_upcoming(), MAX_TASKS_PER_SEARCH)
+                for task in itertools.islice(self._find_upcoming_runs(), MAX_TASKS_PER_SEARCH)
             )
             await asyncio.gather(asyncio.sleep(SEARCH_INTERVAL), *requests)
 
-    def _find_upcoming(self) -> Iterator[LiveTask]:
+    def _find_upcoming_runs(self) -> Iterator[LiveTask]:
         scheduler, latest, now_ms = self.host.core.scheduler, read_boottime() + LEAD_SECONDS, read_wall_ms()
         for task in scheduler.tasks.values():
             waits = task.run is None and task.wake_at <= latest and task.scheduled and not task.desired.paused
-            allowed = waits and scheduler.can_run_here(task) and not self.host.quotas.find_exhausted(task.tenant)
+            allowed = (
+                waits and scheduler.can_run_in_region(task) and not self.host.quotas.find_exhausted_quota(task.tenant)
+            )
             if allowed and LEAD_SECONDS - SEARCH_INTERVAL < task.seconds_until_check(now_ms) <= LEAD_SECONDS:
                 yield task
 

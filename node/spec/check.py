@@ -24,9 +24,9 @@ from node.problems import MAX_ERRORS
 from node.spec.effective import SpecShape
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
-from node.spec.plugins import MAX_HINTS, PluginChecker, describe_usage
+from node.spec.plugins import MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
-from node.spec.rules import check_rules, require_section
+from node.spec.rules import check_rules, require_mode_section
 from node.spec.sinks import split_sinks
 from node.spec.tenant_grants import DEFAULT, restrict_context
 from node.spec.units import parse_amounts
@@ -73,7 +73,7 @@ class SpecCache(msgspec.Struct, frozen=True):
     usage: PluginUsage | None
     hints: tuple[str, ...]
 
-    def check_similar(self, text: bytes) -> CheckedSpec | None:
+    def check_similar_task(self, text: bytes) -> CheckedSpec | None:
         """Check a task of the same shape. Returns None if it needs the full check, as with a path or a secret."""
         parsed = self.shape.parse_source(text)
         if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
@@ -125,16 +125,16 @@ class SpecChecker:
                 message = f"your token is for the tenant {self._token_tenant!r}"
                 problems.add("/tenant", message, value=spec.tenant, remedy="leave out tenant")
             spec.tenant = self._token_tenant
-        spec.isolated = self._is_isolated(spec.tenant)
+        spec.isolated = self._is_tenant_isolated(spec.tenant)
 
-    def _is_isolated(self, tenant: str) -> bool:
+    def _is_tenant_isolated(self, tenant: str) -> bool:
         return self._token_tenant is not None or (tenant != DEFAULT and tenant in self._tenants)
 
     def check_line(self, line: bytes) -> CheckedSpec:
         """Check a task given as JSON text, reusing the result for the previous line. Raises InvalidSpec."""
-        if self._previous is not None and (checked := self._previous.check_similar(line)) is not None:
+        if self._previous is not None and (checked := self._previous.check_similar_task(line)) is not None:
             return checked
-        checked = self._check_text(line)
+        checked = self._check_task_json(line)
         self._previous = self._build_cache(line, checked)
         return checked
 
@@ -144,9 +144,9 @@ class SpecChecker:
             return None
         return self._build_cache(text, checked)
 
-    def check_cached(self, cache: SpecCache, text: bytes) -> CheckedSpec | None:
+    def check_against_cache(self, cache: SpecCache, text: bytes) -> CheckedSpec | None:
         """Check a task against a cache. Returns None if it needs the full check, as tasks of isolated tenants do."""
-        return None if self._is_isolated(cache.spec.tenant) else cache.check_similar(text)
+        return None if self._is_tenant_isolated(cache.spec.tenant) else cache.check_similar_task(text)
 
     def _build_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
         source_class = self._plugins.registry.get_source(checked.spec.source["plugin"])
@@ -158,14 +158,14 @@ class SpecChecker:
         if checked.name is not None or has_references:
             return None
         can_ignore = source_class.Options.find_ignored is not PluginOptions.find_ignored
-        usage = describe_usage(checked.spec) if can_ignore else None
+        usage = describe_plugin_usage(checked.spec) if can_ignore else None
         hints = tuple(hint for hint in checked.hints if not hint.startswith("source."))
         try:
             return SpecCache(SpecShape(text, source_class), checked.spec, usage, hints)
         except RecursionError:  # the text has a key twice, and the first value was not checked
             return None
 
-    def _check_text(self, line: bytes) -> CheckedSpec:
+    def _check_task_json(self, line: bytes) -> CheckedSpec:
         try:
             value = parse_json(line)
         except ValueError as error:
@@ -173,7 +173,7 @@ class SpecChecker:
         if isinstance(value, dict) and "sinks" in value:
             message, remedy = "a line is one task, and 'sinks' make several", "submit this task by itself"
             raise InvalidSpec([ProblemItem(pointer="/sinks", message=message, remedy=remedy)])
-        return self.check_object(value)
+        return self.check_task_object(value)
 
     def check_file(self, value: Any) -> list[CheckedSpec]:
         """Check a task that may have `sinks`. Returns a task for each of them. Raises InvalidSpec with every error."""
@@ -193,7 +193,7 @@ class SpecChecker:
         items: dict[tuple[str, str], ProblemItem] = {}
         for sink, table in split_sinks(value).items():
             try:
-                yield self.check_object(table)
+                yield self.check_task_object(table)
             except InvalidSpec as error:
                 for item in error.items:
                     section, slash, rest = item.pointer[1:].partition("/")
@@ -203,40 +203,42 @@ class SpecChecker:
         if items:
             raise InvalidSpec(list(items.values())[:MAX_ERRORS])
 
-    def check_object(self, value: Any) -> CheckedSpec:
+    def check_task_object(self, value: Any) -> CheckedSpec:
         """Check a task given as a decoded JSON value. Raises InvalidSpec with every error."""
         problems = SpecProblems()
-        _check_depth(value, problems)
-        problems.raise_if_any()
+        _check_nesting_depth(value, problems)
+        problems.raise_if_invalid()
         table = parse_amounts(value, problems)
         single = isinstance(table, dict) and isinstance(table.get("sink"), dict)
         if single:
             table["sink"] = [table["sink"]]
         if not problems.items:
             try:
-                return self._check_converted(msgspec.convert(table, NewTask), problems, single=single)
+                return self._check_converted_spec(msgspec.convert(table, NewTask), problems, single=single)
             except msgspec.ValidationError:
                 pass  # convert each field separately, so that every error is found
         spec = convert_fields(NewTask, table, "", problems, instead={"source": {}, "sink": []})
         if spec is None:
             raise InvalidSpec(problems.items)
-        return self._check_converted(spec, problems, single=single)
+        return self._check_converted_spec(spec, problems, single=single)
 
-    def _check_converted(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> CheckedSpec:
+    def _check_converted_spec(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> CheckedSpec:
         """Apply the rules and check the plugins. `single`: the user gave one sink as a table, not a list."""
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self._plugins.context, problems)
-        _encode_within_limit(spec, problems)  # the size bounds the effort of checking the options
+        _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
         self._check_plugins(spec, problems, single=single)
-        problems.raise_if_any()
-        return CheckedSpec(_encode_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints))
+        problems.raise_if_invalid()
+        return CheckedSpec(
+            _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
+        )
 
     def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> None:
         placed, plugins = spec.placement != PlacementSpec(), self.get_plugin_checker(spec)
         if not problems.has_error_at("/source"):
-            source = plugins.check_source(spec.source, describe_usage(spec), problems, placed=placed)
+            source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=placed)
             _check_cursor(spec, source, problems)
-            _check_sharing(spec, source, problems)
+            _check_source_sharing(spec, source, problems)
         steps = _check_transforms(spec, plugins, problems, placed=placed)
         if problems.has_error_at("/sink"):
             return
@@ -261,7 +263,7 @@ def _check_transforms(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> list[TransformStep]:
     """Check the transforms and return them. Returns an empty list if one has an error."""
-    steps, usage = [], describe_usage(spec)
+    steps, usage = [], describe_plugin_usage(spec)
     for index, table in enumerate(spec.transform):
         plugin = plugins.check_table("transform", table, f"/transform/{index}", problems, placed=placed, usage=usage)
         if plugin is not None and not problems.has_error_at("/transform"):
@@ -269,7 +271,7 @@ def _check_transforms(
     return [] if problems.has_error_at("/transform") else steps
 
 
-def _encode_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
+def _encode_spec_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
     """Return the canonical form of the task. Raises InvalidSpec if it is too large, or cannot be encoded."""
     try:
         data = _ENCODER.encode(spec)
@@ -278,11 +280,11 @@ def _encode_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
         raise InvalidSpec([*problems.items, ProblemItem(pointer="", message=message)]) from None
     if len(data) > MAX_BYTES:
         problems.add("", f"the task has {len(data)} bytes; the limit is {MAX_BYTES}", remedy="shorten its options")
-        problems.raise_if_any()
+        problems.raise_if_invalid()
     return data
 
 
-def _check_depth(task: Any, problems: SpecProblems) -> None:
+def _check_nesting_depth(task: Any, problems: SpecProblems) -> None:
     level = list(task.items()) if isinstance(task, dict) else []
     for _ in range(MAX_DEPTH - 1):
         level = [
@@ -320,10 +322,10 @@ def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecPro
             remedy="remove [incremental]",
         )
     if spec.mode == "incremental" and spec.incremental is None and not (continues or (source or Source).tracks_changes):
-        require_section("incremental", problems)
+        require_mode_section("incremental", problems)
 
 
-def _check_sharing(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
+def _check_source_sharing(spec: TaskSpec, source: type[Source] | None, problems: SpecProblems) -> None:
     """Check that the source can give its records to each of the tasks NAME.SINK."""
     if "." in (spec.name or "") and not (source or Source).replayable:
         problems.add(

@@ -35,7 +35,7 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
         sensitive = location.endswith((".headers", ".params", ".config"))
         for key, inner in value.items():
             at = f"{location}.{key}"
-            if sensitive and is_credential(key) and _is_literal(inner):
+            if sensitive and is_credential(key) and _is_literal_text(inner):
                 yield at, '{secret = "NAME"}'
             elif type(inner) in (dict, list) or (type(inner) is str and "://" in inner):
                 yield from _find_credentials(inner, at)
@@ -43,10 +43,10 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
         for inner in value:
             yield from _find_credentials(inner, location)
     elif isinstance(value, str) and "://" in value:
-        yield from _find_in_url(value, location)
+        yield from _find_url_credentials(value, location)
 
 
-def _find_in_url(url: str, location: str) -> Iterator[tuple[str, str]]:
+def _find_url_credentials(url: str, location: str) -> Iterator[tuple[str, str]]:
     try:
         parts = urlsplit(url)
         query = parse_qsl(parts.query)
@@ -55,10 +55,10 @@ def _find_in_url(url: str, location: str) -> Iterator[tuple[str, str]]:
     if ":" in parts.netloc.rpartition("@")[0]:
         yield location, 'password = {secret = "NAME"}'
     for name, value in query:
-        if is_credential(name) and _is_literal(value):
+        if is_credential(name) and _is_literal_text(value):
             yield location, '{secret = "NAME"} in params or headers'
 
 
-def _is_literal(value: Any) -> bool:
+def _is_literal_text(value: Any) -> bool:
     """Check whether the value is a text without a placeholder such as `{cursor}`."""
     return isinstance(value, str) and value != "" and "{" not in value

@@ -142,7 +142,7 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self.spec, priority=self.priority, limits=self.limits, retry=self.retry)
 
 
-def apply_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
+def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
     raw = desired.spec or original
     spec = decode_spec(raw)
     limits = spec.limits if desired.limits is None else _merge_section(spec.limits, desired.limits)

@@ -205,7 +205,7 @@ class PluginChecker:
         for path in plugin.list_paths(options):
             location = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
             root, relative = split_path(path)
-            if (excess := explain_too_long(relative)) is not None:
+            if (excess := explain_path_too_long(relative)) is not None:
                 problems.add(location, excess, value=path, remedy="use a shorter path")
             elif placed:
                 continue
@@ -227,7 +227,7 @@ class PluginChecker:
                     value=path,
                     remedy="use another folder",
                 )
-            elif role == "source" and find_candidates(folder, relative) == []:
+            elif role == "source" and find_source_paths(folder, relative) == []:
                 problems.add(
                     location,
                     f"there is no such file in the root {root!r}",
@@ -235,7 +235,7 @@ class PluginChecker:
                     remedy=f"check the path; the root is {self._describe_root(root)} of the node that you submit to",
                 )
             elif issubclass(plugin, Source):
-                self._check_content(plugin, options, (folder, relative), pointer, problems)
+                self._check_source_files(plugin, options, (folder, relative), pointer, problems)
             elif role == "sink" and (obstacle := find_unwritable_part(folder, relative)) is not None:
                 problems.add(
                     location,
@@ -260,7 +260,7 @@ class PluginChecker:
             remedy=remedy,
         )
 
-    def _check_content(
+    def _check_source_files(
         self, plugin: type[Source], options: Any, where: tuple[str, str], pointer: str, problems: SpecProblems
     ) -> None:
         """Let the plugin check the source files on this node; report the first that it refuses.
@@ -296,7 +296,7 @@ def _check_addresses(plugin: type[Plugin], options: Any, pointer: str, problems:
             problems.add(location, error.message, value=address, allowed=error.allowed)
 
 
-def describe_usage(spec: TaskSpec) -> PluginUsage:
+def describe_plugin_usage(spec: TaskSpec) -> PluginUsage:
     section = spec.range or spec.incremental
     return PluginUsage(spec.mode, "" if section is None else section.field)
 
@@ -355,7 +355,7 @@ def escapes_root(relative: str) -> bool:
     return relative.startswith("/") or "\0" in relative or ".." in relative.split("/")
 
 
-def explain_too_long(relative: str) -> str | None:
+def explain_path_too_long(relative: str) -> str | None:
     """Say which length limit a path exceeds, or return None."""
     parts = relative.encode("utf-8", "surrogatepass").split(b"/")
     if sum(map(len, parts)) + len(parts) > MAX_PATH:
@@ -367,7 +367,7 @@ def explain_too_long(relative: str) -> str | None:
     return None
 
 
-def find_candidates(folder: str, relative: str) -> list[Path] | None:
+def find_source_paths(folder: str, relative: str) -> list[Path] | None:
     """Return the first paths that a source names, or None if only its run can tell.
 
     Patterns are evaluated in worker processes, never here. The exception is a single `*` in the file name, which takes
@@ -397,7 +397,7 @@ def list_first_files(folder: str, relative: str) -> Iterator[Path]:
     """Yield the first files that a path or pattern matches, except links that lead outside the folder."""
     real = Path(folder).resolve()
     with contextlib.suppress(ValueError, OSError):
-        for file in find_candidates(folder, relative) or ():
+        for file in find_source_paths(folder, relative) or ():
             if file.is_file() and file.resolve().is_relative_to(real):
                 yield file
 

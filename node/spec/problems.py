@@ -95,7 +95,7 @@ class SpecProblems:
             return False
         return any(item.pointer == pointer or item.pointer.startswith(pointer + "/") for item in self.items)
 
-    def raise_if_any(self) -> None:
+    def raise_if_invalid(self) -> None:
         if self.items:
             raise InvalidSpec(self.items)
 

@@ -34,11 +34,11 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
         _check_voters(spec, context(), problems)
     if spec.placement.nodes or spec.placement.region is not None:
         _check_placement(spec, context(), problems)
-    _check_ignored(spec, problems)
-    drop_defaults(spec)
+    _check_ignored_keys(spec, problems)
+    drop_default_sections(spec)
 
 
-def _check_ignored(spec: TaskSpec, problems: SpecProblems) -> None:
+def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     """Refuse keys that another key, or the lack of one, leaves without effect."""
     if spec.schedule is None and not problems.has_error_at("/schedule"):
         for name in ("timezone", "overlap", "catch_up"):
@@ -86,7 +86,7 @@ def _check_voters(spec: TaskSpec, context: SpecContext, problems: SpecProblems) 
     )
 
 
-def drop_defaults(spec: TaskSpec) -> None:
+def drop_default_sections(spec: TaskSpec) -> None:
     """Let sections that contain only defaults be the default, so that equal tasks have equal bytes."""
     for (name, default), value in zip(_DEFAULTS.items(), msgspec.structs.astuple(spec), strict=True):
         if value is not default and value == default:
@@ -95,8 +95,8 @@ def drop_defaults(spec: TaskSpec) -> None:
 
 def _check_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.schedule is not None:
-        _parse_or_report(check_schedule, spec.schedule, "/schedule", problems)
-    _parse_or_report(load_timezone, spec.timezone, "/timezone", problems)
+        _parse_value_or_report(check_schedule, spec.schedule, "/schedule", problems)
+    _parse_value_or_report(load_timezone, spec.timezone, "/timezone", problems)
     if spec.spread and spec.schedule is None:
         problems.add("/spread", "has no meaning without a schedule", remedy="add a schedule, or remove spread")
     elif spec.spread and spec.spread > MAX_INTERVAL:
@@ -105,13 +105,13 @@ def _check_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
 
 def _check_mode(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.mode == "range" and spec.range is None:
-        require_section("range", problems)
+        require_mode_section("range", problems)
     for mode in ("incremental", "range"):
         if spec.mode != mode and getattr(spec, mode) is not None and not problems.has_error_at("/mode"):
             problems.add("/" + mode, f'[{mode}] has no meaning in mode "{spec.mode}"', remedy=f'set mode = "{mode}"')
 
 
-def require_section(mode: str, problems: SpecProblems) -> None:
+def require_mode_section(mode: str, problems: SpecProblems) -> None:
     if not problems.has_error_at("/" + mode):
         problems.add("/" + mode, f'mode "{mode}" needs the table [{mode}]', remedy=f"add [{mode}] with its field")
 
@@ -121,13 +121,15 @@ def _check_range(section: RangeSpec, problems: SpecProblems) -> None:
     _check_bound("/range/to", section.to, problems)
     if problems.has_error_at("/range"):
         return
-    ends = _parse_or_report(lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems)
+    ends = _parse_value_or_report(
+        lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems
+    )
     if ends is None:
         return
     if ends[0] == ends[1]:
         problems.add("/range/to", "equals from; the range [from, to) is empty", value=section.to)
     if section.step is not None:
-        _parse_or_report(
+        _parse_value_or_report(
             lambda step: ordering.split_range(section.from_, section.to, step),
             section.step,
             "/range/step",
@@ -163,7 +165,7 @@ def _check_placement(spec: TaskSpec, context: SpecContext, problems: SpecProblem
         problems.add_unknown_word("/placement/region", "region", placement.region, context.regions)
 
 
-def _parse_or_report(parse: Callable[[Any], T], value: Any, pointer: str, problems: SpecProblems) -> T | None:
+def _parse_value_or_report(parse: Callable[[Any], T], value: Any, pointer: str, problems: SpecProblems) -> T | None:
     """Return the parsed value. If `parse` refuses it, report why and return None."""
     try:
         return parse(value)

@@ -30,7 +30,7 @@ def split_sinks(table: Any) -> dict[str, Any]:
         problems.add("/sink", "a task has either 'sink' or 'sinks'", remedy="remove one of them")
     if not isinstance(sinks, dict) or not 1 <= len(sinks) <= MAX_SINKS:
         problems.add("/sinks", f"must hold 1 to {MAX_SINKS} tables", remedy="add [sinks.NAME] with its plugin")
-    problems.raise_if_any()
+    problems.raise_if_invalid()
     common = {key: value for key, value in table.items() if key != "sinks"}
     return {
         f"/sinks/{escape_pointer(sink)}": {**common, "name": f"{name}.{sink}", "sink": options}

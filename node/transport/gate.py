@@ -100,6 +100,6 @@ class ZapHandler:
             return None
         domain, key = request[2], z85.encode(request[6])
         if domain == MESH_ZAP_DOMAIN:
-            node = self._roster.find_admitted(key)
+            node = self._roster.find_admitted_node(key)
             return None if node is None else node.encode()
         return key if domain == JOIN_ZAP_DOMAIN else None

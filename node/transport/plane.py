@@ -155,7 +155,7 @@ class ZmqPlane:
         def on_roster_changed(ids: frozenset[NodeId]) -> None:
             """Pass the change on from the thread that made it."""
             with contextlib.suppress(RuntimeError):  # this loop has ended
-                loop.call_soon_threadsafe(self._disconnect_revoked, ids)
+                loop.call_soon_threadsafe(self._disconnect_revoked_nodes, ids)
 
         self._unsubscribe = self._roster.subscribe(on_roster_changed)
 
@@ -235,22 +235,22 @@ class ZmqPlane:
         sender = NodeId(str(frame.get("User-Id")))
         if sender not in self._roster.keys:
             self.unlisted_drops += 1
-            self._close_inbound(_get_descriptor(frame))
+            self._close_inbound_connection(_get_descriptor(frame))
             return
         source = self._sources.get(sender)
         if source is None or source[0] != route:
             self._sources[sender] = (route, _get_descriptor(frame))
         self._on_message(sender, frame.bytes)
 
-    def _disconnect_revoked(self, ids: frozenset[NodeId]) -> None:
+    def _disconnect_revoked_nodes(self, ids: frozenset[NodeId]) -> None:
         """End the connections, in both directions, with those of `ids` that are no longer on the roster."""
         for node in ids:
             if node not in self._roster.keys:
                 self.disconnect(node)
                 if (source := self._sources.pop(node, None)) is not None:
-                    self._close_inbound(source[1])
+                    self._close_inbound_connection(source[1])
 
-    def _close_inbound(self, descriptor: int) -> None:
+    def _close_inbound_connection(self, descriptor: int) -> None:
         close_connection(descriptor, split_address(self.bound_address)[1])
 
 

@@ -37,7 +37,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
     def list_paths(options: AirbyteOptions) -> tuple[str, ...]:
         return (options.manifest,) if options.manifest else ()
 
-    def build_discovery(self) -> Invocation:
+    def build_discovery_invocation(self) -> Invocation:
         return self._build_command("discover", {})
 
     async def read_catalog(self, process: ProgramProcess) -> list[Record]:
@@ -99,7 +99,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         _handle_log_or_trace(message, process)
         return None
 
-    def check_complete(self) -> None:
+    def check_output_complete(self) -> None:
         if self._incomplete:
             raise Retryable(
                 f"{self.options.program} could not read all of the stream {self._incomplete[0]!r}; see the node's log, "

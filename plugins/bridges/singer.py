@@ -54,7 +54,7 @@ class TapOptions(CatalogOptions, kw_only=True):
 class TapSource(CatalogSource[TapOptions]):
     """The streams of a Singer tap."""
 
-    def build_discovery(self) -> Invocation:
+    def build_discovery_invocation(self) -> Invocation:
         return Invocation([*_CONFIG, "--discover"], {"config.json": self.options.config})
 
     async def read_catalog(self, process: ProgramProcess) -> list[Record]:
@@ -116,7 +116,7 @@ class TapSource(CatalogSource[TapOptions]):
                 )
         return None
 
-    def check_complete(self) -> None:
+    def check_output_complete(self) -> None:
         if not self._got_message and self.options.catalog == "--catalog":
             raise Permanent(
                 f'{self.options.program} has printed no Singer message; an old tap needs catalog = "--properties"',

@@ -153,7 +153,7 @@ class ProgramSource(Source[OptionsT]):
     ) -> RecordMessage | StateMessage | None:
         """Return the record or state that a line of its output holds, if any."""
 
-    def check_complete(self) -> None:
+    def check_output_complete(self) -> None:
         """Raise a CollectError if the program has ended without an error, but its output was not complete."""
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -180,7 +180,7 @@ class ProgramSource(Source[OptionsT]):
                     yield batch
                 if batcher.differs:
                     return
-        self.check_complete()
+        self.check_output_complete()
         if not batcher.skip:
             yield batcher.close_batch(done=True)
 
@@ -202,7 +202,7 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
     """A program with a catalog of streams."""
 
     @abc.abstractmethod
-    def build_discovery(self) -> Invocation: ...
+    def build_discovery_invocation(self) -> Invocation: ...
 
     @abc.abstractmethod
     async def read_catalog(self, process: ProgramProcess) -> list[Record]:
@@ -220,10 +220,10 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
             await self.load_catalog()
         else:
             async with asyncio.timeout(WARM_LEAD_SECONDS):
-                await self._discover_catalog(self.build_discovery(), WARM_LEAD_SECONDS)
+                await self._discover_catalog(self.build_discovery_invocation(), WARM_LEAD_SECONDS)
 
     async def load_catalog(self) -> list[Record]:
-        key = self._build_cache_key(invocation := self.build_discovery())
+        key = self._build_cache_key(invocation := self.build_discovery_invocation())
         if cached := await self.context.cache.get("catalog", [key]):
             return list(from_json(cached[key]))
         return await self._discover_catalog(invocation, self.options.catalog_ttl)

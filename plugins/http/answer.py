@@ -86,7 +86,7 @@ def check_selector(field: str, path: Any) -> None:
 def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now: float) -> Literal["accept", "ignore"]:
     """Return whether the response has records or none. Raises the error that any other response means."""
     rule = next((rule for rule in rules if rule.matches_response(response)), None)
-    action = _classify_by_default(response) if rule is None else rule.action
+    action = _classify_without_rules(response) if rule is None else rule.action
     if action in ("accept", "ignore"):
         return action
     after = None if rule is None else rule.retry_after
@@ -105,7 +105,7 @@ def build_response_error(response: HttpResponse, action: Action, after: float | 
     return Permanent(response.summary + _HINTS.get(response.status, ""), code=code)
 
 
-def _classify_by_default(response: HttpResponse) -> Action:
+def _classify_without_rules(response: HttpResponse) -> Action:
     status, headers = response.status, response.headers
     if status == 202 and response.request.method == "GET":  # it is being prepared
         return "wait"

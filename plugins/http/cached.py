@@ -36,7 +36,7 @@ def build_conditional_headers(headers: Mapping[str, str]) -> dict[str, str]:
     return conditions
 
 
-async def fetch_cached(
+async def fetch_through_cache(
     context: PluginContext, request: HttpRequest, send: Callable[[HttpRequest], Awaitable[HttpResponse]]
 ) -> HttpResponse:
     """Return the cached response if it is fresh or the server confirms it. Otherwise return the server's."""

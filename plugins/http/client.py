@@ -25,11 +25,11 @@ class HttpClient:
         """Build the request with the current credentials and send it. After a 401, sign in again and retry once."""
         session, cache = self._session, self.context.cache
         credentials = None if session is None else await session.get_credentials(self._send_sign_in, cache)
-        response = await self._fetch_masked(build_request(credentials), credentials)
+        response = await self._fetch_masked_response(build_request(credentials), credentials)
         if response.status != 401 or session is None or not session.can_renew:
             return response
         credentials = await session.get_credentials(self._send_sign_in, cache, refused=credentials)
-        return await self._fetch_masked(build_request(credentials), credentials)
+        return await self._fetch_masked_response(build_request(credentials), credentials)
 
     async def warm_up(self, url: URL | None) -> None:
         """Sign in. Unless the node has a proxy, also open a pooled connection to the server of `url`."""
@@ -41,9 +41,11 @@ class HttpClient:
         if url and context.http and not getattr(context.network, "proxy", ""):
             await prewarm_connection(context.http(), url)
 
-    async def _fetch_masked(self, request: HttpRequest, credentials: Credentials | None) -> HttpResponse:
-        send = self._send_throttled
-        response = await (send(request) if request.cache is None else cached.fetch_cached(self.context, request, send))
+    async def _fetch_masked_response(self, request: HttpRequest, credentials: Credentials | None) -> HttpResponse:
+        send = self._send_throttled_request
+        response = await (
+            send(request) if request.cache is None else cached.fetch_through_cache(self.context, request, send)
+        )
         return await self._echoes.mask_response(
             response, tokens=credentials.secret_values if credentials else (), user_names=self._list_user_names(request)
         )
@@ -61,12 +63,12 @@ class HttpClient:
 
         That holds only if the token is taken as it is. An expression could cut a quoted secret into harmless pieces.
         """
-        response = await self._send_throttled(request)
+        response = await self._send_throttled_request(request)
         if response.status < 400 and self._auth is not None and _PLAIN_PATH.fullmatch(self._auth.token_path):
             return response
         return await self._echoes.mask_response(response)
 
-    async def _send_throttled(self, request: HttpRequest) -> HttpResponse:
+    async def _send_throttled_request(self, request: HttpRequest) -> HttpResponse:
         session, request = require_session(self.context), limit_response_size(request, self.context)
         async with throttle_request(self.context) as report_status:
             response = await fetch_response(session, request, self.context.secrets)

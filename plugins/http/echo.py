@@ -16,7 +16,7 @@ from yarl import URL
 
 from collect_node.plugin import PluginContext
 from plugins.http.fetch import HttpResponse
-from plugins.masking import MIN_LENGTH, mask_text, may_contain
+from plugins.masking import MIN_LENGTH, mask_text, may_contain_secret
 from plugins.option_decoding import MASK
 
 MIN_LENGTH_IN_DATA = 8
@@ -47,7 +47,7 @@ class EchoFilter:
         if response.status < 300:
             values = self.bound_secrets.difference(user_names).union(tokens if self.bound_secrets else ())
             values = frozenset(value for value in values if len(value) >= MIN_LENGTH_IN_DATA)
-            body = await self.mask_data(response.body, values)
+            body = await self.mask_success_body(response.body, values)
         else:
             values = frozenset(value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH)
             body = _mask_body(response.body, values)
@@ -62,12 +62,12 @@ class EchoFilter:
             links={relation: _mask_url(url, values) for relation, url in response.links.items()},
         )
 
-    async def mask_data(self, body: bytes, values: frozenset[str]) -> bytes:
+    async def mask_success_body(self, body: bytes, values: frozenset[str]) -> bytes:
         """Mask the body of a successful response. This changes data, so it raises an alert.
 
         A credential in the query of a link raises none, because many APIs repeat it in the link to the next page.
         """
-        if not values or not (b"\0" in body[:4] or may_contain(body, values)):
+        if not values or not (b"\0" in body[:4] or may_contain_secret(body, values)):
             return body
         masked = _mask_body(body, values)
         if not self._alerted and _count_masks(masked) > _count_masks(body):

@@ -56,7 +56,7 @@ class EndpointReader:
 
     async def read_page(self, state: PageState, values: TemplateValues) -> ApiPage:
         """Read the page with this state. `values`: the values of all placeholders except the paging ones."""
-        values = {**values, **self._paging.build_values(state)}
+        values = {**values, **self._paging.build_placeholder_values(state)}
         response = await self._client.send_request(lambda credentials: self._build_request(state, values, credentials))
         if self._classify_page(response, later=bool(state)) == "ignore":
             return ApiPage(size=len(response.body))

@@ -126,11 +126,11 @@ async def fetch_response(session: "aiohttp.ClientSession", request: HttpRequest,
     """Send the request and return the whole response. Raises only Permanent and Retryable."""
     with translate_http_errors(request):
         for _ in range(MAX_REDIRECTS + 1):
-            result = await _send_once(session, request)
+            result = await _send_single_request(session, request)
             if isinstance(result, HttpResponse):
                 return result
             redirected = _build_redirect(request, *result)
-            _check_bindings(request, redirected.url, secrets)
+            _check_secret_bindings(request, redirected.url, secrets)
             request = redirected
     raise Permanent(f"{request}: more than {MAX_REDIRECTS} redirects; set url to the final address", code="redirects")
 
@@ -152,7 +152,9 @@ def translate_http_errors(request: HttpRequest) -> Iterator[None]:
         raise explain_connection_error(str(request), error) from None
 
 
-async def _send_once(session: "aiohttp.ClientSession", request: HttpRequest) -> HttpResponse | tuple[int, URL]:
+async def _send_single_request(
+    session: "aiohttp.ClientSession", request: HttpRequest
+) -> HttpResponse | tuple[int, URL]:
     """Return the response, or (status, target) of a redirect."""
     import aiohttp
 
@@ -234,7 +236,7 @@ def resolve_redirect(url: URL, location: str) -> URL:
     return target
 
 
-def _check_bindings(request: HttpRequest, target: URL, secrets: SecretHosts) -> None:
+def _check_secret_bindings(request: HttpRequest, target: URL, secrets: SecretHosts) -> None:
     """Refuse a redirect that carries a bound secret to another host. Many servers keep the query in a redirect."""
     host, text = normalize_host(target.raw_host or ""), str(target)
     foreign = frozenset(

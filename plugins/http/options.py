@@ -181,7 +181,7 @@ class HttpOptions(Endpoint, kw_only=True):
             yield from self.auth.find_ignored(usage)
         for depth, endpoint in enumerate(self.endpoints):
             prefix = f"parent/{depth}/" if isinstance(self.parent, list) else "parent/"
-            for problem in self._find_ignored_in(endpoint, depth, usage):
+            for problem in self._find_ignored_endpoint_options(endpoint, depth, usage):
                 pointer = problem.pointer if endpoint is self else f"/{prefix}{problem.pointer[1:]}"
                 yield msgspec.structs.replace(problem, pointer=pointer)
         if self.window is not None and self.all_placeholders.isdisjoint({"since", "until"}):
@@ -193,7 +193,9 @@ class HttpOptions(Endpoint, kw_only=True):
                 "convert the field with types and formats in the transform fields",
             )
 
-    def _find_ignored_in(self, endpoint: Endpoint, depth: int, usage: PluginUsage) -> Iterator[OptionProblem]:
+    def _find_ignored_endpoint_options(
+        self, endpoint: Endpoint, depth: int, usage: PluginUsage
+    ) -> Iterator[OptionProblem]:
         """Yield the options of an endpoint that have no effect. `depth`: how many parents it has."""
         if endpoint.has_more and endpoint.next == "":
             yield report_ignored("has_more", 'with next = "", which reads one page', "remove next")
@@ -205,9 +207,9 @@ class HttpOptions(Endpoint, kw_only=True):
             yield from find_ignored_formats(field, template)
             for name in find_placeholders(template):
                 if field == "add_fields" and name in (*PAGING_PLACEHOLDERS, "token"):
-                    yield report_placeholder(field, name, "it has a value only in a request")
+                    yield report_ignored_placeholder(field, name, "it has a value only in a request")
                 elif reason := self._explain_placeholder(name, endpoint, depth, usage):
-                    yield report_placeholder(field, name, reason)
+                    yield report_ignored_placeholder(field, name, reason)
 
     def _explain_placeholder(self, name: str, endpoint: Endpoint, depth: int, usage: PluginUsage) -> str:
         """Explain why a placeholder has no effect; "" if it has one."""
@@ -236,7 +238,7 @@ class HttpOptions(Endpoint, kw_only=True):
         return {name for endpoint in self.endpoints for name in endpoint.placeholders}
 
 
-def report_placeholder(field: str, name: str, reason: str) -> OptionProblem:
+def report_ignored_placeholder(field: str, name: str, reason: str) -> OptionProblem:
     message = f"{{{name}}} has no effect here: {reason}"
     return OptionProblem(pointer=f"/{field}", message=message, remedy="remove it, or write a fixed value")
 

@@ -70,7 +70,7 @@ class Paginator:
         self._more = Selector(endpoint.has_more) if endpoint.has_more else None
         self._records = endpoint.records or "@"
 
-    def build_values(self, state: Mapping[str, Any]) -> dict[str, Any]:
+    def build_placeholder_values(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the placeholders that request the page with this state."""
         if self.kind in ("page", "offset"):
             return {self.kind: state.get(self.kind, self._first)}
@@ -83,13 +83,13 @@ class Paginator:
         if self.kind == "once" or (self._more is not None and not is_truthy(self._more.extract_value(response))):
             return items, None
         if self.kind in ("page", "offset"):
-            taken, next_state = self._advance_numbered(state, items)
+            taken, next_state = self._advance_by_number(state, items)
             if next_state is None:
                 self._check_last_number(state, response, len(items))
             return taken, next_state
-        return items, self._advance_linked(state, response, len(items))
+        return items, self._advance_by_link(state, response, len(items))
 
-    def _advance_numbered(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
+    def _advance_by_number(self, state: PageState, items: list[Any]) -> tuple[list[Any], PageState | None]:
         """Advance by page number or offset. The module's docstring explains the steps."""
         count, at = len(items), state.get(self.kind, self._first)
         if not count:
@@ -123,7 +123,7 @@ class Paginator:
         size = 1 if self.kind == "offset" or not state else state.get("full")
         passed = state.get(self.kind, self._first) - min(self._first, 1)
         hints = _find_paging_hints(response, "", None if size is None else passed * size)
-        claims = (f"{path} = {value}" for path, value in hints if value is True or _is_total(path, value))
+        claims = (f"{path} = {value}" for path, value in hints if value is True or _is_total_count(path, value))
         hint = next(claims, None) if self._more is None else self._read_more_flag(response)
         if hint is not None:
             raise Permanent(
@@ -133,7 +133,7 @@ class Paginator:
                 code="paging",
             )
 
-    def _advance_linked(self, state: PageState, response: HttpResponse, count: int) -> PageState | None:
+    def _advance_by_link(self, state: PageState, response: HttpResponse, count: int) -> PageState | None:
         next_value = (self._next or Selector("link:next")).extract_value(response)
         parent_path = self._next.path.rpartition(".")[0] if self._next is not None and self._next.is_plain else ""
         hints = list(_find_paging_hints(response, parent_path, count))
@@ -146,7 +146,7 @@ class Paginator:
             next_state = {"url": _rebase_next_url(str(next_value), response)}
         if not next_value or next_state.items() <= state.items():
             if not state or (promised and (count or not next_value)):
-                self._check_complete(response, hints, first=not state)
+                self._check_no_more_pages(response, hints, first=not state)
             return None
         if self._more is None and False in flags:
             return None
@@ -165,7 +165,7 @@ class Paginator:
         more = self._more
         return f"{more.path} = True" if more and more.is_plain and more.extract_value(response) is True else None
 
-    def _check_complete(self, response: HttpResponse, hints: list[tuple[str, Any]], *, first: bool) -> None:
+    def _check_no_more_pages(self, response: HttpResponse, hints: list[tuple[str, Any]], *, first: bool) -> None:
         """Raise Permanent if a page names no further page, but says that there is more."""
         claims = (f"{path} = {str(value)[:80]}" for path, value in hints if value is True or (first and value))
         hint = next(claims, None) or self._read_more_flag(response)
@@ -197,20 +197,20 @@ def _find_paging_hints(response: HttpResponse, parent_path: str, count: int | No
             name, path = key.lower().replace("_", "").replace("-", ""), f"{prefix}{key}"
             if name in _NEXT_KEYS and isinstance(value, dict):
                 yield f"{path}.href", value.get("href")
-            elif name in _NEXT_KEYS or _indicates_more(name, value, count if path.count(".") < 2 else None):
+            elif name in _NEXT_KEYS or _indicates_more_pages(name, value, count if path.count(".") < 2 else None):
                 yield path, value
             elif isinstance(value, dict) and (name in _PAGINATION_KEYS or path.count(".") < 2):
                 objects.append((f"{path}.", value))
 
 
-def _indicates_more(name: str, value: Any, count: int | None) -> bool:
+def _indicates_more_pages(name: str, value: Any, count: int | None) -> bool:
     """Check whether a value is a flag for further pages, or a total above `count`. None: ignore totals."""
     if name in _TOTAL_KEYS:
         return count is not None and type(value) is int and value > count
     return name in _HAS_MORE_KEYS and isinstance(value, bool)
 
 
-def _is_total(path: str, value: Any) -> bool:
+def _is_total_count(path: str, value: Any) -> bool:
     """Check whether a hint is a total. The other hints that are numbers name the next page."""
     return type(value) is int and "next" not in path.lower()
 

@@ -26,7 +26,7 @@ def extract_items(response: HttpResponse, path: Selector, *, first: bool) -> lis
         return selected
     if selected is None:
         if first and document is not None:
-            _check_missing(response, path)
+            _check_path_exists(response, path)
         return []
     if not isinstance(selected, dict):
         raise Permanent(
@@ -96,7 +96,7 @@ def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> 
     return not first and only_message and (whole or records is None)
 
 
-def _check_missing(response: HttpResponse, path: Selector) -> None:
+def _check_path_exists(response: HttpResponse, path: Selector) -> None:
     """Raise Permanent if the document does not have the path. Null or an empty object on the way means: no records."""
     stop = path.find_dead_end(response.document)
     if path.is_plain and not stop:

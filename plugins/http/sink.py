@@ -43,7 +43,7 @@ from collect_node.plugin.options import (
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpRequest
-from plugins.http.options import check_url_template, find_ignored_formats, report_placeholder
+from plugins.http.options import check_url_template, find_ignored_formats, report_ignored_placeholder
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Auth
 from plugins.http.template import find_misspelling, find_placeholders, render_template
@@ -84,7 +84,9 @@ class WebhookOptions(PluginOptions, kw_only=True):
         for field in ("url", "headers", "body"):
             for name in find_placeholders(getattr(self, field)):
                 if field != "body" or not name.startswith("record"):
-                    yield report_placeholder(field, name, "a webhook fills in only {records} and {record.name} in body")
+                    yield report_ignored_placeholder(
+                        field, name, "a webhook fills in only {records} and {record.name} in body"
+                    )
         yield from find_ignored_formats("body", self.body)
 
 

@@ -156,7 +156,7 @@ class HttpSource(Source[HttpOptions]):
         """Yield the time to collect, in parts that one request may ask for."""
         since, until, length = unwrap_cursor(selection.since), selection.until, self.options.window
         if selection.is_open_ended and (length is not None or "until" in self.options.all_placeholders):
-            until = position.get("until", _format_now_like(since, now, self.context.clock()))
+            until = position.get("until", _format_now_as_cursor(since, now, self.context.clock()))
         elif length is None:
             yield TimeWindow(since, until, {}, DONE)
             return
@@ -183,7 +183,7 @@ def _split_window(since: Any, until: Any, length: str | float) -> list[tuple[Any
         raise Permanent(f"window: {error}", code="window") from None
 
 
-def _format_now_like(since: Any, now: str, clock: float) -> Any:
+def _format_now_as_cursor(since: Any, now: str, clock: float) -> Any:
     """Return the present time in the form of `since`: a date, or seconds or milliseconds since 1970."""
     key = to_sort_key(since)
     if key is None or key[0] != NUMBER:

@@ -14,7 +14,7 @@ import msgspec
 from collect_node.plugin import Batch, Record, Rejected, Since, ordering
 from plugins.boundary import BoundaryRows, KeyGroup, KeyList, build_equality_test
 from plugins.mongodb.connection import Collection
-from plugins.mongodb.queries import MongoFilter, match_superset
+from plugins.mongodb.queries import MongoFilter, match_range_superset
 from plugins.mongodb.values import decode_documents
 
 _TEXT_TYPES = ["string", "binData"]
@@ -38,10 +38,10 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
     def build_filter(self, since: Since) -> MongoFilter:
         """Return a filter for at least the documents of the shard."""
         if self.group is None:
-            return match_superset(since.field, since.value)
+            return match_range_superset(since.field, since.value)
         if self.group.value is None:
-            return match_superset(since.field, self.max_time)
-        return match_superset(since.field, self.group.value, self.group.value)
+            return match_range_superset(since.field, self.max_time)
+        return match_range_superset(since.field, self.group.value, self.group.value)
 
 
 class WindowFilter:
@@ -55,7 +55,7 @@ class WindowFilter:
 
     def filter_batch(self, batch: Batch) -> None:
         if self._window.group is not None:
-            self._keep_group(batch, self._window.group.value)
+            self._keep_group_documents(batch, self._window.group.value)
             return
         kept, future, values = list[Record](), list[Record](), list[Any]()
         for record in batch.records:
@@ -74,7 +74,7 @@ class WindowFilter:
             reason = f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
             batch.rejected = [*batch.rejected, *(Rejected(record, reason, "no-cursor") for record in future)]
 
-    def _keep_group(self, batch: Batch, value: Any) -> None:
+    def _keep_group_documents(self, batch: Batch, value: Any) -> None:
         assert self._has_key is not None
         has_value, field = self._is_future if value is None else build_equality_test(value), self._since.field
         batch.records = [
@@ -86,11 +86,11 @@ class WindowFilter:
         batch.max_cursor = "" if value is None else None
 
 
-async def find_bound(collection: Collection, user_filter: MongoFilter, since: Since, max_time: str) -> Any:
+async def find_upper_bound(collection: Collection, user_filter: MongoFilter, since: Since, max_time: str) -> Any:
     """Return the highest value of the field, but at least the cursor."""
     field = since.field
     unusable = {"$nor": [{field: {"$gte": datetime.fromisoformat(max_time)}}, {field: float("inf")}]}
-    candidates = [user_filter, match_superset(field, since.value), unusable]
+    candidates = [user_filter, match_range_superset(field, since.value), unusable]
     by_type = {"$group": {"_id": {"$type": f"${field}"}, "value": {"$max": f"${field}"}}}
     maxima: dict[str, Any] = {}
     steps: list[MongoFilter] = [{"$match": {"$and": candidates}}, by_type]
@@ -118,7 +118,10 @@ async def find_boundary_documents(
     ends = [end for end in ((since.value, result.at_cursor), (window.bound, result.at_bound)) if end[0] is not None]
     tests = [(ordering.build_cursor_filter(window.max_time, inclusive=True), result.null_cursor)]
     tests += [(build_equality_test(value), keys) for value, keys in ends]
-    filters = [match_superset(field, window.max_time), *(match_superset(field, value, value) for value, _ in ends)]
+    filters = [
+        match_range_superset(field, window.max_time),
+        *(match_range_superset(field, value, value) for value, _ in ends),
+    ]
     query = {"$and": [user_filter, {"$or": filters}]}
     async for page in _decode_batches(collection.find_raw_batches(query, {field: 1})):
         for record in page:

@@ -29,7 +29,7 @@ def _get_comparison_type(value: Any) -> type[Any]:
     return float if isinstance(value, int | float | Decimal128) and not isinstance(value, bool) else type(value)
 
 
-def match_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
+def match_range_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
     """Match at least the documents whose field is in `[low, high)`, as `collect_node.plugin.ordering` compares.
 
     A value may differ in type from its bounds: a timestamp may be a date or text. So the result may contain more, and

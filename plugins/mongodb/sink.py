@@ -121,7 +121,7 @@ class MongoSink(Sink[MongoSinkOptions]):
         with translate_mongo_errors(self.options):
             target = await self._mongo.get_collection()
             await publish_run(target, run)
-            await verify.record_published(target, run)
+            await verify.record_published_count(target, run)
 
     async def read_history(self, task: str) -> SinkHistory:
         with translate_mongo_errors(self.options):

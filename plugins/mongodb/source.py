@@ -33,18 +33,18 @@ from collect_node.plugin import (
 from collect_node.plugin.options import about
 from plugins.boundary import BoundaryState, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
-from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_bound, find_boundary_documents
-from plugins.mongodb.queries import MongoFilter, match_id_range, match_superset
+from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_upper_bound
+from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
 from plugins.mongodb.values import (
     TYPE_NAMES,
     decode_documents,
-    decode_native,
+    decode_native_document,
     find_non_json_kinds,
     from_position,
     read_document_size,
     to_position,
 )
-from plugins.selection import build_record_filter, check_field, slice_range
+from plugins.selection import build_record_filter, check_field_exists, slice_range
 
 MAX_SHARDS = 1024
 SAMPLES_PER_SHARD = 20
@@ -101,7 +101,7 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
         with translate_mongo_errors(self.options):
             collection = await self._mongo.require_collection()
             if (selector := request.range or request.since) is not None:
-                await _check_field(collection, selector.field)
+                await _check_field_exists(collection, selector.field)
             if request.range is not None:
                 slices = enumerate(slice_range(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
@@ -122,7 +122,7 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
     ) -> Sequence[CursorWindow | None]:
         """Return the window of the ordinary shards, followed by one for each group at the boundary."""
         max_time = find_future_limit(self.context.clock())
-        window = CursorWindow(await find_bound(collection, self._user_filter, since, max_time), max_time)
+        window = CursorWindow(await find_upper_bound(collection, self._user_filter, since, max_time), max_time)
         if since.keyed:
             return [window]
         last = msgspec.convert(request.source_state.get(collection.name, ()), BoundaryState)
@@ -148,7 +148,9 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
             collection = await self._mongo.get_collection()
             if selection is not None and selection.keep and position is None and context.shard.key == FIRST_SHARD:
                 position = to_position(MinKey())
-                missing = await _count_missing(collection, selection.field, expected=context.request.range is None)
+                missing = await _count_missing_values(
+                    collection, selection.field, expected=context.request.range is None
+                )
                 yield Batch(stream=stream, records=[], start=None, end=position, dropped=missing)
             start = context.shard.start if position is None else position
             low = None if start is None else from_position(start)
@@ -171,10 +173,12 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
         end, limit = shard.end or (None, None)
         parts = [match_id_range(low, None if end is None else from_position(end)), self._user_filter]
         if request.range is not None and shard.covers is not None:
-            parts.append(match_superset(request.range.field, *shard.covers))
+            parts.append(match_range_superset(request.range.field, *shard.covers))
         if (since := request.since) is not None:
             window = _parse_window(shard)
-            parts.append(match_superset(since.field, since.value) if window is None else window.build_filter(since))
+            parts.append(
+                match_range_superset(since.field, since.value) if window is None else window.build_filter(since)
+            )
             if isinstance(limit, str) and (until := from_position(limit)) is not None:
                 parts.append({"$nor": [{since.field: {"$gt": until}}]})  # keeps values of other kinds
         return {"$and": parts}
@@ -210,7 +214,7 @@ async def read_pages(
             async for data in cursor:
                 rest, at = rest + data, 0
                 while (page := _find_page_bounds(rest, at, max_records, size)).full:
-                    last = decode_native(rest[page.last : page.end])
+                    last = decode_native_document(rest[page.last : page.end])
                     yield rest[at : page.end], last
                     low, at = last["_id"], page.end
                 rest = rest[at:]
@@ -219,7 +223,7 @@ async def read_pages(
                     wanted = fitting
                     break
     if rest:
-        yield rest, decode_native(rest[_find_page_bounds(rest, 0, max_records, size).last :])
+        yield rest, decode_native_document(rest[_find_page_bounds(rest, 0, max_records, size).last :])
 
 
 class _PageBounds(NamedTuple):
@@ -256,14 +260,14 @@ async def _find_split_points(collection: Collection, shards: int, last: Any) -> 
     return [cut for cut in dict.fromkeys(wanted) if cut != to_position(last)]
 
 
-async def _check_field(collection: Collection, field: str) -> None:
+async def _check_field_exists(collection: Collection, field: str) -> None:
     """Raise Permanent if there are documents, but none has the field."""
     sample = await collection.find_one()
     if sample and await collection.find_one({field: {"$exists": True}}, {"_id": 1}) is None:
-        check_field(field, list(sample), collection.name)
+        check_field_exists(field, list(sample), collection.name)
 
 
-async def _count_missing(collection: Collection, field: str, *, expected: bool) -> list[Dropped]:
+async def _count_missing_values(collection: Collection, field: str, *, expected: bool) -> list[Dropped]:
     """Count the documents that no range and no cursor can select, because the field has no value."""
     count = await collection.count_documents({field: None})
     return [Dropped(f"no value in {field!r}", count, expected=expected)] if count else []

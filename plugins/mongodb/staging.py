@@ -87,12 +87,14 @@ async def publish_run(target: Collection, run: RunSummary) -> None:
     runs = target.database[RUNS]
     run_document = await runs.find_one({"_id": _format_run_id(target, run.task, run.run)})
     if run_document is not None and run_document["state"] != "complete":
-        await _publish_staged(target, runs, run, run_document)
+        await _publish_staged_records(target, runs, run, run_document)
     if run.complete:
         await target.database[POSITIONS].delete_many(match_run(target, run.task, {"$lt": run.run}))
 
 
-async def _publish_staged(target: Collection, runs: Collection, run: RunSummary, run_document: dict[str, Any]) -> None:
+async def _publish_staged_records(
+    target: Collection, runs: Collection, run: RunSummary, run_document: dict[str, Any]
+) -> None:
     if run_document["state"] == "dropped":
         if run.replaces:
             return
@@ -110,7 +112,7 @@ async def _publish_staged(target: Collection, runs: Collection, run: RunSummary,
             code="table-taken",
         )
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
-    if not await _move_staged(target, run, run_document, replaces=replaces) or not run.complete:
+    if not await _move_staged_records(target, run, run_document, replaces=replaces) or not run.complete:
         return
     await runs.update_one({"_id": run_document["_id"]}, {"$set": {"state": "complete"}})
     await get_staging_collection(target, run.task, run.run).drop()
@@ -119,7 +121,9 @@ async def _publish_staged(target: Collection, runs: Collection, run: RunSummary,
             await _drop_old_run(target, older, replaces=replaces)
 
 
-async def _move_staged(target: Collection, run: RunSummary, run_document: dict[str, Any], *, replaces: bool) -> bool:
+async def _move_staged_records(
+    target: Collection, run: RunSummary, run_document: dict[str, Any], *, replaces: bool
+) -> bool:
     """Return False if another node has published this run, or a newer one, in the meantime."""
     from pymongo.errors import OperationFailure
 

@@ -107,7 +107,7 @@ def decode_documents(data: bytes) -> tuple[list[Record], list[Rejected]]:
     return good, bad
 
 
-def decode_native(data: bytes) -> dict[str, Any]:
+def decode_native_document(data: bytes) -> dict[str, Any]:
     """Decode one document with the driver's own types."""
     document = bson.decode(data, _TYPED)
     if "_id" not in document:

@@ -33,7 +33,7 @@ async def write_identity(target: Collection, task: str, identity: str) -> None:
     await _update_state(target, task, {"$set": {"identity": identity}})
 
 
-async def record_published(target: Collection, run: RunSummary) -> None:
+async def record_published_count(target: Collection, run: RunSummary) -> None:
     """Record the present size of the collection. Also record an upsert, which has no document in `RUNS`."""
     change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target)}}
     if not await target.database[RUNS].find_one(match_run(target, run.task, run.run)):

@@ -11,7 +11,7 @@ from typing import Annotated
 from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Record, RecordError, SinkContext
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import about
-from plugins.messages import fill_key
+from plugins.messages import fill_key_template
 from plugins.positions import encode_position
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 
@@ -85,7 +85,7 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
 
     def _build_routing_key(self, record: Record) -> str:
         """Raise RecordError if the record lacks a field of the routing key."""
-        key = fill_key(self.options.routing_key, record, "routing key")
+        key = fill_key_template(self.options.routing_key, record, "routing key")
         if len(key.encode()) > MAX_ROUTING_KEY_BYTES:
             raise RecordError(record, f"the routing key has more than {MAX_ROUTING_KEY_BYTES} bytes", code="key")
         return key

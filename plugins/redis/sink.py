@@ -31,7 +31,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from plugins.messages import PLACEHOLDER, fill_key
+from plugins.messages import PLACEHOLDER, fill_key_template
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
 
@@ -187,7 +187,7 @@ class RedisSink(Sink[RedisSinkOptions]):
             raise RecordError(record, "the record has no fields with values", code="value")
         if options.stream is not None:
             return options.stream, fields
-        return fill_key(options.hash or "", record, "key"), fields
+        return fill_key_template(options.hash or "", record, "key"), fields
 
     async def _commit_batch(self, redis: Client, expected: Position, step: BufferedBatch, max_cursor: Any) -> None:
         from redis.exceptions import WatchError

@@ -29,7 +29,7 @@ FIRST_SHARD = "0000"
 
 def is_natively_ordered(column: Column) -> bool:
     """Check whether the database orders the column as `collect_node.plugin.ordering` does."""
-    return _get_domain(column) is not None
+    return _get_ordering_domain(column) is not None
 
 
 def where_not_null(column: Column) -> SqlCondition:
@@ -50,7 +50,7 @@ def is_usable_time(text: str, max_time: str) -> bool:
     return MIN_CURSOR_TIME <= text < max_time and text[4] == "-" and not text.endswith("BC")
 
 
-def _get_domain(column: Column) -> int | None:
+def _get_ordering_domain(column: Column) -> int | None:
     if column.kind in TIME_KINDS:
         return ordering.INSTANT
     return ordering.NUMBER if column.kind.startswith(("integer", "number", "decimal")) else None
@@ -59,7 +59,7 @@ def _get_domain(column: Column) -> int | None:
 def build_comparison(db: Database, column: Column, operator: str, bound: Any) -> SqlCondition:
     """Build the condition `column operator bound`. Raises Permanent if the two are of different kinds."""
     key = ordering.to_sort_key(bound)
-    if key is None or key[0] != _get_domain(column):
+    if key is None or key[0] != _get_ordering_domain(column):
         hint = f"{key and key[1]!r} cannot be compared with them"
         if key is not None and key[0] == ordering.INSTANT and column.kind == "integer":
             hint = f"if these are seconds since 1970, write {key[1] // 10**9} for this time"
@@ -121,33 +121,37 @@ class RowFilter:
         except ValueError as error:
             raise Permanent(str(error), code="range") from None
         if bound is None and until is not None:  # a first run: `until` decides which kind of values have a place
-            bound, self._keep = until, self._is_comparable
+            bound, self._keep = until, self._is_value_comparable
         self._domain = ordering.get_domain(bound)
 
     def filter_records(self, records: list[Record]) -> FilterResult:
-        verdicts = [self.should_collect(record[self._field]) for record in records]
+        verdicts = [self.should_collect_row(record[self._field]) for record in records]
         kept = [*itertools.compress(records, verdicts)]
         null_cursor_rows = [record for record, verdict in zip(records, verdicts, strict=True) if verdict is None]
         if self._ranged:
-            return FilterResult(kept, dropped=self._count_dropped(null_cursor_rows) if self._reports_dropped else ())
+            return FilterResult(
+                kept, dropped=self._count_dropped_rows(null_cursor_rows) if self._reports_dropped else ()
+            )
         if self._sinks_deduplicate and (null_cursor_rows or self._span.horizon is not None):
             wanted = itertools.compress(records, (verdict is not False for verdict in verdicts))
             return FilterResult([*wanted], max_cursor=self._find_max_cursor(kept))
         if self._span.null_cursors_apart:
             return FilterResult(kept)
         remedy = "so later runs could not tell whether the record is new; give every sink a key to collect such records"
-        rejected = [Rejected(row, f"{self._describe_unusable(row)}, {remedy}", "no-cursor") for row in null_cursor_rows]
+        rejected = [
+            Rejected(row, f"{self._describe_unusable_value(row)}, {remedy}", "no-cursor") for row in null_cursor_rows
+        ]
         return FilterResult(kept, rejected)
 
     def filter_group(self, value: Any, records: list[Record]) -> FilterResult:
         """Keep the rows of a `boundary.KeyGroup` that still have its value."""
         if value is None:
-            null_cursor_rows = [record for record in records if self.should_collect(record[self._field]) is None]
+            null_cursor_rows = [record for record in records if self.should_collect_row(record[self._field]) is None]
             return FilterResult(null_cursor_rows, max_cursor="")
         is_equal = build_equality_test(value)
         return FilterResult([record for record in records if is_equal(record[self._field])])
 
-    def should_collect(self, value: Any) -> bool | None:
+    def should_collect_row(self, value: Any) -> bool | None:
         """Check whether the run collects a row with this value. Returns None if the value is unusable as a cursor."""
         if value is None or value == "":
             return None
@@ -158,9 +162,9 @@ class RowFilter:
             return None
         if self._keep(value):
             return None if self._is_in_future(value) else not (self._span.by == "odd" or self._is_past_end(value))
-        return False if self._is_comparable(value) else None
+        return False if self._is_value_comparable(value) else None
 
-    def _is_comparable(self, value: Any) -> bool:
+    def _is_value_comparable(self, value: Any) -> bool:
         is_text = self._domain == ordering.STRING and isinstance(value, str)
         return is_text or (self._domain is not None and ordering.get_domain(value) == self._domain)
 
@@ -172,16 +176,16 @@ class RowFilter:
             return ordering.unwrap_cursor(self._span.horizon)
         return "" if value is None else value
 
-    def _count_dropped(self, records: list[Record]) -> list[Dropped]:
+    def _count_dropped_rows(self, records: list[Record]) -> list[Dropped]:
         """Count the rows by reason. Rows without a value are in no range, which needs no warning."""
-        counts = Counter(map(self._describe_unusable, records))
-        examples = {self._describe_unusable(record): record[self._field] for record in records}
+        counts = Counter(map(self._describe_unusable_value, records))
+        examples = {self._describe_unusable_value(record): record[self._field] for record in records}
         return [
             Dropped(reason, count, str(examples[reason]), expected=examples[reason] is None)
             for reason, count in counts.items()
         ]
 
-    def _describe_unusable(self, record: Record) -> str:
+    def _describe_unusable_value(self, record: Record) -> str:
         key = ordering.to_sort_key(record[self._field])
         if key is not None and self._is_in_future(record[self._field]):
             return f"the time in {self._field!r} lies in the future"

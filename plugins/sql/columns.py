@@ -63,10 +63,10 @@ class SchemaManager:
         await self._db.execute(f"DROP TABLE IF EXISTS {self.quote_table(name)}")
         self._tables.pop(name, None)
 
-    async def read_rules(self, name: str) -> WriteRules:
+    async def read_write_rules(self, name: str) -> WriteRules:
         """Read the rules of a table. A table that does not exist has none."""
         if name not in self._rules and await self.describe_table(name) is not None:
-            self._rules[name] = await self._db.read_rules(self.schema, name)
+            self._rules[name] = await self._db.read_write_rules(self.schema, name)
         return self._rules.get(name, WriteRules())
 
     async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
@@ -100,7 +100,7 @@ class SchemaManager:
             fixed: Columns that keep their type, as `Database.fold_case` spells them.
 
         """
-        self.check_names(name, values)
+        self.check_column_names(name, values)
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
             known = index_columns(self._db, table)
@@ -112,7 +112,7 @@ class SchemaManager:
             if table is None:
                 return [self._build_create_table(name, new, key)]
             added = [self._build_add_column(name, field, kind) for field, kind in new.items() if kind is not None]
-            widened = self._build_widenings(name, table, values, fixed, check=False)
+            widened = self._build_widening_ddl(name, table, values, fixed, check=False)
             return added + widened + (self._build_unique_index(name, table, key) if key else [])
 
         return await self._apply_ddl(name, plan_ddl)
@@ -121,12 +121,12 @@ class SchemaManager:
         """Widen columns for values that the database has refused. Returns whether the table has changed."""
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
-            return [] if table is None else self._build_widenings(name, table, values, fixed, check=True)
+            return [] if table is None else self._build_widening_ddl(name, table, values, fixed, check=True)
 
         before = self._tables.pop(name, None)
         with contextlib.suppress(Permanent):  # no type fits, or a view depends on the column: the values stay refused
             await self._apply_ddl(name, plan_ddl)
-        return _list_kinds(await self.describe_table(name)) != _list_kinds(before)
+        return _list_column_kinds(await self.describe_table(name)) != _list_column_kinds(before)
 
     async def ensure_columns(self, name: str, columns: Sequence[Column], fixed: Container[str]) -> TableSchema:
         """Create or alter a table to hold the values of these columns, and return it. `fixed`: see `ensure_table`."""
@@ -146,14 +146,14 @@ class SchemaManager:
 
         return await self._apply_ddl(name, plan_ddl)
 
-    async def copy_definition(self, name: str, staging: str, unchecked: Sequence[str]) -> None:
+    async def copy_table_definition(self, name: str, staging: str, unchecked: Sequence[str]) -> None:
         """Create a staging table that enforces the constraints of a table, if the database can copy it.
 
         Otherwise `ensure_table` creates a plain one, and a row that breaks a constraint fails the publish.
         """
         if await self.describe_table(staging) is None:
             with contextlib.suppress(Permanent):  # also if another shard was faster
-                await self._db.copy_definition(self.schema, name, staging, unchecked)
+                await self._db.copy_table_definition(self.schema, name, staging, unchecked)
         if await self.describe_table(staging) is not None:
             await self.ensure_columns(staging, [Column(name=SHARD_COLUMN, kind="text")], {SHARD_COLUMN})
 
@@ -207,7 +207,7 @@ class SchemaManager:
         if field in self._types or not self._db.typed:
             return self._types.get(field, "")
         hint = hints.get(field, "")
-        if KIND_PATTERN.fullmatch(hint) and kinds.can_hold(Column(name=field, kind=hint), values, check=True):
+        if KIND_PATTERN.fullmatch(hint) and kinds.can_hold_values(Column(name=field, kind=hint), values, check=True):
             return hint
         return kinds.infer_kind(values)
 
@@ -219,7 +219,7 @@ class SchemaManager:
         parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
         return f"CREATE TABLE IF NOT EXISTS {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
 
-    def _build_widenings(
+    def _build_widening_ddl(
         self, name: str, table: TableSchema, values: ColumnValues, fixed: Container[str], *, check: bool
     ) -> list[str]:
         known = {field: column for field, column in index_columns(self._db, table).items() if field not in fixed}
@@ -227,7 +227,7 @@ class SchemaManager:
             self._db.build_alter_type(self.quote_table(name), column, kinds.widen_kind(column, values[field]))
             for field in values
             if (column := known.get(self._db.fold_case(field)))
-            and not kinds.can_hold(column, values[field], check=check)
+            and not kinds.can_hold_values(column, values[field], check=check)
         ]
 
     def _build_unique_index(self, name: str, table: TableSchema, key: Sequence[str]) -> list[str]:
@@ -245,7 +245,7 @@ class SchemaManager:
     def _format_column(self, field: str, kind: str, *, in_key: bool = False) -> str:
         return f"{self._db.quote_name(field)} {self._db.get_native_type(kind, in_key=in_key)}".rstrip()
 
-    def check_names(self, table: str, fields: Collection[str]) -> None:
+    def check_column_names(self, table: str, fields: Collection[str]) -> None:
         """Raise Permanent if the database cannot tell two fields apart, or would truncate a name."""
         if len(set(map(self._db.fold_case, fields))) < len(fields):
             raise Permanent(
@@ -271,7 +271,7 @@ class SinkPart:
     schemas: SchemaManager
 
 
-def _list_kinds(table: TableSchema | None) -> list[str]:
+def _list_column_kinds(table: TableSchema | None) -> list[str]:
     return [] if table is None else [column.kind for column in table.columns.values()]
 
 

@@ -36,7 +36,9 @@ class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
         for key in self.foreign_keys:
             await check_foreign_key(db, key, SqlCondition(rows, (batch,)))
         for names in self.unique:
-            if await db.fetch_rows(f"SELECT 1 {rows} AND {_build_exists(db, self.table, names, names)} LIMIT 1", batch):
+            if await db.fetch_rows(
+                f"SELECT 1 {rows} AND {_build_exists_clause(db, self.table, names, names)} LIMIT 1", batch
+            ):
                 reason = f"another row has the same value in the unique index on ({', '.join(names)})"
                 raise Permanent(f"table {self.table}: {reason}", code="refused")
         if self.needs_trial_insert and columns:
@@ -45,7 +47,7 @@ class StagingCheck(msgspec.Struct, frozen=True, kw_only=True):
                 await db.execute(f"{db.build_insert_prefix(self.table, listed)} SELECT {listed} {rows}", batch)
 
 
-async def plan_check(
+async def plan_staging_check(
     schemas: SchemaManager,
     name: str,
     staging: str,
@@ -68,7 +70,7 @@ async def plan_check(
         is_filled: Tells whether the run may fill the table with this quoted name.
 
     """
-    table, rules = await schemas.describe_table(name), await schemas.read_rules(name)
+    table, rules = await schemas.describe_table(name), await schemas.read_write_rules(name)
     assert table is not None
     keys = await schemas.find_foreign_keys(name, incoming=False)
     checkable = [key for key in keys if key.parent != key.child and not await is_filled(key.parent)]
@@ -90,19 +92,19 @@ async def plan_check(
 async def check_foreign_key(db: Database, key: ForeignKey, rows: SqlCondition) -> None:
     """Raise Permanent (code "refused") if a row has no parent. `rows`: FROM and WHERE, with the alias `staged`."""
     given = " AND ".join(f"staged.{db.quote_name(name)} IS NOT NULL" for name in key.columns)
-    parent = _build_exists(db, key.parent, key.referenced, key.columns)
+    parent = _build_exists_clause(db, key.parent, key.referenced, key.columns)
     if await db.fetch_rows(f"SELECT 1 {rows.text} AND {given} AND NOT {parent} LIMIT 1", *rows.values):
         reason = f"the foreign key ({', '.join(key.columns)}) refers to no row of {key.parent}"
         raise Permanent(f"table {key.child}: {reason}", code="refused")
 
 
-def _build_exists(db: Database, table: str, columns: Sequence[str], staged: Sequence[str]) -> str:
+def _build_exists_clause(db: Database, table: str, columns: Sequence[str], staged: Sequence[str]) -> str:
     pairs = zip(map(db.quote_name, columns), map(db.quote_name, staged), strict=True)
     same = " AND ".join(f"other.{column} = staged.{staged_column}" for column, staged_column in pairs)
     return f"EXISTS (SELECT 1 FROM {table} AS other WHERE {same})"
 
 
-async def find_references(schemas: SchemaManager, names: Collection[str]) -> dict[str, list[ForeignKey]]:
+async def find_incoming_foreign_keys(schemas: SchemaManager, names: Collection[str]) -> dict[str, list[ForeignKey]]:
     """Find the foreign keys that refer to each table. In the result, a table precedes the tables that refer to it."""
     references = {name: await schemas.find_foreign_keys(name, incoming=True) for name in names}
     by_quoted_name = {schemas.quote_table(name): name for name in names}

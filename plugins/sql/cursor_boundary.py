@@ -35,7 +35,7 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
         timed = column.kind in TIME_KINDS
         usable = build_comparison(db, column, "<", max_time) if timed else where_not_null(column)
         key = replace(db.build_sort_key(column), select=column.select, decode=column.to_json)
-        value = await KeysetScan(db, relation, [key], [usable]).find_edge(last=True)
+        value = await KeysetScan(db, relation, [key], [usable]).find_edge_position(last=True)
         if value is None or (timed and not is_usable_time(value, max_time)):
             return None
         if ordering.get_domain(value) in (None, ordering.STRING):
@@ -47,7 +47,7 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
         return value
     row_filter, tracker = _make_filter(request, max_time, None), ordering.MaxValue()
     async for rows in KeysetScan(db, relation.select_column(column), relation.order).read_column(column):
-        tracker = tracker.include_values(value for value, _ in rows if row_filter.should_collect(value) is not None)
+        tracker = tracker.include_values(value for value, _ in rows if row_filter.should_collect_row(value) is not None)
     return tracker.to_cursor(text=ordering.is_text_cursor(since.value))
 
 
@@ -72,7 +72,7 @@ async def find_boundary_rows(
     tests = [(boundary.build_equality_test(value), keys) for value, keys in ends if value is not None]
     async for rows in KeysetScan(db, relation.select_column(column), relation.order).read_column(column):
         for value, key in rows:
-            if row_filter.should_collect(value) is None:
+            if row_filter.should_collect_row(value) is None:
                 result.null_cursor.add(key)
                 continue
             for is_equal, keys in tests:

@@ -291,7 +291,7 @@ class Database(abc.ABC):
         """Describe the columns of `SELECT * FROM source`."""
 
     @abc.abstractmethod
-    async def read_rules(self, schema: str | None, name: str) -> WriteRules:
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         """Read the rules of a table that exists."""
 
     @abc.abstractmethod
@@ -303,7 +303,7 @@ class Database(abc.ABC):
         """
 
     @abc.abstractmethod
-    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """Create an empty table with the types, defaults, checks and unique indexes of another, in one step.
 
         Does nothing if the table is not an ordinary one. Foreign keys are not enforced in the copy. Neither are
@@ -313,7 +313,7 @@ class Database(abc.ABC):
     async def enforce_constraints(self) -> None:  # noqa: B027 -- most databases always do
         """Turn on the checks that the database omits by default. Call it outside of transactions."""
 
-    async def check_immediately(self) -> None:  # noqa: B027 -- most databases always do
+    async def make_constraints_immediate(self) -> None:  # noqa: B027 -- most databases always do
         """Check deferred constraints after each statement of this transaction, not at its end."""
 
     @contextlib.asynccontextmanager
@@ -364,7 +364,7 @@ class Database(abc.ABC):
     def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         """Convert JSON values to the form that `insert_rows` takes for this column."""
 
-    def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
+    def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         """Check quickly whether the records may have a value that no column can hold. `text`: their JSON."""
         return False
 

@@ -56,7 +56,9 @@ async def find_horizon(
     key = ordering.to_sort_key(bound)
     time = key[1] if key is not None and key[0] == ordering.INSTANT else None
     blocking = [
-        transaction for transaction in await db.find_open_transactions(sources) if _may_commit_below(transaction, time)
+        transaction
+        for transaction in await db.find_open_transactions(sources)
+        if _may_commit_below_time(transaction, time)
     ]
     for pause in POLL_DELAYS:
         if blocking:
@@ -66,7 +68,7 @@ async def find_horizon(
     if not blocking:
         return None
     processes = [transaction.process for transaction in blocking if transaction.process]
-    starts = [_estimate_start(transaction, time) for transaction in blocking]
+    starts = [_estimate_transaction_start(transaction, time) for transaction in blocking]
     unit = DAY if len(str(bound)) == len("2024-01-31") else SECOND  # the column may round its times
     limits = [ordering.from_sort_key((ordering.INSTANT, start - start % unit)) for start in starts if start is not None]
     writers = [transaction.id for transaction, start in zip(blocking, starts, strict=True) if start is None]
@@ -80,13 +82,13 @@ async def find_horizon(
     return Horizon(value, processes, PendingBound(bound, writers))
 
 
-def _may_commit_below(transaction: OpenTransaction, time: int | None) -> bool:
+def _may_commit_below_time(transaction: OpenTransaction, time: int | None) -> bool:
     """Count a transaction that has not written yet too, because `now()` stays at the time when it began."""
-    start = _estimate_start(transaction, time)
+    start = _estimate_transaction_start(transaction, time)
     return transaction.writes if start is None or time is None else start < time
 
 
-def _estimate_start(transaction: OpenTransaction, time: int | None) -> int | None:
+def _estimate_transaction_start(transaction: OpenTransaction, time: int | None) -> int | None:
     """Return when the transaction began, by the clock of the cursor column, whose highest value is `time`.
 
     A column without a time zone may hold UTC or the server's local time. This takes the earlier of the two readings,

@@ -33,7 +33,7 @@ def strip_precision(kind: str) -> str:
     return kind.partition("(")[0]
 
 
-def has_limit(column: Column) -> bool:
+def has_narrow_type(column: Column) -> bool:
     """Tell whether the type is narrower than those that the sink creates, such as `smallint` or `varchar(20)`."""
     return column.max_length is not None and (
         column.kind != "integer" or column.max_length not in (MAX_TINYINT, MAX_INT64)
@@ -77,7 +77,7 @@ def _merge_decimals(kinds: Iterable[str]) -> str:
     return f"decimal({max(int(digits) - int(own_scale) for digits, own_scale in sizes) + scale},{scale})"
 
 
-def can_hold(column: Column, values: Sequence[Any], *, check: bool) -> bool:
+def can_hold_values(column: Column, values: Sequence[Any], *, check: bool) -> bool:
     """Check whether the column can hold the values without loss.
 
     `check`: look at each value. Otherwise text is assumed to fit every column. The database refuses text that does not

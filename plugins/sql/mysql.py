@@ -263,7 +263,7 @@ class Mysql(ServerDatabase):
         if column.kind == "binary":
             return PLACEHOLDER, base64.b64decode(value)
         if column.key_type.startswith(("float", "double")) and isinstance(value, float):
-            return PLACEHOLDER, _round_as_stored(value, column.key_type)
+            return PLACEHOLDER, _round_to_stored_double(value, column.key_type)
         return PLACEHOLDER, value.removesuffix("Z") if column.kind in TIME_KINDS else value
 
     def build_sort_key(self, column: Column) -> SortKey:
@@ -391,7 +391,7 @@ class Mysql(ServerDatabase):
         names = [self.quote_name(name) for name in columns if name not in key]
         return f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
 
-    async def read_rules(self, schema: str | None, name: str) -> WriteRules:
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self.quote_table(schema, name)
         columns = [
             (column, null == "NO", default is not None or "auto_increment" in extra, _GENERATED.search(extra), False)
@@ -404,7 +404,7 @@ class Mysql(ServerDatabase):
         own, other = ("referenced_", "") if incoming else ("", "referenced_")
         return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), schema, name)
 
-    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         if not unchecked and await self.fetch_rows(_IS_ORDINARY, schema, name):
             await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} LIKE {self.quote_table(schema, name)}")
 
@@ -590,7 +590,7 @@ def _bind_number(number: float) -> tuple[str, Any]:
     return PLACEHOLDER, number
 
 
-def _round_as_stored(value: float, key_type: str) -> float:
+def _round_to_stored_double(value: float, key_type: str) -> float:
     """Return the double that a column holds when it shows this value, because that is what the server compares.
 
     A FLOAT has single precision. A DOUBLE(m, d) rounds its fraction separately, so 1.14 is 1.1400000000000001.

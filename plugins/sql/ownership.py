@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 
 from plugins.sql.columns import SinkPart, index_columns
 from plugins.sql.database import PLACEHOLDER
-from plugins.sql.kinds import has_limit
+from plugins.sql.kinds import has_narrow_type
 from plugins.sql.state import SHARD_COLUMN, TABLES, TARGETS
 
 CLAIMS_TABLE = "_collect_owned"
@@ -63,13 +63,13 @@ class TableOwnership(SinkPart):
     def has_claim(self, name: str, claim: TableClaim) -> bool:
         return (name, claim) in self._claims
 
-    def get_columns(self, name: str, claim: TableClaim) -> set[str]:
+    def get_claimed_columns(self, table: str, claim: TableClaim) -> set[str]:
         """Return the columns of a table that have this claim, as `Database.fold_case` spells them."""
-        return self._claims.get((name, claim), set())
+        return self._claims.get((table, claim), set())
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
         """Store a claim on a table, or on some of its columns. Needs a transaction."""
-        for column in sorted({*map(self.db.fold_case, columns)} - self.get_columns(name, claim)):
+        for column in sorted({*map(self.db.fold_case, columns)} - self.get_claimed_columns(name, claim)):
             row = {"task": self.task, "name": name, "claim": claim.value, "field": column}
             await self.db.upsert_row(self.schemas.quote_table(CLAIMS_TABLE), row, _FIELDS)
 
@@ -83,17 +83,17 @@ class TableOwnership(SinkPart):
                 async with self.db.transaction():
                     await self.add_claim(name, TableClaim.JOINED)
 
-    async def is_shared(self, name: str) -> bool:
+    async def is_table_shared(self, table: str) -> bool:
         """Tell whether the table may have rows from before this task, or from another task."""
-        return self.has_claim(name, TableClaim.JOINED) or bool(await self.state.find_other_writer(name))
+        return self.has_claim(table, TableClaim.JOINED) or bool(await self.state.find_other_writer(table))
 
     async def claim_fields(self, name: str, fields: Collection[str]) -> None:
         """Store that the task writes these fields, and that it creates those that have no column yet."""
-        written = self.get_columns(name, TableClaim.WROTE)
+        written = self.get_claimed_columns(name, TableClaim.WROTE)
         table = await self.schemas.describe_table(name)
         if table is not None and written.issuperset(map(self.db.fold_case, fields)):
             return
-        self.schemas.check_names(name, fields)
+        self.schemas.check_column_names(name, fields)
         missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
@@ -102,8 +102,8 @@ class TableOwnership(SinkPart):
 
     async def find_fixed_columns(self, name: str) -> set[str]:
         """Find the columns whose type the user has chosen. The sink never changes these."""
-        columns, created = await self.schemas.describe_columns(name), self.get_columns(name, TableClaim.CREATED)
-        return {field for field, column in columns.items() if field not in created or has_limit(column)}
+        columns, created = await self.schemas.describe_columns(name), self.get_claimed_columns(name, TableClaim.CREATED)
+        return {field for field, column in columns.items() if field not in created or has_narrow_type(column)}
 
     async def _adopt_legacy_table(self, name: str, staging: str) -> None:
         """Add the claims for a table of version 1.0.0, which widened any column."""

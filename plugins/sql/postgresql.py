@@ -314,7 +314,7 @@ class Postgresql(ServerDatabase):
     def fold_case(self, name: str) -> str:
         return name
 
-    async def read_rules(self, schema: str | None, name: str) -> WriteRules:
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self.quote_table(schema, name)
         [[unique]], triggers = await self.fetch_rows(_UNIQUE_COUNT, source), await self.fetch_rows(_TRIGGERS, source)
         return WriteRules.from_rows(await self.fetch_rows(_COLUMN_RULES, source), unique, triggers)
@@ -323,7 +323,7 @@ class Postgresql(ServerDatabase):
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
         return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), self.quote_table(schema, name))
 
-    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """Give a serial column a sequence of its own, so that staged rows use up no numbers of the table.
 
         The copy is not partitioned, so a check refuses the rows for which the table has no partition.
@@ -340,7 +340,7 @@ class Postgresql(ServerDatabase):
             statements.append(f'ALTER TABLE {target} ADD CONSTRAINT "a partition must exist" CHECK ({bounds})')
         await self.execute("; ".join(statements))
 
-    async def check_immediately(self) -> None:
+    async def make_constraints_immediate(self) -> None:
         await self.execute("SET CONSTRAINTS ALL IMMEDIATE")
 
     def build_insert_prefix(self, table: str, columns: str) -> str:
@@ -370,7 +370,7 @@ class Postgresql(ServerDatabase):
             f"{self.build_insert_prefix(target, listed)} SELECT {listed} FROM {buffer} {on_conflict}; TRUNCATE {buffer}"
         )
 
-    def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
+    def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         return NUL in text
 
     def explain_refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
@@ -560,11 +560,11 @@ def _encode_csv(rows: Iterable[Row]) -> Iterator[bytes]:
     while start < len(text):
         end = text.find(b"\n", start + COPY_BYTES) + 1 or len(text)
         part, start = text[start:end], end
-        yield ESCAPE.sub(lambda match: _unescape_control(match[0]), part) if CONTROL.search(part) else part
+        yield ESCAPE.sub(lambda match: _unescape_control_char(match[0]), part) if CONTROL.search(part) else part
 
 
 @functools.cache
-def _unescape_control(escape: bytes) -> bytes:
+def _unescape_control_char(escape: bytes) -> bytes:
     return msgspec.json.decode(b'"%b"' % escape, type=str).encode() if CONTROL.match(escape) else escape
 
 

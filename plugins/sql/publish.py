@@ -34,22 +34,22 @@ class SqlPublisher(SinkPart):
         tables = await state.select_rows(TABLES, "name, staging", run=run.run)
         await self.transfer.prepare_tables(tables)
         async with self.db.transaction():
-            last_published = await state.read_last_published()
+            last_published = await state.read_last_published_run()
             publication = decide_publication(run, last_published)
             if last_published is not None and publication is Publication.LATE:
-                await self._check_superseded(last_published)
+                await self._check_run_superseded(last_published)
                 return
-            await self._check_complete()
+            await self._check_staging_complete()
             if publication is Publication.DEFER:
                 return
-            await state.update_status(run.run, run.shards, STAGED, MOVING)
+            await state.update_shard_status(run.run, run.shards, STAGED, MOVING)
             await self._transfer_rows(tables, replaces=publication is Publication.REPLACE, first=last_published is None)
             if run.replaces and run.complete and self.on_delete != "keep":
                 await self._sweep_missing_rows()
-            await state.update_status(run.run, run.shards, MOVING, PUBLISHED)
+            await state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
             await self.verifier.record_counts()
             await state.upsert_row(TARGETS, {"published_generation": run.generation, "published": run.run})
-        await self._clean_up()
+        await self._drop_leftovers()
 
     async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
         """Move the rows of the shards that are being published. `tables`: name and staging table, for this run.
@@ -81,7 +81,7 @@ class SqlPublisher(SinkPart):
             async with self.verifier.track_deletions(names):
                 await self.transfer.sweep_missing_rows(names, task=run.task, run=run.run, on_delete=self.on_delete)
 
-    async def _check_superseded(self, last_published: tuple[int, str]) -> None:
+    async def _check_run_superseded(self, last_published: tuple[int, str]) -> None:
         """Handle a publish that comes after a newer run was published.
 
         Raises Permanent if records of this run are thereby missing from the result.
@@ -100,7 +100,7 @@ class SqlPublisher(SinkPart):
                 code="superseded",
             )
 
-    async def _check_complete(self) -> None:
+    async def _check_staging_complete(self) -> None:
         """Raise Retryable if committed records are missing, because somebody removed the tables.
 
         Records count as missing only if a shard has no position and the tables lack records. Either alone is normal:
@@ -115,11 +115,11 @@ class SqlPublisher(SinkPart):
                 code="sink-lost",
             )
 
-    async def _clean_up(self) -> None:
+    async def _drop_leftovers(self) -> None:
         """Drop the staging tables that nobody needs, and forget older runs.
 
-        The positions of shards whose records were never published stay, as NULL. `_check_superseded` needs them. The
-        last mention of each table stays too, for erasures.
+        The positions of shards whose records were never published stay, as NULL. `_check_run_superseded` needs them.
+        The last mention of each table stays too, for erasures.
         """
         this_rank = rank_run(0, self.run.run)
         older = set()

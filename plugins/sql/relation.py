@@ -106,7 +106,7 @@ async def describe_table(
         unique=unique,
         indexes=described.indexes,
     )
-    relation = _set_key(db, relation, [_get_key_column(db, relation, part) for part in key])
+    relation = _with_key_columns(db, relation, [_get_key_column(db, relation, part) for part in key])
     nullable = {column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable}
     not_null = nullable.isdisjoint(primary_key) or any({*columns} <= {*key} for columns in identifying)
     return replace(relation, unique_with_nulls=unique and not_null)
@@ -125,7 +125,7 @@ async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relatio
             )
         columns[column.name] = column
     relation = Relation(name="query", source=source, columns=columns)
-    return _set_key(db, relation, [relation.get_column(name) for name in key])
+    return _with_key_columns(db, relation, [relation.get_column(name) for name in key])
 
 
 def _suggest_name(name: str, known: Collection[str]) -> str:
@@ -133,7 +133,7 @@ def _suggest_name(name: str, known: Collection[str]) -> str:
     return f"did you mean {near}?" if near else f"it has: {', '.join(known) or 'none'}"
 
 
-def _set_key(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
+def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
     return replace(relation, key=key, order=[*map(db.build_sort_key, key)])
 
 

@@ -82,7 +82,7 @@ class KeysetScan:
         """Yield the value of a column and the position for all rows, page by page."""
         async with contextlib.aclosing(self._read_pages(None, None, PAGE_ROWS)) as pages:
             async for page in pages:
-                rows = [*map(_repair_row, page.rows)] if page.has_invalid_text else page.rows
+                rows = [*map(_replace_row_surrogates, page.rows)] if page.has_invalid_text else page.rows
                 values = (record[column.name] for record in self._to_records(rows))
                 yield [*zip(values, map(self._get_position, page.rows), strict=True)]
 
@@ -90,7 +90,7 @@ class KeysetScan:
         """Return the positions of the first `limit` rows."""
         return await self._fetch_positions(None, None, f"{self._keyset.build_order_by()} LIMIT {limit}")
 
-    async def find_edge(self, *, last: bool) -> Position:
+    async def find_edge_position(self, *, last: bool) -> Position:
         """Return the position of the first or the last row, or None if there are no rows."""
         positions = await self._fetch_positions(None, None, f"{self._keyset.build_order_by(reverse=last)} LIMIT 1")
         return positions[0] if positions else None
@@ -166,7 +166,7 @@ class KeysetScan:
         valid = [row for row in rows if not _has_invalid_text(row)]
         rejected = [
             Rejected(raw=record, reason=f"{self._relation.name}: not utf-8 text", code="encoding")
-            for record in self._to_records([_repair_row(row) for row in rows if _has_invalid_text(row)])
+            for record in self._to_records([_replace_row_surrogates(row) for row in rows if _has_invalid_text(row)])
         ]
         return RowChunk(self._to_records(valid), end, rejected)
 
@@ -186,7 +186,7 @@ def _has_invalid_text(row: Row) -> bool:
     return any(isinstance(value, str) and not value.isascii() and _replace_surrogates(value) != value for value in row)
 
 
-def _repair_row(row: Row) -> list[Any]:
+def _replace_row_surrogates(row: Row) -> list[Any]:
     return [_replace_surrogates(value) if isinstance(value, str) else value for value in row]
 
 

@@ -169,7 +169,7 @@ class SqlSink(Sink[SqlSinkOptions]):
                 code="options",
             )
         if batch.fields and not batch.records and batch.start == batch.end:
-            await self._writer.create_empty(name, batch.fields)
+            await self._writer.create_empty_table(name, batch.fields)
         pending = self._pending.setdefault(name, PendingRecords())
         pending.records += batch.records
         pending.fields.update(batch.fields)
@@ -189,16 +189,16 @@ class SqlSink(Sink[SqlSinkOptions]):
                 await self._try_commit(expected, to, search=search)
             except _RolledBack as rolled_back:
                 if search and not await self._writer.widen_columns(rolled_back.refusals):
-                    raise self._discard_refused(rolled_back.refusals) from None
+                    raise self._discard_refused_records(rolled_back.refusals) from None
                 search = not search
             except CollectError as error:
                 conflicts += 1
                 if error.code != "conflict" or conflicts == MAX_COMMIT_ATTEMPTS:
-                    self._clear_pending()
+                    self._clear_pending_records()
                     raise
                 await asyncio.sleep(random.uniform(0, 0.1 * conflicts))
             else:
-                self._clear_pending()
+                self._clear_pending_records()
                 return
 
     async def publish(self, run: RunSummary) -> None:
@@ -234,7 +234,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         return [f"the table {POSITIONS}"] if any(erasure.occurs_in_checkpoint(*row) for row in stored) else []
 
     async def shutdown(self) -> None:
-        self._clear_pending()
+        self._clear_pending_records()
         if self._db is not None:
             await self._db.close()
             self._db = None
@@ -274,13 +274,13 @@ class SqlSink(Sink[SqlSinkOptions]):
             stored = await state.read_checkpoint(context.run, context.shard) or NEW_CHECKPOINT
             if not is_same_position(stored.position, expected):
                 raise PositionMoved(stored.position)
-            await db.check_immediately()
+            await db.make_constraints_immediate()
             if refusals := await self._writer.write(writes, search=search):
                 raise _RolledBack(refusals)
             stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
             await state.write_checkpoint(context.run, context.shard, stored, self._status)
 
-    def _discard_refused(self, refusals: Sequence[RefusedWrite]) -> RecordsRefused:
+    def _discard_refused_records(self, refusals: Sequence[RefusedWrite]) -> RecordsRefused:
         """Remove the refused records from those that wait for the commit."""
         reasons = {id(write.records[0]): error for write, error in refusals}
         errors = []
@@ -291,7 +291,7 @@ class SqlSink(Sink[SqlSinkOptions]):
         self._count -= len(errors)
         return RecordsRefused(errors)
 
-    def _clear_pending(self) -> None:
+    def _clear_pending_records(self) -> None:
         self._pending, self._count, self._size = {}, 0, 0
 
 

@@ -143,9 +143,9 @@ class SqlSource(Source[SqlSourceOptions]):
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         relations = await self._describe_relations()
         if self.options.is_whole_schema:
-            _check_multi_table(relations, request)
+            _check_multi_table_request(relations, request)
         db = await self._ensure_connected()
-        bound = None if request.since is None else await self._find_bound(relations, request, request.since)
+        bound = None if request.since is None else await self._find_upper_bound(relations, request, request.since)
         plans: list[ShardPlan] = []
         for table in relations:
             irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
@@ -170,7 +170,7 @@ class SqlSource(Source[SqlSourceOptions]):
             await self.context.alert(boundary.describe_loss(table.name, request.since.field), critical=True)
         return plans
 
-    async def _find_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
+    async def _find_upper_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
         """Fix the upper bound of an incremental run. All tables share it, because they share the cursor."""
         db, max_time = await self._ensure_connected(), find_future_limit(self.context.clock())
         values = []
@@ -264,7 +264,7 @@ class SqlSource(Source[SqlSourceOptions]):
         raise Permanent(f"{db.label}: the table of shard {shard} is gone", code="source-changed")
 
 
-def _check_multi_table(relations: list[Relation], request: CollectRequest) -> None:
+def _check_multi_table_request(relations: list[Relation], request: CollectRequest) -> None:
     """Raise Permanent if one cursor or range cannot stand for several tables."""
     if request.range is not None:
         raise Permanent("a range of several tables cannot be recorded; set table, in one task for each", code="range")

@@ -186,7 +186,7 @@ class Sqlite(Database):
     def build_alter_type(self, table: str, column: Column, kind: str) -> str:
         raise NotImplementedError  # columns without types hold everything
 
-    async def read_rules(self, schema: str | None, name: str) -> WriteRules:
+    async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         columns = await self.fetch_rows(f"PRAGMA table_xinfo({self.quote_name(name)})")
         indexes = await self.fetch_rows(f"PRAGMA index_list({self.quote_name(name)})")
         has_alias = all(index[3] != "pk" for index in indexes)  # then the primary key is the rowid, and counts itself
@@ -203,7 +203,7 @@ class Sqlite(Database):
         own, other = ("parent", "child") if incoming else ("child", "parent")
         return await self.fetch_rows(_FOREIGN_KEYS.format(own=own, other=other), name)
 
-    async def copy_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
+    async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         """Copy the foreign keys too. The connections that write into the copy do not enforce them."""
         statement = f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql IS NOT NULL ORDER BY rowid"
         async with self.transaction():
@@ -233,7 +233,7 @@ class Sqlite(Database):
         statement = f"{into} VALUES ({', '.join('?' * len(columns))}) {on_conflict}"
         await self._run_in_thread(lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close())
 
-    def may_refuse(self, records: Sequence[Record], text: bytes) -> bool:
+    def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:
         return has_long_numbers(text) and any(_exceeds_int64(value) for record in records for value in record.values())
 
     def explain_refusal(self, value: Any, text: bytes) -> str:
@@ -253,7 +253,7 @@ class Sqlite(Database):
 
     async def _run_in_thread(self, operation: Callable[[sqlite3.Connection], T]) -> T:
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_locked, operation)
+            return await asyncio.get_running_loop().run_in_executor(self._thread, self._run_under_lock, operation)
         except asyncio.CancelledError:
             self._interrupt_statement()
             raise
@@ -263,7 +263,7 @@ class Sqlite(Database):
         if self._db is not None:
             self._db.interrupt()
 
-    def _run_locked(self, operation: Callable[[sqlite3.Connection], T]) -> T:
+    def _run_under_lock(self, operation: Callable[[sqlite3.Connection], T]) -> T:
         with self._mutex, self._translate_errors():
             if self._db is None:
                 raise Permanent("the connection was closed before the statement began", code="plugin")
@@ -376,18 +376,18 @@ def _authorize_writer(action: int, first: str | None, second: str | None, *_: st
 
 def _fetch_page(db: sqlite3.Connection, statement: str, values: Sequence[Any], max_bytes: int) -> RowPage:
     try:
-        return _fetch_limited(db, statement, values, max_bytes)
+        return _fetch_rows_within_size(db, statement, values, max_bytes)
     except sqlite3.OperationalError as error:
         if not str(error).startswith("Could not decode"):
             raise
     db.text_factory = lambda raw: raw.decode("utf-8", "surrogateescape")  # see `RowPage.has_invalid_text`
     try:
-        return _fetch_limited(db, statement, values, max_bytes)._replace(has_invalid_text=True)
+        return _fetch_rows_within_size(db, statement, values, max_bytes)._replace(has_invalid_text=True)
     finally:
         db.text_factory = str
 
 
-def _fetch_limited(db: sqlite3.Connection, statement: str, values: Sequence[Any], max_bytes: int) -> RowPage:
+def _fetch_rows_within_size(db: sqlite3.Connection, statement: str, values: Sequence[Any], max_bytes: int) -> RowPage:
     rows: list[Row] = []
     size = 0
     cursor = db.execute(statement, values)

@@ -104,7 +104,7 @@ class StateTables:
         for generation, run in await self.select_rows(TARGETS, "generation, run", self._db.for_share):
             _refuse_older_run(context, generation, run)
 
-    async def read_last_published(self) -> tuple[int, str] | None:
+    async def read_last_published_run(self) -> tuple[int, str] | None:
         """Return generation and name of the run that was published last."""
         rows = await self.select_rows(TARGETS, "published_generation, published", self._db.for_update)
         return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else None
@@ -150,7 +150,7 @@ class StateTables:
         text, values = self.build_where(**where)
         await self._db.execute(f"{action.format(table=self.quoted_names[table])} AND {text}", *values)
 
-    async def update_status(self, run: str, shards: Sequence[str], before: int, after: int) -> None:
+    async def update_shard_status(self, run: str, shards: Sequence[str], before: int, after: int) -> None:
         """Change the status of these shards from `before` to `after`, such as STAGED to MOVING."""
         for start in range(0, len(shards), SHARDS_PER_STATEMENT):
             chunk = shards[start : start + SHARDS_PER_STATEMENT]

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from collect_node.plugin import Erasure, Permanent
 from plugins.sql.columns import SchemaManager
-from plugins.sql.constraints import check_foreign_key, delete_rows, find_references, find_referring_table
+from plugins.sql.constraints import check_foreign_key, delete_rows, find_incoming_foreign_keys, find_referring_table
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, TIME_KINDS, Column, Database, ForeignKey, SqlCondition
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
@@ -28,7 +28,7 @@ class RowTransfer:
         await self._ownership.refresh_claims()
         for name, staging in tables:
             staged = await self._schemas.describe_columns(staging) if staging else {}
-            written = self._ownership.get_columns(name, TableClaim.WROTE)
+            written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
             if columns := [column for field, column in staged.items() if field in written]:
                 await self._schemas.ensure_columns(name, columns, await self._ownership.find_fixed_columns(name))
                 self._staged[name] = (staging, columns)
@@ -36,8 +36,8 @@ class RowTransfer:
     async def append_rows(self, shards: SqlCondition) -> None:
         """Add the staged rows of some shards. `shards`: a query for their names."""
         names = [*self._staged]
-        for name in await find_references(self._schemas, names) if len(names) > 1 else names:
-            await self._insert_staged(name, shards, ())
+        for name in await find_incoming_foreign_keys(self._schemas, names) if len(names) > 1 else names:
+            await self._insert_staged_rows(name, shards, ())
 
     async def replace_rows(
         self, names: Sequence[str], shards: SqlCondition, *, first: bool, key: Sequence[str]
@@ -48,18 +48,18 @@ class RowTransfer:
         updates the rows with the same key and deletes none.
         """
         existing = [name for name in names if await self._schemas.describe_table(name) is not None]
-        references = await find_references(self._schemas, existing)
+        references = await find_incoming_foreign_keys(self._schemas, existing)
         merge_keys = {}
         for name, keys in reversed(references.items()):
-            if key and await self._ownership.is_shared(name):
+            if key and await self._ownership.is_table_shared(name):
                 merge_keys[name] = key
                 continue
             if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
-                await self._check_empty(name)
-            merge_keys[name] = await self._delete_replaced(name, keys, shards)
+                await self._check_table_empty(name)
+            merge_keys[name] = await self._delete_replaced_rows(name, keys, shards)
         for name in references:
             if name in self._staged:
-                await self._insert_staged(name, shards, merge_keys[name])
+                await self._insert_staged_rows(name, shards, merge_keys[name])
 
     async def sweep_missing_rows(self, names: Sequence[str], *, task: str, run: str, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""
@@ -67,7 +67,7 @@ class RowTransfer:
             name: table for name in names if (table := await self._schemas.describe_table(name_key_table(task, name)))
         }
         existing = [name for name in key_tables if await self._schemas.describe_table(name) is not None]
-        for name, references in reversed((await find_references(self._schemas, existing)).items()):
+        for name, references in reversed((await find_incoming_foreign_keys(self._schemas, existing)).items()):
             quoted_name, key_table = map(self._schemas.quote_table, (name, name_key_table(task, name)))
             key = [column.quoted for column in key_tables[name].columns.values() if column.name != RUN_COLUMN]
             same = " AND ".join(f"{key_table}.{column} = {quoted_name}.{column}" for column in key)
@@ -79,30 +79,32 @@ class RowTransfer:
                 await self._db.execute(*build_soft_delete(self._db, quoted_name, where), run)
             await self._db.execute(f"DELETE FROM {key_table} WHERE {old}", run)
 
-    async def _check_empty(self, name: str) -> None:
-        if await self._db.fetch_rows(f"SELECT 1 FROM {self._schemas.quote_table(name)} LIMIT 1"):
+    async def _check_table_empty(self, table: str) -> None:
+        if await self._db.fetch_rows(f"SELECT 1 FROM {self._schemas.quote_table(table)} LIMIT 1"):
             raise Permanent(
-                f"table {name!r} of {self._db.label} has rows from elsewhere, which a full run would delete; "
+                f"table {table!r} of {self._db.label} has rows from elsewhere, which a full run would delete; "
                 "choose another table, or empty this one and retry",
                 code="table-taken",
             )
 
-    async def _delete_replaced(self, name: str, keys: Sequence[ForeignKey], shards: SqlCondition) -> Sequence[str]:
+    async def _delete_replaced_rows(
+        self, table: str, keys: Sequence[ForeignKey], shards: SqlCondition
+    ) -> Sequence[str]:
         """Delete the rows of earlier runs.
 
         Rows that the run brings again stay and are updated in place, if other rows refer to them or if they have
         columns of the user. Returns the key that identifies those rows; it is empty if all rows were deleted.
         """
-        quoted_name, where = self._schemas.quote_table(name), EVERY_ROW
-        key = await self._choose_merge_key(name, keys) if name in self._staged else ()
+        quoted_name, where = self._schemas.quote_table(table), EVERY_ROW
+        key = await self._choose_merge_key(table, keys) if table in self._staged else ()
         if key:
-            columns, same = await self._match_columns(name), []
+            columns, same = await self._match_columns(table), []
             for field in {*key, *(column for foreign_key in keys for column in foreign_key.referenced)} & {*columns}:
                 pair = (f"staged.{columns[field].quoted}", f"{quoted_name}.{self._db.quote_name(field)}")
                 same.append(" = ".join(pair))
                 if columns[field].kind == "text":
                     same.append(" = ".join(map(self._db.exact_text.format, pair)))
-            rows = self._select_staged(name, shards)
+            rows = self._build_staged_from_clause(table, shards)
             where = SqlCondition(f"NOT EXISTS (SELECT 1 {rows} AND {' AND '.join(same)})", shards.values)
         await delete_rows(self._db, quoted_name, keys, where)
         return key
@@ -112,10 +114,10 @@ class RowTransfer:
 
         With a second unique index, two rows could not swap their values in place. So only a reference justifies that.
         """
-        table, rules = await self._schemas.describe_table(name), await self._schemas.read_rules(name)
+        table, rules = await self._schemas.describe_table(name), await self._schemas.read_write_rules(name)
         assert table is not None
-        own = self._ownership.get_columns(name, TableClaim.WROTE)
-        own = own | self._ownership.get_columns(name, TableClaim.CREATED)
+        own = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
+        own = own | self._ownership.get_claimed_columns(name, TableClaim.CREATED)
         has_others = any(self._db.fold_case(field) not in own for field in {*table.columns} - rules.generated)
         if (has_others and rules.unique_indexes <= 1) or await find_referring_table(self._db, keys, EVERY_ROW):
             columns = await self._match_columns(name)
@@ -123,16 +125,16 @@ class RowTransfer:
             return next((names for names in candidates if names and {*names} <= {*columns}), ())
         return ()
 
-    async def _insert_staged(self, name: str, shards: SqlCondition, key: Sequence[str]) -> None:
+    async def _insert_staged_rows(self, table: str, shards: SqlCondition, key: Sequence[str]) -> None:
         """Copy the staged rows. With a `key`, update the rows that have it already."""
-        db, columns = self._db, await self._match_columns(name)
+        db, columns = self._db, await self._match_columns(table)
         aliased = ", ".join(f"{column.quoted} AS _collect_{n}" for n, column in enumerate(columns.values()))
-        rows = f"SELECT * FROM (SELECT {aliased} {self._select_staged(name, shards)}) AS moved WHERE 1 = 1"
-        frozen = (await self._schemas.read_rules(name)).frozen
+        rows = f"SELECT * FROM (SELECT {aliased} {self._build_staged_from_clause(table, shards)}) AS moved WHERE 1 = 1"
+        frozen = (await self._schemas.read_write_rules(table)).frozen
         end = db.build_upsert_clause([column for column in columns if column not in frozen], key) if key else ""
-        into = db.build_insert_prefix(self._schemas.quote_table(name), db.quote_columns(columns))
-        keys = await self._schemas.find_foreign_keys(name, incoming=False)
-        staged = SqlCondition(self._select_staged(name, shards), shards.values)
+        into = db.build_insert_prefix(self._schemas.quote_table(table), db.quote_columns(columns))
+        keys = await self._schemas.find_foreign_keys(table, incoming=False)
+        staged = SqlCondition(self._build_staged_from_clause(table, shards), shards.values)
         recursive = any(foreign_key.parent == foreign_key.child for foreign_key in keys)
         checkable = all({*foreign_key.columns} <= {*columns} for foreign_key in keys)
         async with db.suspend_foreign_keys() if recursive and checkable else contextlib.nullcontext() as suspended:
@@ -145,8 +147,8 @@ class RowTransfer:
         known = await self._schemas.describe_columns(name)
         return {known[self._db.fold_case(column.name)].name: column for column in self._staged[name][1]}
 
-    def _select_staged(self, name: str, shards: SqlCondition) -> str:
-        staging = self._schemas.quote_table(self._staged[name][0])
+    def _build_staged_from_clause(self, table: str, shards: SqlCondition) -> str:
+        staging = self._schemas.quote_table(self._staged[table][0])
         return f"FROM {staging} AS staged WHERE staged.{self._db.quote_name(SHARD_COLUMN)} IN ({shards.text})"
 
 
@@ -157,12 +159,12 @@ async def erase_rows(db: Database, state: StateTables, schemas: SchemaManager, e
     for name in sorted(key_tables | {name for row in tables for name in row if name}):
         if (column := (await schemas.describe_columns(name)).get(db.fold_case(erasure.field))) is None:
             continue
-        where = _where_older(db, column, erasure) if erasure.before else _where_equal(db, column, erasure)
+        where = _where_erasure_age(db, column, erasure) if erasure.before else _where_erasure_value(db, column, erasure)
         rows = f"FROM {schemas.quote_table(name)} WHERE {where.text}"
         async with db.transaction():
             [[count]] = await db.fetch_rows(f"SELECT COUNT(*) {rows}", *where.values)
             if count and not erasure.plan:
-                await _subtract_erased(db, state, name, SqlCondition(rows, where.values), int(count))
+                await _subtract_erased_rows(db, state, name, SqlCondition(rows, where.values), int(count))
                 if erasure.before:  # retention must not cascade into other tables
                     references = await schemas.find_foreign_keys(name, incoming=True)
                     await delete_rows(db, schemas.quote_table(name), references, where)
@@ -172,10 +174,10 @@ async def erase_rows(db: Database, state: StateTables, schemas: SchemaManager, e
     return total
 
 
-async def _subtract_erased(db: Database, state: StateTables, name: str, rows: SqlCondition, count: int) -> None:
+async def _subtract_erased_rows(db: Database, state: StateTables, table: str, rows: SqlCondition, count: int) -> None:
     """Lower the counts that `plugins.sql.verify` checks. Otherwise the erased rows would be collected again."""
-    await state.record_deletions(name, count)
-    for (run,) in await state.select_rows(TABLES, "run", staging=name):
+    await state.record_deletions(table, count)
+    for (run,) in await state.select_rows(TABLES, "run", staging=table):
         column = db.quote_name(SHARD_COLUMN)
         statement = f"SELECT {column}, COUNT(*) {rows.text} GROUP BY {column}"
         for shard, erased in await db.fetch_rows(statement, *rows.values):
@@ -183,12 +185,12 @@ async def _subtract_erased(db: Database, state: StateTables, name: str, rows: Sq
             await state.modify_rows(POSITIONS, lower, run=run, shard=shard)
 
 
-def _where_equal(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
+def _where_erasure_value(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
     placeholders = ", ".join(PLACEHOLDER * len(erasure.values))
     return SqlCondition(f"{db.exact_text.format(column.quoted)} IN ({placeholders})", erasure.values)
 
 
-def _where_older(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
+def _where_erasure_age(db: Database, column: Column, erasure: Erasure) -> SqlCondition:
     if db.typed and column.kind in TIME_KINDS:
         placeholder, value = db.bind_value(column, erasure.before)
         return SqlCondition(f"{column.quoted} < {placeholder}", (value,))

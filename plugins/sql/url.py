@@ -171,7 +171,7 @@ def _read_parameters(query: str) -> tuple[dict[str, str], Tls]:
         if name in _TLS_PARAMETERS:
             if (wanted := _TLS_PARAMETERS[name].get(value.lower())) is None:
                 raise ValueError(f"allows only these values for {name}: {', '.join(_TLS_PARAMETERS[name])}")
-            tls = choose_tls(tls, wanted)
+            tls = choose_tls_mode(tls, wanted)
         elif name not in _OTHER_PARAMETERS:
             known = ", ".join([*_TLS_PARAMETERS, *_OTHER_PARAMETERS])
             raise ValueError(f"has the unsupported parameter {name!r}; remove it. Supported are: {known}")
@@ -180,7 +180,7 @@ def _read_parameters(query: str) -> tuple[dict[str, str], Tls]:
     return dict(pairs), tls
 
 
-def choose_tls(first: Tls, second: Tls) -> Tls:
+def choose_tls_mode(first: Tls, second: Tls) -> Tls:
     """Choose between two settings. Any setting wins over "auto", and the safer of two others wins."""
     return max(first, second, key=_STRICTNESS.index)
 
@@ -201,7 +201,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "tls", choose_tls(self.tls, self.url.tls))
+        msgspec.structs.force_setattr(self, "tls", choose_tls_mode(self.tls, self.url.tls))
 
     def create_database(self) -> Database:
         """Create a connection that is not open yet."""

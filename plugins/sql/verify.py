@@ -67,9 +67,9 @@ class SqlVerifier(SinkPart):
             for name, expected in counts:
                 if (rows := await self._count_rows(name)) < expected:
                     return await self._describe_problem(name, f"has {rows:,} rows, but had at least {expected:,}")
-            return "" if counts else await self._verify_uncounted()
+            return "" if counts else await self._verify_uncounted_tables()
 
-    async def _verify_uncounted(self) -> str:
+    async def _verify_uncounted_tables(self) -> str:
         """Version 1.0.0 recorded no counts. A table that it has filled must at least exist."""
         names = await self.state.list_tables()
         shards = await self.state.select_rows(POSITIONS, "records", published=PUBLISHED)
@@ -93,14 +93,14 @@ class SqlVerifier(SinkPart):
     ) -> Mapping[str, Position]:
         wanted = set(shards)
         async with self.db.transaction():
-            await self.state.read_last_published()  # locks out commits, and a publish that drops the staging tables
+            await self.state.read_last_published_run()  # locks out commits, and a publish that drops the staging tables
             rows = await self.state.select_rows(POSITIONS, "shard, position, records, published", run=context.run)
             staged_counts = {row[0]: row[2] for row in rows if row[0] in wanted and row[2] and row[3] == STAGED}
             positions = {row[0]: msgspec.json.decode(row[1]) for row in rows if row[0] in wanted and row[1]}
             if context.mode == "upsert" or not staged_counts:  # records with one key share a row: counts prove nothing
                 return positions
             staging = await self._list_written_tables(context.run)
-            staged = await self._count_staged(staging)
+            staged = await self._count_staged_rows(staging)
             damaged = {shard for shard, count in staged_counts.items() if shard in positions and staged[shard] != count}
             for shard in sorted(damaged) if discard else ():
                 await self._discard_shard(context.run, shard, staging)
@@ -122,7 +122,7 @@ class SqlVerifier(SinkPart):
             if deletes or await self.db.fetch_rows(f"SELECT 1 FROM {table} LIMIT 1"):
                 return
         async with self.db.transaction():
-            if await self.state.read_last_published() != (context.generation, context.run):
+            if await self.state.read_last_published_run() != (context.generation, context.run):
                 await self.db.execute(f"DELETE {committed}", *values)
 
     async def _list_written_tables(self, run: str) -> list[str]:
@@ -130,9 +130,9 @@ class SqlVerifier(SinkPart):
         names = [staging or name for name, staging in await self.state.select_rows(TABLES, "name, staging", run=run)]
         return [self.schemas.quote_table(name) for name in names if await self.schemas.describe_table(name)]
 
-    async def _count_staged(self, staging: Sequence[str]) -> Counter[str]:
+    async def _count_staged_rows(self, staging_tables: Sequence[str]) -> Counter[str]:
         column, counts = self.db.quote_name(SHARD_COLUMN), Counter[str]()
-        for table in staging:
+        for table in staging_tables:
             for shard, count in await self.db.fetch_rows(f"SELECT {column}, COUNT(*) FROM {table} GROUP BY {column}"):
                 counts[shard] += count
         return counts

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Record, RecordError, SinkContext
 from plugins.sql.columns import BATCH_COLUMN, ColumnValues, SinkPart, index_columns, to_columns
-from plugins.sql.constraints import StagingCheck, delete_rows, plan_check
+from plugins.sql.constraints import StagingCheck, delete_rows, plan_staging_check
 from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import SHARD_COLUMN, TABLES
@@ -107,7 +107,7 @@ class ShardWriter(SinkPart):
         names = set[str]().union(*records)
         keys = {type(record.get(field)) for field in self.context.key for record in records}
         suspect = keys & {list, dict, type(None)} or not all(map(_is_column_name, names))
-        if not text or suspect or self.db.may_refuse(records, text):
+        if not text or suspect or self.db.may_refuse_values(records, text):
             for record in records:
                 self._validate_record(record)
         return len(text)
@@ -132,7 +132,7 @@ class ShardWriter(SinkPart):
         if name not in self._destinations:
             task, run = self.context.task, self.context.run
             staging = _name_internal_table(task, run, name) if self.staged else ""
-            self.schemas.check_names(name, ())
+            self.schemas.check_column_names(name, ())
             if self._key:
                 await self.ownership.record_existing_rows(name)
             async with self.db.transaction():
@@ -144,12 +144,12 @@ class ShardWriter(SinkPart):
             self._destinations[name] = Destination(staging or name)
         return self._destinations[name]
 
-    async def create_empty(self, name: str, fields: Mapping[str, str]) -> None:
+    async def create_empty_table(self, table: str, fields: Mapping[str, str]) -> None:
         """Give an empty stream its table. Without the types of the fields, the first record must choose them."""
-        await self.open_destination(name)
+        await self.open_destination(table)
         known = {*self._key} <= {*fields} and (all(fields.values()) or not self.db.typed)
-        if known and all(map(_is_column_name, fields)) and await self.schemas.describe_table(name) is None:
-            await self._evolve_schema(name, {field: [] for field in fields}, fields)
+        if known and all(map(_is_column_name, fields)) and await self.schemas.describe_table(table) is None:
+            await self._evolve_schema(table, {field: [] for field in fields}, fields)
 
     async def prepare_writes(self, name: str, pending: PendingRecords) -> list[TableWrite]:
         """Make the tables fit the records, and return the writes in their order. Call it outside of transactions."""
@@ -212,25 +212,25 @@ class ShardWriter(SinkPart):
             return []
         write = TableWrite(name, records, to_columns(records))
         if self._key:
-            write = _keep_last_of_each(write, self._key)
+            write = _keep_last_record_per_key(write, self._key)
         table = await self._evolve_schema(name, write.values, hints)
         if tracks_keys := bool(self._key) and self.on_delete != "keep" and CHANGE not in write.values:
             await self.schemas.ensure_key_table(
                 name_key_table(self.context.task, name), self._destinations[name].table, self._key, RUN_COLUMN
             )
-        rules, columns = await self.schemas.read_rules(name), index_columns(self.db, table)
+        rules, columns = await self.schemas.read_write_rules(name), index_columns(self.db, table)
         given = {self.db.fold_case(field): field for field in write.values}
-        written = self.ownership.get_columns(name, TableClaim.WROTE)
+        written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
         fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
         values = {field: write.values.get(field, [None] * len(write.records)) for field in fields}
         write = TableWrite(name, write.records, values, tracks_keys=tracks_keys)
         optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
-        return _group_by_fields(write, [field for field in optional if None in values[field]])
+        return _split_write_by_fields(write, [field for field in optional if None in values[field]])
 
     async def _evolve_schema(self, name: str, values: ColumnValues, hints: Mapping[str, str]) -> TableSchema:
         """Change the destination to hold the values, and return it."""
         destination, known = await self.open_destination(name), await self.schemas.describe_table(name)
-        computed = {*map(self.db.fold_case, (await self.schemas.read_rules(name)).generated)}
+        computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
         values = {field: column for field, column in values.items() if self.db.fold_case(field) not in computed}
         hints = {**hints, DELETED_AT: "timestamp", SHARD_COLUMN: "text"}
         if self.on_delete == "soft_delete":
@@ -246,11 +246,11 @@ class ShardWriter(SinkPart):
         fixed = await self.ownership.find_fixed_columns(name)
         table = await self.schemas.ensure_table(destination.table, values, hints, self._key, fixed=fixed)
         if copied is not None:
-            await self._choose_check(name, table)
+            await self._choose_staging_check(name, table)
         return table
 
-    def _find_unwritten(self, name: str, table: TableSchema) -> set[str]:
-        written = self.ownership.get_columns(name, TableClaim.WROTE)
+    def _find_unwritten_columns(self, table_name: str, table: TableSchema) -> set[str]:
+        written = self.ownership.get_claimed_columns(table_name, TableClaim.WROTE)
         return {column for column in table.columns if self.db.fold_case(column) not in written}
 
     async def _copy_table(self, name: str, table: TableSchema) -> None:
@@ -258,20 +258,20 @@ class ShardWriter(SinkPart):
 
         The copy has no triggers. It must not refuse the rows that a trigger would complete or correct.
         """
-        rules, unwritten = await self.schemas.read_rules(name), self._find_unwritten(name, table)
+        rules, unwritten = await self.schemas.read_write_rules(name), self._find_unwritten_columns(name, table)
         if not (rules.has_triggers and (unwritten & rules.not_null) - rules.defaulted - rules.generated):
             corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
-            await self.schemas.copy_definition(name, self._destinations[name].table, corrected)
+            await self.schemas.copy_table_definition(name, self._destinations[name].table, corrected)
 
-    async def _choose_check(self, name: str, staging: TableSchema) -> None:
+    async def _choose_staging_check(self, table: str, staging: TableSchema) -> None:
         """Choose the checks that the staging table cannot make itself."""
-        destination, rules = self._destinations[name], await self.schemas.read_rules(name)
+        destination, rules = self._destinations[table], await self.schemas.read_write_rules(table)
         final = {column for column in staging.columns if column.lower() not in rules.assigned}
-        destination.check = await plan_check(
+        destination.check = await plan_staging_check(
             self.schemas,
-            name,
+            table,
             destination.table,
-            columns=final - (self._find_unwritten(name, staging) & rules.defaulted - rules.generated),
+            columns=final - (self._find_unwritten_columns(table, staging) & rules.defaulted - rules.generated),
             appends=not self.replaces,
             is_filled=self._may_receive_rows,
         )
@@ -314,23 +314,25 @@ class ShardWriter(SinkPart):
             values[SHARD_COLUMN] = [self.context.shard] * count
         if destination.check is not None:
             values[BATCH_COLUMN] = [batch] * count
-        rules = await self.schemas.read_rules(write.name)
-        written = self.ownership.get_columns(write.name, TableClaim.WROTE)
+        rules = await self.schemas.read_write_rules(write.name)
+        written = self.ownership.get_claimed_columns(write.name, TableClaim.WROTE)
         reset = [column for column in rules.not_null & rules.defaulted if self.db.fold_case(column) in written]
         names = await self._insert_values(destination.table, values, reset=reset, frozen=rules.frozen)
         if destination.check is not None:
-            await destination.check.verify_batch(self.db, batch, await self._find_publishable(write.name, names))
+            await destination.check.verify_batch(
+                self.db, batch, await self._find_publishable_columns(write.name, names)
+            )
         if write.tracks_keys:
             keys = {field: values[field] for field in self._key} | {RUN_COLUMN: [self.context.run] * count}
             await self._insert_values(name_key_table(self.context.task, write.name), keys)
 
-    async def _find_publishable(self, name: str, fields: Sequence[str]) -> list[str]:
+    async def _find_publishable_columns(self, table: str, fields: Sequence[str]) -> list[str]:
         """Choose the staged columns that the user's table can take now. Only the publish adds and widens columns."""
-        staged = await self._find_columns(self._destinations[name].table, fields)
-        fixed = await self.ownership.find_fixed_columns(name)
+        staged = await self._find_columns(self._destinations[table].table, fields)
+        fixed = await self.ownership.find_fixed_columns(table)
         return [
             field
-            for field, column in (await self._find_columns(name, fields)).items()
+            for field, column in (await self._find_columns(table, fields)).items()
             if self.db.fold_case(field) in fixed or column.kind == staged[field].kind
         ]
 
@@ -435,7 +437,7 @@ def _sort_changes(records: list[Record], key: Sequence[str]) -> tuple[list[Recor
     return earlier, [*deleted.values()], [*rows.values()]
 
 
-def _group_by_fields(write: TableWrite, optional: Sequence[str]) -> list[TableWrite]:
+def _split_write_by_fields(write: TableWrite, optional: Sequence[str]) -> list[TableWrite]:
     """Divide a write so that each part leaves out the optional fields that its records lack."""
     if not optional:
         return [write]
@@ -449,7 +451,7 @@ def _group_by_fields(write: TableWrite, optional: Sequence[str]) -> list[TableWr
     return parts
 
 
-def _keep_last_of_each(write: TableWrite, key: Sequence[str]) -> TableWrite:
+def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:
     """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
     first = write.values[key[0]]
     with contextlib.suppress(TypeError):

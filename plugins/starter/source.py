@@ -1,4 +1,4 @@
-"""A working source to start from. To read your own system, change `SourceOptions` and `_read_after`.
+"""A working source to start from. To read your own system, change `SourceOptions` and `_read_records_after`.
 
 If your system cannot continue after a position, subclass `RecordSource` instead, which needs only `read_records`.
 """
@@ -28,17 +28,17 @@ class StarterSource(Source[SourceOptions]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Continue after `context.resume`. The position of a batch is the name of its last time zone."""
         position = context.resume
-        while records := self._read_after(position or "", context.batch_records):
+        while records := self._read_records_after(position or "", context.batch_records):
             end = records[-1]["name"]
             yield Batch(stream="", records=records, start=position, end=end)
             position = end
 
-    def _read_after(self, position: str, limit: int) -> list[Record]:
+    def _read_records_after(self, position: str, limit: int) -> list[Record]:
         """Return the next records after a position, always in the same order."""
         names = [name for name in self._names if name > position][:limit]
-        return [{"name": name, "hours": _get_offset(name)} for name in names]
+        return [{"name": name, "hours": _get_utc_offset(name)} for name in names]
 
 
-def _get_offset(name: str) -> float:
-    offset = datetime(2024, 1, 1, tzinfo=ZoneInfo(name)).utcoffset()
+def _get_utc_offset(zone_name: str) -> float:
+    offset = datetime(2024, 1, 1, tzinfo=ZoneInfo(zone_name)).utcoffset()
     return offset.total_seconds() / 3600 if offset else 0.0

@@ -157,7 +157,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             for name, kind in options.types.items()
         ]
         self._changes += [(name, build_masker(kind, options.mask_key)) for name, kind in options.mask.items()]
-        self._names = functools.lru_cache(maxsize=1024)(self._map_names)
+        self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
         named = {*options.keep, *options.drop, *options.rename, *options.types, *options.mask}
         self._nested_names = [] if options.flatten else [name for name in sorted(named) if "." in name]
 
@@ -166,7 +166,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         if options.stream not in ("", batch.stream):
             return batch
         records, errors = batch.records, dict[int, str]()
-        self._check_objects(records)
+        self._refuse_nested_names(records)
         inputs = [flatten_record(record, options.flatten) for record in records] if options.flatten else records
         if self._conditions:
             kept = [all(test(record) for test in self._conditions) for record in inputs]
@@ -177,9 +177,11 @@ class FieldsTransform(Transform[FieldsOptions]):
         if errors:
             output = [record for number, record in enumerate(output) if number not in errors]
         rejected = [Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())]
-        return msgspec.structs.replace(batch, records=output, rejected=rejected, fields=self._map_kinds(batch.fields))
+        return msgspec.structs.replace(
+            batch, records=output, rejected=rejected, fields=self._map_field_kinds(batch.fields)
+        )
 
-    def _check_objects(self, records: Iterable[Record]) -> None:
+    def _refuse_nested_names(self, records: Iterable[Record]) -> None:
         """Raise Permanent if a name leads into an object: a mask must never miss its field."""
         for record, name in product(records, self._nested_names):
             outer = name.partition(".")[0]
@@ -193,7 +195,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             errors[number] = fault
         return {new: record[old] for old, new in names} | self.options.set
 
-    def _map_names(self, fields: Iterable[str]) -> tuple[list[tuple[str, str]], str]:
+    def _map_field_names(self, fields: Iterable[str]) -> tuple[list[tuple[str, str]], str]:
         """Return the old and new names of the fields that stay, and the error if two names collide."""
         names = [(old, new) for old in fields if (new := self.options.get_new_name(old)) is not None]
         origins: dict[str, str] = {}
@@ -204,7 +206,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             origins[new] = old
         return names, ""
 
-    def _map_kinds(self, fields: Mapping[str, str]) -> dict[str, str]:
+    def _map_field_kinds(self, fields: Mapping[str, str]) -> dict[str, str]:
         """Return the types that the JSON values do not show."""
         options = self.options
         changed = options.types.keys() | options.mask

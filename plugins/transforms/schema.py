@@ -51,7 +51,7 @@ class SchemaTransform(Transform[SchemaOptions]):
             return batch
         shapes = set(map(tuple, batch.records))
         if not all(map(set(options.required).issubset, shapes)):
-            batch = _reject_incomplete(batch, options.required)
+            batch = _reject_incomplete_records(batch, options.required)
         known = options.fields or self.context.known_fields.get(stream, ())
         new = [name for name in dict.fromkeys(chain.from_iterable(shapes)) if name not in known]
         if new and known and options.new_fields == "freeze":
@@ -78,7 +78,7 @@ def _qualify_field(stream: str, field: str) -> str:
     return f"{stream}.{field}" if stream else field
 
 
-def _reject_incomplete(batch: Batch, required: Sequence[str]) -> Batch:
+def _reject_incomplete_records(batch: Batch, required: Sequence[str]) -> Batch:
     """Return the batch without the records that lack a required field."""
     records, rejected = [], []
     for record in batch.records:

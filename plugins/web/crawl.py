@@ -40,7 +40,7 @@ from collect_node.plugin import (
 from plugins.http.cached import VALIDATOR_TTL
 from plugins.http.session import MAX_REDIRECTS
 from plugins.web.frontier import RECORDED_KINDS, SEGMENT_TTL, CrawlResult, Frontier
-from plugins.web.losses import CrawlResults, compare_after_edit, compare_crawls, list_failures, was_read
+from plugins.web.losses import CrawlResults, compare_crawls, compare_crawls_after_edit, list_failed_urls, was_url_read
 from plugins.web.options import CrawlOptions
 from plugins.web.page import WebPage
 from plugins.web.urls import CrawlScope, get_site, is_login_url, normalize_url
@@ -178,7 +178,7 @@ class _Crawl:
             for visit in self._visits:
                 visit.outcome.cancel()
             await asyncio.gather(*(visit.outcome for visit in self._visits), return_exceptions=True)
-        await self._check_losses(edited=isinstance(last, list))
+        await self._check_lost_pages(edited=isinstance(last, list))
         finished = {f"{name} {context.shard.key}": msgspec.json.encode(position)}
         await self._cache.put("frontier", finished, ttl=SEGMENT_TTL, durable=True)
 
@@ -198,18 +198,18 @@ class _Crawl:
             results |= {url: result for url, result in frontier.results.items() if self._scope.has_site(url)}
         return results
 
-    async def _check_losses(self, *, edited: bool) -> None:
+    async def _check_lost_pages(self, *, edited: bool) -> None:
         """Raise Permanent if the crawl must not replace the last published one. `edited`: that one left no state."""
         now, allowed = self._frontier.results, self._options.max_lost_pages
         if self._last_results is None:
-            losses = list_failures(now)
+            losses = list_failed_urls(now)
         elif edited:
-            losses = compare_after_edit(self._last_results, now, self._seeds)
+            losses = compare_crawls_after_edit(self._last_results, now, self._seeds)
         else:
             losses = compare_crawls(self._last_results, now)
         if losses.count <= allowed and losses.halved and len(losses.missing) > allowed:
             for url in losses.missing[:: -(-len(losses.missing) // MAX_PROBES)]:
-                if not _is_gone(await self._visitor.fetch_page(url, start=False)):
+                if not _is_page_gone(await self._visitor.fetch_page(url, start=False)):
                     losses.reasons[url] = "it has no record now, and less than half as many pages as before have one"
                     losses.count = len(losses.missing)
                     break
@@ -253,11 +253,11 @@ class _Crawl:
         visits = []
         for url, depth in urls:
             cached_page = _decode_page(data) if (data := cached.get(self._cache_prefix + url)) else None
-            outcome = asyncio.create_task(self._visit_once(url, depth, cached_page))
+            outcome = asyncio.create_task(self._visit_unrecorded_page(url, depth, cached_page))
             visits.append(_Visit(url, depth, cached_page, time.monotonic(), outcome))
         return visits
 
-    async def _visit_once(self, url: str, depth: int, cached_page: WebPage | None) -> VisitOutcome:
+    async def _visit_unrecorded_page(self, url: str, depth: int, cached_page: WebPage | None) -> VisitOutcome:
         if self._frontier.has_record(url):
             return Dropped("it was recorded as the canonical page of another one")
         return await self._visitor.fetch_page(url, start=not depth, cached_page=cached_page)
@@ -272,13 +272,13 @@ class _Crawl:
             outcome = await self._visitor.fetch_page(visit.url, start=not visit.depth)
         if isinstance(outcome, Retryable) and outcome.give_up_after is not None:
             raise outcome
-        must_read = not self._options.max_lost_pages and was_read(self._last_results or {}, visit.url)
+        must_read = not self._options.max_lost_pages and was_url_read(self._last_results or {}, visit.url)
         if isinstance(outcome, Retryable) and must_read:
             raise Retryable(f"{outcome}; the last crawl could read it. {LOST_PAGES_REMEDY}", code=outcome.code)
         if (
-            _is_refused(outcome)
+            _is_page_refused(outcome)
             and visit.url not in self._seeds
-            and _is_refused(await self._visitor.fetch_page(self._seeds[0], start=False))
+            and _is_page_refused(await self._visitor.fetch_page(self._seeds[0], start=False))
         ):
             problem = f"{get_site(self._seeds[0])} now refuses its first URL too; raise delay, or check headers"
             raise Retryable(problem, code="refused")
@@ -298,7 +298,7 @@ class _Crawl:
             self._follow_links(visit, outcome)
             self._pending.dropped.append(Dropped("the page says noindex", example=url))
             self._frontier.set_result(url, CrawlResult("failed", "the page says noindex"))
-        elif original := await self._find_original(visit, outcome):
+        elif original := await self._find_canonical_url(visit, outcome):
             self._follow_links(visit, outcome)
             self._pending.dropped.append(Dropped("a duplicate of its canonical page", example=url))
             self._frontier.set_result(url, CrawlResult("duplicate", original))
@@ -348,13 +348,13 @@ class _Crawl:
     def _skip_page(self, url: str, why: Dropped | CollectError) -> None:
         """Drop a link that leads nowhere. A URL of the task, a sitemap and a refused page become dead letters."""
         reason = f"{why.reason} ({why.example})" if isinstance(why, Dropped) else str(why)
-        result = CrawlResult("gone" if _is_gone(why) else "failed", reason)
+        result = CrawlResult("gone" if _is_page_gone(why) else "failed", reason)
         if isinstance(why, Dropped):
             if url in self._seeds:
                 why = Permanent(f"the crawl cannot start: {reason}; correct urls", code="url")
             elif self._frontier.is_sitemap(url):
                 why = Permanent(f"a sitemap of the index cannot be read: {reason}", code="sitemap")
-            elif _is_refused(why) and why.example.startswith(("401", "403")):
+            elif _is_page_refused(why) and why.example.startswith(("401", "403")):
                 why = Permanent(f"{reason}; check headers, or set exclude", code="refused")
         if isinstance(why, Dropped):
             self._pending.dropped.append(why)
@@ -387,7 +387,7 @@ class _Crawl:
         self._pending.records.append({"url": visit.url, "depth": visit.depth, **page.fields, **links})
         self._frontier.set_result(visit.url, _summarize_page(page))
 
-    async def _find_original(self, visit: _Visit, page: WebPage) -> str | None:
+    async def _find_canonical_url(self, visit: _Visit, page: WebPage) -> str | None:
         """Return the canonical URL of a page, if the page there has a record that makes this one redundant.
 
         A canonical link is only a claim: many sites name their home page on every page. So the canonical page is
@@ -397,7 +397,7 @@ class _Crawl:
         if not self._options.canonical or url is None or url == visit.url or not self._scope.has_url(url):
             return None
         earlier_result = frontier.results.get(url) or self._originals.get(url)
-        if earlier_result is not None and not _is_duplicate(visit.url, page, url, earlier_result):
+        if earlier_result is not None and not _is_duplicate_page(visit.url, page, url, earlier_result):
             return None
         if frontier.has_record(url):
             return url
@@ -406,7 +406,7 @@ class _Crawl:
         original = await ahead.outcome
         if not isinstance(original, WebPage) or original.kind != "html" or original.noindex:
             self._originals[url] = CrawlResult("failed")
-        elif _is_duplicate(visit.url, page, url, _summarize_page(original)):
+        elif _is_duplicate_page(visit.url, page, url, _summarize_page(original)):
             self._add_record(ahead, original)
             return url
         else:
@@ -426,7 +426,7 @@ def _summarize_page(page: WebPage) -> CrawlResult:
     return CrawlResult("login" if page.login else "page", f"{_hash_value(page.fields['title'])}:{_hash_value(fields)}")
 
 
-def _is_duplicate(url: str, page: WebPage, canonical: str, original: CrawlResult) -> bool:
+def _is_duplicate_page(url: str, page: WebPage, canonical: str, original: CrawlResult) -> bool:
     """Check whether the fields of both pages are equal. The title may differ if the URLs differ only in the query."""
     own = _summarize_page(page).detail
     if url.partition("?")[0] == canonical.partition("?")[0]:
@@ -434,11 +434,11 @@ def _is_duplicate(url: str, page: WebPage, canonical: str, original: CrawlResult
     return original.kind in RECORDED_KINDS and original.detail.endswith(own)
 
 
-def _is_gone(outcome: VisitOutcome) -> bool:
+def _is_page_gone(outcome: VisitOutcome) -> bool:
     return isinstance(outcome, Dropped) and outcome.reason == NOT_FOUND_REASON
 
 
-def _is_refused(outcome: VisitOutcome) -> bool:
+def _is_page_refused(outcome: VisitOutcome) -> bool:
     return isinstance(outcome, Dropped) and outcome.reason == REFUSED_REASON
 
 

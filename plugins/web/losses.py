@@ -43,63 +43,67 @@ def _resolve_url(results: CrawlResults, url: str) -> CrawlResult | None:
     return result
 
 
-def _resolve_kind(results: CrawlResults, url: str) -> str | None:
+def _resolve_result_kind(results: CrawlResults, url: str) -> str | None:
     result = _resolve_url(results, url)
     return None if result is None else result.kind
 
 
-def was_read(results: CrawlResults, url: str) -> bool:
+def was_url_read(results: CrawlResults, url: str) -> bool:
     """Check whether the URL led to a record or to a sitemap."""
-    return _resolve_kind(results, url) in (*RECORDED_KINDS, "sitemap")
+    return _resolve_result_kind(results, url) in (*RECORDED_KINDS, "sitemap")
 
 
-def list_failures(now: CrawlResults) -> CrawlLosses:
+def list_failed_urls(results: CrawlResults) -> CrawlLosses:
     """List the losses of a crawl that cannot be compared with the last one: every URL that failed may be lost."""
     reasons = {
         url: result.detail
-        for url, result in now.items()
+        for url, result in results.items()
         if result.kind == "failed" or (result.kind == "gone" and result.sitemap)
     }
     return CrawlLosses(reasons, [], len(reasons))
 
 
-def compare_crawls(before: CrawlResults, now: CrawlResults) -> CrawlLosses:
-    pages = [url for url, old in before.items() if old.kind in RECORDED_KINDS and _resolve_kind(now, url) != "gone"]
-    missing = [url for url in pages if url not in now or now[url].kind not in RECORDED_KINDS]
-    reasons = {url: reason for url in before if (reason := _explain_loss(before, now, url))}
-    reasons |= _find_replaced_pages(before, now)
-    read = sum(result.kind in RECORDED_KINDS for result in now.values())
+def compare_crawls(before: CrawlResults, current: CrawlResults) -> CrawlLosses:
+    pages = [
+        url
+        for url, old in before.items()
+        if old.kind in RECORDED_KINDS and _resolve_result_kind(current, url) != "gone"
+    ]
+    missing = [url for url in pages if url not in current or current[url].kind not in RECORDED_KINDS]
+    reasons = {url: reason for url in before if (reason := _explain_lost_page(before, current, url))}
+    reasons |= _find_replaced_pages(before, current)
+    read = sum(result.kind in RECORDED_KINDS for result in current.values())
     count = max(len(reasons), len(pages) - read) if reasons else 0
-    if missing and (broken := _find_broken_sitemaps(before, now)):
+    if missing and (broken := _find_broken_sitemaps(before, current)):
         reasons, count = broken | reasons, max(count, len(missing))
     return CrawlLosses(reasons, missing, count, halved=2 * read < len(pages))
 
 
-def compare_after_edit(before: CrawlResults, now: CrawlResults, seeds: Iterable[str]) -> CrawlLosses:
+def compare_crawls_after_edit(before: CrawlResults, current: CrawlResults, seeds: Iterable[str]) -> CrawlLosses:
     """Compare with a crawl that may have had other options, or that version 1.0.0 has made.
 
     The fields may be different ones, so only titles are compared. The new options may reach fewer pages on purpose, so
     a much smaller result is suspicious only if a start page has changed too. Version 1.0.0 stored no titles.
     """
-    before, now = _keep_titles(before), _keep_titles(now)
-    losses = compare_crawls(before, now)
+    before, current = _reduce_details_to_titles(before), _reduce_details_to_titles(current)
+    losses = compare_crawls(before, current)
     if all(result.detail for result in before.values() if result.kind in RECORDED_KINDS):
-        starts = ((_resolve_url(before, url), _resolve_url(now, url)) for url in seeds)
+        starts = ((_resolve_url(before, url), _resolve_url(current, url)) for url in seeds)
         losses.halved &= any(old is not None and old != new for old, new in starts)
     return losses
 
 
-def _keep_titles(results: CrawlResults) -> CrawlResults:
+def _reduce_details_to_titles(results: CrawlResults) -> CrawlResults:
     return {
         url: CrawlResult(result.kind, result.detail.partition(":")[0]) if result.kind in RECORDED_KINDS else result
         for url, result in results.items()
     }
 
 
-def _explain_loss(before: CrawlResults, now: CrawlResults, url: str) -> str:
+def _explain_lost_page(before: CrawlResults, current: CrawlResults, url: str) -> str:
     """Return why the page to which this URL led is lost; "" if it is not."""
-    old, new = _resolve_url(before, url), _resolve_url(now, url)
-    if old is None or old.kind not in RECORDED_KINDS or url not in now:
+    old, new = _resolve_url(before, url), _resolve_url(current, url)
+    if old is None or old.kind not in RECORDED_KINDS or url not in current:
         return ""
     if new is not None and new.kind == "failed":
         return new.detail
@@ -107,40 +111,40 @@ def _explain_loss(before: CrawlResults, now: CrawlResults, url: str) -> str:
         return ""
     if new is not None and new.kind == "login" and old.kind != "login" and old.detail:
         return "it now asks for a password"
-    if now[url].kind == "redirect" and before[url].kind in RECORDED_KINDS:
-        return f"it now redirects temporarily to {now[url].detail.partition('?')[0]}"
+    if current[url].kind == "redirect" and before[url].kind in RECORDED_KINDS:
+        return f"it now redirects temporarily to {current[url].detail.partition('?')[0]}"
     return ""
 
 
-def _find_replaced_pages(before: CrawlResults, now: CrawlResults) -> dict[str, str]:
+def _find_replaced_pages(before: CrawlResults, current: CrawlResults) -> dict[str, str]:
     """Find pages that were different and now have the same new content, such as a captcha or a maintenance notice."""
     known = {result.detail for result in before.values() if result.kind in RECORDED_KINDS}
     changed = defaultdict(list)
-    for url, result in now.items():
+    for url, result in current.items():
         was_recorded = url in before and before[url].kind in RECORDED_KINDS
         if was_recorded and result.kind in RECORDED_KINDS and result.detail not in known:
             changed[result.detail].append(url)
     return {
         url: f"it is one of {len(urls)} pages that now have the same title and fields"
         for urls in changed.values()
-        if len({before[url].detail or _guess_content(url, now[url]) for url in urls}) > 1
+        if len({before[url].detail or _guess_content_digest(url, current[url]) for url in urls}) > 1
         for url in urls
     }
 
 
-def _guess_content(url: str, now: CrawlResult) -> str:
+def _guess_content_digest(url: str, results: CrawlResult) -> str:
     """Stand in for the digest that version 1.0.0 did not store: ordinary URLs did not all have one login form."""
-    return url if now.kind == "login" and not is_login_url(url) else ""
+    return url if results.kind == "login" and not is_login_url(url) else ""
 
 
-def _find_broken_sitemaps(before: CrawlResults, now: CrawlResults) -> dict[str, str]:
+def _find_broken_sitemaps(before: CrawlResults, current: CrawlResults) -> dict[str, str]:
     """Find the sitemaps that cannot be read, except those that could not be read in the last crawl either."""
     return {
         url: result.detail if result.kind in ("gone", "failed") else "it does not lead to a sitemap"
-        for url, result in now.items()
-        if (_is_sitemap(before, url) if url in before else result.sitemap) and not _is_sitemap(now, url)
+        for url, result in current.items()
+        if (_is_sitemap(before, url) if url in before else result.sitemap) and not _is_sitemap(current, url)
     }
 
 
 def _is_sitemap(results: CrawlResults, url: str) -> bool:
-    return _resolve_kind(results, url) == "sitemap"
+    return _resolve_result_kind(results, url) == "sitemap"

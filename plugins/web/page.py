@@ -173,12 +173,12 @@ def parse_html(body: bytes, declared: str | None) -> "LexborHTMLParser":
     if encoding := webencodings.lookup(declared or ""):
         return LexborHTMLParser(_decode_page(body, encoding.name))
     tree = LexborHTMLParser(_decode_page(body, "utf-8"))
-    encoding = next(filter(None, map(webencodings.lookup, _find_labels(tree, body))), None)
+    encoding = next(filter(None, map(webencodings.lookup, _find_charset_labels(tree, body))), None)
     name = _IN_PAGE.get(encoding.name, encoding.name) if encoding else "utf-8"
     return tree if name == "utf-8" else LexborHTMLParser(_decode_page(body, name))
 
 
-def _find_labels(tree: "LexborHTMLParser", body: bytes) -> Iterator[str]:
+def _find_charset_labels(tree: "LexborHTMLParser", body: bytes) -> Iterator[str]:
     """Yield the encodings that a page names. The parser has already left out those in comments and scripts."""
     for attributes in (node.attributes for node in tree.tags("meta")):
         yield attributes.get("charset") or ""

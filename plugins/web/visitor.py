@@ -82,7 +82,7 @@ class PageFetcher:
         async with server.semaphore:
             for _ in range(MAX_WAITS):
                 try:
-                    return await self._fetch_if_allowed(server, url, start=start, cached_page=cached_page)
+                    return await self._fetch_page_if_allowed(server, url, start=start, cached_page=cached_page)
                 except Retryable as error:
                     failure = error
                     wait = 1.0 if error.after is None else error.after
@@ -98,7 +98,7 @@ class PageFetcher:
             await self._load_robots_rules(self._servers[get_origin(url)], get_origin(url))
         await HttpClient(self._context, None).warm_up(URL(url, encoded=True))
 
-    async def _fetch_if_allowed(
+    async def _fetch_page_if_allowed(
         self, server: _Server, url: str, *, start: bool, cached_page: WebPage | None
     ) -> WebPage | Dropped:
         if not server.rules_loaded:
@@ -142,7 +142,7 @@ class PageFetcher:
         if not ("html" in content_type or (start and may_be_sitemap)):
             return None
         body = await read_body(response, limit_response_size(request, self._context))
-        body = await self._echoes.mask_data(body, self._echoes.bound_secrets)
+        body = await self._echoes.mask_success_body(body, self._echoes.bound_secrets)
         self.bytes += len(body)
         page = parse_sitemap(url, body) if start else None
         if page is None and "html" in content_type:

@@ -9,9 +9,10 @@ Near peers (same region) are compared twice a second, so that replicas are equal
 restart a far peer is compared as often as a near one, until a comparison shows that nothing is missing here.
 
 The copy of a slot in another region is compared with several replicas, but it asks only one of them for missing
-data (`SyncSchedule.should_request`). So each envelope crosses the wide area once. If that replica does not deliver, the
-next comparison asks another. The same rule applies to a replica that this node considers dead. After a partition its
-delayed digests arrive all at once, before the news that it is alive, and each would request everything again.
+data (`SyncSchedule.should_request_slot`). So each envelope crosses the wide area once. If that replica does not
+deliver, the next comparison asks another. The same rule applies to a replica that this node considers dead. After a
+partition its delayed digests arrive all at once, before the news that it is alive, and each would request everything
+again.
 """
 
 import hashlib
@@ -75,7 +76,7 @@ class SyncSchedule:
                 peers.append(peer)
         return peers
 
-    def should_request(self, peer: NodeId, slot: int, now: float) -> bool:
+    def should_request_slot(self, peer: NodeId, slot: int, now: float) -> bool:
         """Return True if this peer should be asked for missing data of the slot.
 
         A near peer is always asked. Other peers are not asked while an answer about this slot is outstanding.
@@ -152,6 +153,6 @@ def find_missing_ranges(
     )
 
 
-def is_behind(local_heads: Mapping[Writer, int], peer_heads: Mapping[Writer, int]) -> bool:
+def is_behind_peer(local_heads: Mapping[Writer, int], peer_heads: Mapping[Writer, int]) -> bool:
     """Check whether the peer has an envelope that this node lacks."""
     return any(head > local_heads.get(author, 0) for author, head in peer_heads.items())

@@ -73,7 +73,7 @@ class CopyTracker:
 
     # ---- state
 
-    def has_confirmed(self, slot: int, node: NodeId) -> bool:
+    def has_replica_confirmed(self, slot: int, node: NodeId) -> bool:
         """Return True if the replica has confirmed all data that this node, a former replica, held when it asked."""
         return node in self._confirmed.get(slot, {})
 
@@ -83,7 +83,9 @@ class CopyTracker:
         """
         holders = self._placement.get_holders
         return [
-            slot for slot in self._list_stray_slots() if self._me not in holders(slot) and not self._is_replicated(slot)
+            slot
+            for slot in self._list_stray_slots()
+            if self._me not in holders(slot) and not self._is_slot_replicated(slot)
         ]
 
     def count_missing_copies(self) -> MissingCopies:
@@ -108,11 +110,11 @@ class CopyTracker:
         """
         region = get_region(slot)
         if region not in self._target_copies:
-            eligible = sum(node in self._live for node in self._placement.list_eligible(slot))
+            eligible = sum(node in self._live for node in self._placement.list_eligible_nodes(slot))
             self._target_copies[region] = min(self._placement.replicas, eligible)
         return self._target_copies[region]
 
-    def should_fetch(self, slot: int) -> bool:
+    def should_fetch_slot(self, slot: int) -> bool:
         """Return True if this node still fetches new data of the slot. A draining node does not, once the slot
         has moved away.
         """
@@ -168,7 +170,9 @@ class CopyTracker:
         for slot in self._list_stray_slots():
             if self.draining or self._stewarded(slot):
                 yield from (
-                    (slot, node) for node in self._list_live_replicas(slot) if not self._is_up_to_date(slot, node)
+                    (slot, node)
+                    for node in self._list_live_replicas(slot)
+                    if not self._is_replica_up_to_date(slot, node)
                 )
         for slot, nodes in sorted(self._unconfirmed.items()):
             live = [node for node in self._placement.get_replicas(slot) if node in self._live]
@@ -181,7 +185,7 @@ class CopyTracker:
         answer = messages.CopyReply(query.number, slots)
         self._pending_replies.append((self._replicator.add_barrier(), sender, answer))
 
-    def on_appended(self, batch: int) -> None:
+    def on_log_appended(self, batch: int) -> None:
         if self._pending_replies:
             self._effects += [
                 Send(sender, reply) for barrier, sender, reply in self._pending_replies if barrier <= batch
@@ -223,12 +227,12 @@ class CopyTracker:
         copy = self._placement.get_remote_copy(slot)
         return live or [node for node in (copy,) if node is not None and node in self._live]
 
-    def _is_replicated(self, slot: int) -> bool:
+    def _is_slot_replicated(self, slot: int) -> bool:
         """Return True if enough replicas have all data that is here."""
-        copies = sum(self._is_up_to_date(slot, node) for node in self._list_live_replicas(slot))
+        copies = sum(self._is_replica_up_to_date(slot, node) for node in self._list_live_replicas(slot))
         return copies >= max(1, self.get_target_copies(slot))
 
-    def _is_up_to_date(self, slot: int, node: NodeId) -> bool:
+    def _is_replica_up_to_date(self, slot: int, node: NodeId) -> bool:
         confirmed_heads = self._confirmed.get(slot, {}).get(node)
         return confirmed_heads is not None and all(
             confirmed_heads.get(author, 0) >= seq for author, seq in self._replicator.ledgers[slot].heads.items()

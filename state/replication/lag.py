@@ -37,7 +37,7 @@ class ReplicationLag:
                 missing += max(0, seq - local_heads.get(Writer(author), 0))
         self._reports[sender] = (now, missing)
 
-    def count_missing(self, now: float) -> int:
+    def count_missing_envelopes(self, now: float) -> int:
         """Return the number of envelopes that this node lacks, by the largest recent report of one replica."""
         return max((count for at, count in self._reports.values() if now - at < REPORT_TTL), default=0)
 
@@ -76,7 +76,7 @@ class CatchUpTracker:
         self._since = {node: self._since.get(node, now) for node in live}
         if joined & self._known:
             self._settles_at = now + SETTLE_TIME
-        self._wait_for(joined)
+        self._start_waiting_for_nodes(joined)
         self._known |= live
 
     def advance_clock(self, now: float) -> None:
@@ -87,7 +87,7 @@ class CatchUpTracker:
         if elapsed > STALL_THRESHOLD:
             self._since = dict.fromkeys(self._since, now)
             self._settles_at = now + SETTLE_TIME
-            self._wait_for(frozenset(self._since))
+            self._start_waiting_for_nodes(frozenset(self._since))
         if now < self._settles_at:
             self._synced -= {node for node, since in self._since.items() if now < since + SETTLE_TIME}
         if not self._synced.isdisjoint(self._waiting_since):
@@ -101,6 +101,6 @@ class CatchUpTracker:
             or self._awake_seconds >= self._waiting_since.get(node, self._awake_seconds) + CATCH_UP_AWAKE_TIMEOUT
         )
 
-    def _wait_for(self, nodes: frozenset[NodeId]) -> None:
+    def _start_waiting_for_nodes(self, nodes: frozenset[NodeId]) -> None:
         for node in nodes:
             self._waiting_since.setdefault(node, self._awake_seconds)

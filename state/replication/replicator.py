@@ -261,7 +261,7 @@ class Replicator:
         return bool(self._writes)
 
     def add_barrier(self) -> int:
-        """Return a batch number. When `on_appended` is called with it, everything applied here until
+        """Return a batch number. When `on_log_appended` is called with it, everything applied here until
         now is durable.
         """
         if not self._waiting:
@@ -270,7 +270,7 @@ class Replicator:
 
     # ---- events
 
-    def on_appended(self, batch: int) -> None:
+    def on_log_appended(self, batch: int) -> None:
         """Settle this node's writes and acknowledge those of others, now that the log has made a batch durable."""
         stored: dict[NodeId, list[tuple[int, str, int]]] = {}
         for write_id, sender, names in self._appending.pop(batch, []):
@@ -413,7 +413,7 @@ class Replicator:
             for slot, digest in slots.items()
             if self.placement.is_valid_slot(slot)
             and (slot not in self.ledgers or self.ledgers[slot].hash != digest)
-            and self.sync_schedule.should_request(sender, slot, self._now)
+            and self.sync_schedule.should_request_slot(sender, slot, self._now)
         }
         for slot, ledger in self.ledgers.items():
             if slot not in slots and ledger.heads and self.me in (h := holders(slot)) and sender in h:
@@ -437,9 +437,9 @@ class Replicator:
                 self._offer_snapshot(sender, slot)
             else:
                 ranges.extend((slot, str(a), first, last) for a, first, last in lacking)
-            if answer and antientropy.is_behind(local_heads, peer_heads):
+            if answer and antientropy.is_behind_peer(local_heads, peer_heads):
                 behind = True
-                if self.sync_schedule.should_request(sender, slot, self._now):
+                if self.sync_schedule.should_request_slot(sender, slot, self._now):
                     wanted[slot] = _copy_heads(local_heads)
         if answer and not behind:  # a far peer that writes all the time is never quite equal
             self.synced |= {sender} & self.sync_schedule.far

@@ -80,7 +80,7 @@ def decompress_facts(data: bytes) -> list[StoredFact]:
         raise CorruptData(f"not an archived batch: {error}") from None
 
 
-def decode_lossy(text: bytes) -> str:
+def decode_lossy_text(text: bytes) -> str:
     """Decode damaged UTF-8 as well. The checksum then reveals the damage."""
     return text.decode("utf-8", "replace")
 
@@ -114,7 +114,8 @@ def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
 
 
 class Archive:
-    """Two threads use it: `commit` and `delete_expired` run on the log's thread, everything else on the event loop's.
+    """Two threads use it: `commit` and `delete_expired_rows` run on the log's thread, everything else on the event
+    loop's.
 
     counts: slot -> (tenant, state) -> number of tasks. The constructor raises UnreadableStorage if the file cannot be
     opened.
@@ -139,7 +140,7 @@ class Archive:
 
     def _connect(self) -> sqlite3.Connection:
         connection = sqlite3.connect(self.path, check_same_thread=False, isolation_level=None)
-        connection.text_factory = decode_lossy
+        connection.text_factory = decode_lossy_text
         connection.execute("pragma journal_mode=wal")
         connection.execute("pragma synchronous=full")
         connection.execute("pragma secure_delete=on")
@@ -247,7 +248,7 @@ class Archive:
                 rows.append((slot, columns_to_row(columns)))
         return rows
 
-    def delete_expired(self, before_ms: int) -> None:
+    def delete_expired_rows(self, before_ms: int) -> None:
         """Delete the rows that `list_expired` returns. Call it on the log's thread. Raises OSError."""
         try:
             self._writer.execute("delete from archived where lasting = 0 and ended_ms < ?", (before_ms,))

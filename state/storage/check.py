@@ -19,7 +19,7 @@ from state.storage.archive import (
     checksum_row,
     checksum_snapshot,
     columns_to_row,
-    decode_lossy,
+    decode_lossy_text,
     decompress_facts,
     verify_checksum,
 )
@@ -56,9 +56,9 @@ def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult
     last = after
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as db:
-            db.text_factory = decode_lossy
+            db.text_factory = decode_lossy_text
             if after < (0, ""):
-                damaged += _check_pages(db)
+                damaged += _check_sqlite_pages(db)
                 damaged += find_corrupt_snapshots(db)
             for slot, columns in _iter_rows(db, after, limit):
                 rows, last = rows + 1, (slot, columns[0])
@@ -107,7 +107,7 @@ def _check_row(slot: int, columns: tuple[Any, ...]) -> str:
     return ""
 
 
-def _check_pages(db: sqlite3.Connection) -> list[ArchiveDamage]:
+def _check_sqlite_pages(db: sqlite3.Connection) -> list[ArchiveDamage]:
     (result,) = db.execute("pragma quick_check(1)").fetchone()
     return [] if result == "ok" else [ArchiveDamage(-1, SNAPSHOT_NAME, str(result))]
 
@@ -191,7 +191,7 @@ def salvage_archive(path: Path) -> list[int] | None:
 
 def _drop_corrupt_slots(path: Path, backup_path: Path) -> list[int]:
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
-        db.text_factory = decode_lossy
+        db.text_factory = decode_lossy_text
         if db.execute("pragma integrity_check(1)").fetchone() != ("ok",):
             raise sqlite3.DatabaseError("the database file is corrupt")
         if not db.execute("select 1 from sqlite_master where name = 'archived'").fetchone():

@@ -80,7 +80,7 @@ def _compute_checksum(kind: int, payload: bytes) -> int:
     return xxhash.xxh3_64_intdigest(payload, seed=kind)
 
 
-def _write_all(fd: int, data: bytes) -> None:
+def _write_all_bytes(fd: int, data: bytes) -> None:
     done = os.write(fd, data)
     while done < len(data):
         done += os.write(fd, data[done:])
@@ -285,7 +285,7 @@ class Log:
         fd = os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC, 0o600)
         start = encode_header(VERSION, number)
         try:
-            _write_all(fd, start)
+            _write_all_bytes(fd, start)
             os.fsync(fd)
             write_manifest(self.folder, [file_number for file_number, _ in list_log_files(self.folder)])
         except OSError:
@@ -304,16 +304,16 @@ class Log:
     def _write_or_truncate(self, data: bytes) -> None:
         """Append all of the data or nothing."""
         if self._dirty:
-            self._truncate_failed()
+            self._truncate_failed_write()
         try:
-            _write_all(self._fd, data)
+            _write_all_bytes(self._fd, data)
         except OSError:
             self._dirty = True
-            self._truncate_failed()
+            self._truncate_failed_write()
             raise
         self._size += len(data)
 
-    def _truncate_failed(self) -> None:
+    def _truncate_failed_write(self) -> None:
         """Cut off what a failed write or sync left. Until that succeeds, nothing more is written."""
         os.ftruncate(self._fd, self._size)
         self._dirty = False
@@ -398,7 +398,7 @@ class Log:
             scan.data = scan.data[:durable]
         return scan
 
-    def rotate_if_active(self, number: int) -> None:
+    def rotate_file_if_active(self, number: int) -> None:
         """Continue in a new file if this one is in use. Call it on the thread that appends. Raises OSError."""
         if number == self._number:
             self.sync()

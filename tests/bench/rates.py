@@ -22,7 +22,7 @@ from aiohttp import ClientSession
 
 from collect_node import Client
 from examples.nodes import FACTS, join_token
-from node.cli.bench import build_task_line, count_ended
+from node.cli.bench import build_task_line, count_ended_tasks
 from node.runtime.health import GIVES_UP_SLOTS_MESSAGE
 from sharding.slots import SLOTS
 
@@ -133,15 +133,15 @@ async def _submit_batches(urls: Sequence[str], tasks: int, batch: int) -> float:
 
 async def _wait_until_ended(client: Client, tasks: int) -> None:
     async with asyncio.timeout(5 * START_TIMEOUT):
-        while count_ended(cluster := await client.get_cluster()) < tasks:
-            await asyncio.sleep(max(0.1, (tasks - count_ended(cluster)) / MAX_TASK_RATE))
+        while count_ended_tasks(cluster := await client.get_cluster()) < tasks:
+            await asyncio.sleep(max(0.1, (tasks - count_ended_tasks(cluster)) / MAX_TASK_RATE))
     assert cluster.tasks["succeeded"] == tasks
 
 
 async def run_tasks(urls: Sequence[str], tasks: int, batch: int = 500) -> float:
     """Tasks a second, from the first request until the mesh says that all have succeeded."""
     async with Client(urls) as client:
-        before = count_ended(await client.get_cluster())
+        before = count_ended_tasks(await client.get_cluster())
         began = await _submit_batches(urls, tasks, batch)
         await _wait_until_ended(client, before + tasks)
     return tasks / (time.monotonic() - began)
@@ -157,7 +157,7 @@ async def post_tasks(url: str, tasks: int, clients: int) -> float:
                 await response.read()
 
     async with Client([url]) as client, ClientSession(url, headers=client._headers) as http:
-        before, began = count_ended(await client.get_cluster()), time.monotonic()
+        before, began = count_ended_tasks(await client.get_cluster()), time.monotonic()
         await asyncio.gather(*(send(http) for _ in range(clients)))
         await _wait_until_ended(client, before + tasks)
     return tasks / (time.monotonic() - began)

@@ -81,7 +81,7 @@ def draw_key(rng: random.Random, kind: str, author: Writer) -> str:
         key_parts[rng.randrange(len(key_parts))] = rng.choice(ODD_PARTS)
     if rng.random() < 0.05:
         key_parts = key_parts[: rng.randrange(len(key_parts) + 1)]
-    return model.make_key(kind, *key_parts)
+    return model.make_fact_key(kind, *key_parts)
 
 
 def draw_fact(rng: random.Random, author: Writer) -> tuple[str, bytes]:

@@ -150,7 +150,7 @@ async def test_a_viewer_cannot_flood_the_log(nodes: list[NodeApp]) -> None:
                         pass
         await client.create_access_token("later", role="viewer")
     await first.stop()
-    entries = list(AuditChain(first.config.node.data_dir / "audit", 1e9).iter_newest_first())
+    entries = list(AuditChain(first.config.node.data_dir / "audit", 1e9).iter_newest_entries())
     flood = [entry for entry in entries if entry.who == "flood"]
     assert len(flood) < 30
     assert sum(1 + entry.skipped for entry in flood) == 90

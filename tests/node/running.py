@@ -50,7 +50,7 @@ async def wait_until_ready(*apps: NodeApp) -> None:
     """Wait until all of these nodes take work, and each sees that the others do."""
 
     def sees_all(app: NodeApp) -> bool:
-        return app.health.check_readiness()[0] and all(app.core.ownership.is_ready(other.me) for other in apps)
+        return app.health.check_readiness()[0] and all(app.core.ownership.is_node_ready(other.me) for other in apps)
 
     await wait_until(lambda: all(map(sees_all, apps)), "all nodes are ready")
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from collect_node.plugin import RunSummary, ordering
-from plugins.runs import Publication, decide_publication, select_result
+from plugins.runs import Publication, decide_publication, select_published_runs
 
 IDS = [
     "0-submit",
@@ -70,12 +70,12 @@ def decide_as_mongodb(run: RunSummary, before: tuple[int, str] | None) -> bool |
 
 @given(st.lists(st.sampled_from(RUNS), unique_by=lambda run: run.run))
 def test_the_result_is_that_of_the_file_sinks(runs: list[RunSummary]) -> None:
-    assert select_result(runs) == decide_as_files(runs)
+    assert select_published_runs(runs) == decide_as_files(runs)
 
 
 def test_each_three_runs_give_the_result_of_the_file_sinks() -> None:
     for runs in itertools.product(*([run for run in RUNS if run.run == name] for name in IDS[:3])):
-        assert select_result(reversed(runs)) == decide_as_files(list(runs))
+        assert select_published_runs(reversed(runs)) == decide_as_files(list(runs))
 
 
 def test_each_publication_is_that_of_the_sql_sink() -> None:

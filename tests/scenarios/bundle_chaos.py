@@ -13,7 +13,7 @@ import msgspec
 import psutil
 import pytest
 
-from node.cli.bench import count_ended
+from node.cli.bench import count_ended_tasks
 from tests.scenarios.bundle_plugins import install
 from tests.scenarios.load import check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, wait_until
@@ -48,7 +48,7 @@ class BundledTasks:
                 await client.control_task(str(answer.ids[troubles.index(trouble)]), "cancel")
 
     async def have_ended(self) -> bool:
-        return count_ended(await fetch_cluster(self.mesh.nodes[0])) == len(self.troubles)
+        return count_ended_tasks(await fetch_cluster(self.mesh.nodes[0])) == len(self.troubles)
 
     async def check(self) -> None:
         for task, trouble in self.troubles.items():

@@ -28,17 +28,17 @@ def simulate_deaths(times: int, *, now: float = 0.0) -> FlapDamping:
     ("deaths", "seconds"), [(0, 10), (1, 10), (2, 40), (3, MIN_FLAP_DELAY), (4, FLAP_WINDOW), (99, FLAP_WINDOW)]
 )
 def test_each_death_makes_it_wait_longer(deaths: int, seconds: float) -> None:
-    assert simulate_deaths(deaths).compute_delay(A, 10.0, 1.0) == seconds
+    assert simulate_deaths(deaths).compute_return_delay(A, 10.0, 1.0) == seconds
 
 
 def test_a_short_wait_grows_to_the_same_bound() -> None:
-    assert [simulate_deaths(n).compute_delay(A, 2.0, 1.0) for n in (1, 2, 3)] == [2.0, 8.0, MIN_FLAP_DELAY]
+    assert [simulate_deaths(n).compute_return_delay(A, 2.0, 1.0) for n in (1, 2, 3)] == [2.0, 8.0, MIN_FLAP_DELAY]
 
 
 def test_deaths_are_forgiven_after_the_window() -> None:
     damping = simulate_deaths(3, now=50.0)
-    assert damping.compute_delay(A, 10.0, 50.0 + FLAP_WINDOW - 1) == MIN_FLAP_DELAY
-    assert damping.compute_delay(A, 10.0, 50.0 + FLAP_WINDOW) == 10.0
+    assert damping.compute_return_delay(A, 10.0, 50.0 + FLAP_WINDOW - 1) == MIN_FLAP_DELAY
+    assert damping.compute_return_delay(A, 10.0, 50.0 + FLAP_WINDOW) == 10.0
 
 
 @pytest.mark.parametrize(

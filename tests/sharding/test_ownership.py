@@ -9,7 +9,7 @@ from gossip.member import Member, MemberState
 from sharding.ownership import NO_TOKEN, Ownership, OwnershipConfig, next_token
 from sharding.placement import Candidate, Placement
 from state.envelope import make_writer
-from state.facts import StewardClaim, make_key
+from state.facts import StewardClaim, make_fact_key
 from state.ledger import Ledger
 from tests.node.core.harness import CoreHarness, make_member
 
@@ -24,7 +24,7 @@ def make_claimed_ledger(*claims: tuple[str, int, int]) -> Ledger:
     ledger = Ledger(SLOT, lambda: next(ids))
     for node, boot, epoch in claims:
         writer = make_writer(NodeId(node), Boot(boot))
-        ledger.write(writer, [(None, make_key("e", writer), StewardClaim(epoch))])
+        ledger.write(writer, [(None, make_fact_key("e", writer), StewardClaim(epoch))])
     return ledger
 
 

@@ -15,7 +15,7 @@ from sharding.slots import (
     SLOTS,
     encode_region,
     get_region,
-    get_slot_number,
+    get_slot_in_region,
     is_valid_slot,
     make_slot,
 )
@@ -38,7 +38,7 @@ def list_slots(region: str) -> range:
 @given(REGIONS, st.integers(0, SLOTS - 1))
 def test_a_slot_says_its_region_and_fits_64_bits(region: str, number: int) -> None:
     slot = make_slot(region, number)
-    assert (get_region(slot), get_slot_number(slot)) == (region, number)
+    assert (get_region(slot), get_slot_in_region(slot)) == (region, number)
     assert 0 <= slot < 1 << 59
     assert is_valid_slot(slot)
 
@@ -65,7 +65,7 @@ def test_region_codes_never_change() -> None:
 @given(st.integers(-(1 << 60), 1 << 60))
 def test_any_number_is_a_slot_of_one_region_or_none(slot: int) -> None:
     if is_valid_slot(slot):
-        assert make_slot(get_region(slot), get_slot_number(slot)) == slot
+        assert make_slot(get_region(slot), get_slot_in_region(slot)) == slot
 
 
 def test_a_slot_number_beyond_the_regions_slots_is_invalid() -> None:

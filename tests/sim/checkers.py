@@ -86,7 +86,7 @@ def all_vote(world: "World") -> None:
     """Nobody founded this mesh; all the same everybody votes on leases."""
     for node in world.members:
         maps = node.core.leases.electorates
-        assert maps.settled, f"{node.name} does not vote; it waits for {maps.list_unconfirmed()}"
+        assert maps.settled, f"{node.name} does not vote; it waits for {maps.list_unconfirmed_members()}"
 
 
 def voters_agree(world: "World") -> None:
@@ -101,7 +101,7 @@ def voters_agree(world: "World") -> None:
 def _has_tasks(node: SimNode, slot: int) -> bool:
     ledger = node.core.replicator.ledgers.get(slot)
     alive = [b for b in ledger.batches.values() if b.parts] if ledger is not None else []
-    return bool(alive) and node.core.is_holder(slot)
+    return bool(alive) and node.core.is_slot_holder(slot)
 
 
 def nothing_emitted(world: "World", tasks: list["SubmittedTask"], since: float) -> None:
@@ -112,7 +112,7 @@ def nothing_emitted(world: "World", tasks: list["SubmittedTask"], since: float) 
 
 
 def _find_entry(world: "World", task: "SubmittedTask") -> TaskGroup | None:
-    owner = next(node for node in world.members if node.core.is_holder(task.slot))
+    owner = next(node for node in world.members if node.core.is_slot_holder(task.slot))
     entry = owner.find_entry(task.slot, task.batch)
     return entry if entry is not None and task.index in entry.present else None
 
@@ -223,7 +223,7 @@ def meanings_agree(world: "World") -> None:
     for task in world.tasks:
         read = set()
         for node in world.members:
-            entry = node.find_entry(task.slot, task.batch) if node.core.is_holder(task.slot) else None
+            entry = node.find_entry(task.slot, task.batch) if node.core.is_slot_holder(task.slot) else None
             if entry is not None:
                 facts = entry.tasks.get(task.index)
                 wanted = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED

@@ -183,7 +183,7 @@ def _patch_stewardship(hits: Hits) -> list[Patch]:
 
     def node_lost(self: Leasing, node: Any) -> None:
         runs = [work.run for work in self.scheduler.tasks.values() if work.run is not None]
-        hits["lease taken back on death"] += sum(s.node == node for run in runs for s in run.list_leased())
+        hits["lease taken back on death"] += sum(s.node == node for run in runs for s in run.list_leased_shards())
 
     def holding(real: Callable[..., Any]) -> Callable[..., Any]:
         def call(self: Leasing, node: Any, keys: Any) -> None:

@@ -96,7 +96,7 @@ class Bench:
             for effect in effects:
                 if isinstance(effect, Append):
                     self.log += [item[3] for item in effect.items]
-                    self.core.on_appended(effect.batch, *self.time)
+                    self.core.on_log_appended(effect.batch, *self.time)
                 elif isinstance(effect, SavePromises):
                     self.core.on_promises_saved(effect.batch, *self.time)
                 elif isinstance(effect, Send):

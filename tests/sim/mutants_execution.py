@@ -76,7 +76,7 @@ def handover_keeps_the_epoch() -> list[Patch]:
                 claim = self.scheduler.replicator.ensure_ledger(slot).get_claim()
                 self.scheduler.owned_slots[slot] = (claim[0], self.scheduler.me, self.scheduler.boot)
                 self.scheduler.queue_fact(
-                    slot, None, facts.make_key("e", self.scheduler.writer), facts.StewardClaim(claim[0])
+                    slot, None, facts.make_fact_key("e", self.scheduler.writer), facts.StewardClaim(claim[0])
                 )
                 self._adopt_slot(slot)
 

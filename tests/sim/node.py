@@ -186,7 +186,7 @@ class SimNode:
 
     def leave(self) -> None:
         self.core.executor.set_paused(paused=True)
-        self.core.steward.hand_over_all()
+        self.core.steward.hand_over_all_slots()
         self.flush()
         self._handle_gossip_event(Leave())
 
@@ -361,7 +361,7 @@ class SimNode:
                 self.disk.write(items)
                 count = len(items)
                 self.run_on_log_thread(
-                    lambda: self.disk.sync(count), lambda: self.core.on_appended(batch, self.now, self.wall)
+                    lambda: self.disk.sync(count), lambda: self.core.on_log_appended(batch, self.now, self.wall)
                 )
             case Resend(to, ranges):
                 self._resend_ranges(to, ranges)

@@ -131,7 +131,7 @@ class MultiRegionWorld:
     def assert_ended(self, tasks: list[SubmittedTask], *, seen_by: list[SimNode]) -> None:
         """Assert that each task is held by at least one of the nodes, and has ended on all that hold it."""
         for task in tasks:
-            states = {self.get_run_state(node, task) for node in seen_by if node.core.is_holder(task.slot)}
+            states = {self.get_run_state(node, task) for node in seen_by if node.core.is_slot_holder(task.slot)}
             assert states, f"{task.id} is held by none of them"
             assert states <= TERMINAL, f"{task.id} is {states}"
 

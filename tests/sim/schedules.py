@@ -74,7 +74,7 @@ class Schedules:
         return [
             (node, TaskReader(node.core, at, node.wall, node.find_ledger(at.slot, at.batch)))
             for node in self._world.members
-            if node.up and node.core.is_holder(at.slot) and self._world.workload.find_entry(node, task)
+            if node.up and node.core.is_slot_holder(at.slot) and self._world.workload.find_entry(node, task)
         ]
 
 

@@ -56,7 +56,7 @@ def check_answers(world: "World") -> None:
             continue
         at = parse_task_id(task.id)
         assert at is not None
-        node = next(member for member in world.members if member.core.is_holder(task.slot))
+        node = next(member for member in world.members if member.core.is_slot_holder(task.slot))
         entry = node.find_entry(task.slot, task.batch)
         if entry is None or task.index not in entry.present:
             continue

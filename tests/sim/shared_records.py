@@ -14,7 +14,14 @@ from node.security.access_tokens import AccessTokenRecord, AccessTokens
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import generate_cluster_key
-from node.security.revisions import MAX_HISTORY, UNSET, Revision, Revisions, find_conflicts, find_effective_revisions
+from node.security.revisions import (
+    MAX_HISTORY,
+    UNSET,
+    Revision,
+    Revisions,
+    find_effective_revisions,
+    find_revision_conflicts,
+)
 from node.security.roster import Roster
 from node.security.shared_records import SharedRecords
 from tests.sim.node import SimNode
@@ -111,5 +118,5 @@ class SimSharedRecords:
             )
         assert list(held[-MAX_HISTORY:]) == revisions[-MAX_HISTORY:], "the history of the settings has a gap"
         assert {token.key for token in tokens if token.withdrawn} == self._withdrawn, "a withdrawn token is valid"
-        self._world.hits["conflict of settings"] += len(list(find_conflicts(held)))
+        self._world.hits["conflict of settings"] += len(list(find_revision_conflicts(held)))
         self._world.hits["revision dropped"] += len(revisions) - len(held)

@@ -20,7 +20,7 @@ def lists_are_apart(world: "World") -> None:
     """The list of the second tenant, slot by slot, by a replica of each."""
     owned = {task.id: task for task in world.tasks if task.tenant == SECOND_TENANT}
     for slot in world.all_slots:
-        node = next(member for member in world.members if member.core.is_holder(slot))
+        node = next(member for member in world.members if member.core.is_slot_holder(slot))
         if slot not in node.core.replicator.ledgers:
             continue
         search = ListTasks(slots=[slot], tenant=SECOND_TENANT, limit=0)

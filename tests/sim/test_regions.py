@@ -187,7 +187,7 @@ def test_tasks_of_a_vanished_region_are_kept_and_run_by_all(seed: int) -> None:
     tasks = planet.submit_tasks("mars", through=planet.nodes_in("us")[0])
     planet.wait_until(60.0, lambda: planet.assert_ended(tasks, seen_by=planet.world.members))
     for task in tasks:
-        assert sum(node.core.is_holder(task.slot) for node in planet.world.members) == 3
+        assert sum(node.core.is_slot_holder(task.slot) for node in planet.world.members) == 3
         assert sum(node.find_entry(task.slot, task.batch) is not None for node in planet.world.members) >= 3
 
 

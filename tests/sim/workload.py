@@ -21,7 +21,7 @@ from node.core.user_facts import (
 from node.runtime.calls import SlotRouter
 from state.commands import COMMAND_TYPES
 from state.merge import TERMINAL, pick_run_fact
-from state.summaries import is_pruned
+from state.summaries import is_run_pruned
 from tests.sim.disk import RecordId
 from tests.sim.model import NOTHING, RECORDS_PER_COMMIT, make_spec
 from tests.sim.node import SimNode
@@ -291,7 +291,7 @@ class Workload:
         entry = node.find_entry(task.slot, task.batch)
         facts = entry.tasks.get(task.index) if entry is not None else None
         known = pick_run_fact(facts.runs[run].facts) if facts is not None and run in facts.runs else None
-        return known.state in TERMINAL if known else facts is not None and is_pruned(facts.summaries, run)
+        return known.state in TERMINAL if known else facts is not None and is_run_pruned(facts.summaries, run)
 
 
 def is_replica(node: SimNode, slot: int) -> bool:

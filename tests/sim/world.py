@@ -227,7 +227,7 @@ class World:
         self.clock.run_for(0.05)
         held = []
         for task in tasks:
-            node = next((n for n in self.members if n.core.is_holder(task.slot)), None)
+            node = next((n for n in self.members if n.core.is_slot_holder(task.slot)), None)
             if node is not None and self.workload.find_entry(node, task) is not None:
                 self.workload.send_command(node, task, self.rng.choice(("pause", "cancel", "delete")))
                 held.append(task)
@@ -266,7 +266,7 @@ class World:
     def _list_known_tasks(self) -> list[tuple[SubmittedTask, SimNode, Any]]:
         known = []
         for task in self.tasks:
-            holder = next((n for n in self.members if n.core.is_holder(task.slot)), None)
+            holder = next((n for n in self.members if n.core.is_slot_holder(task.slot)), None)
             entry: Any = self.workload.find_entry(holder, task) if holder is not None else None
             if holder is not None and entry is not None:
                 known.append((task, holder, entry.tasks.get(task.index)))

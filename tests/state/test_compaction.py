@@ -101,7 +101,7 @@ def extract_facts(of: Ledger) -> object:
 
 def write_batch(world: RandomWriters, replica: Ledger, author: Writer, batch: str) -> None:
     part = SubmitPart("t", "key", 1, 0, 1, [b"{}"], author)
-    facts: list[tuple[str | None, str, model.Fact]] = [(batch, model.make_key("b", batch, 0, author), part)]
+    facts: list[tuple[str | None, str, model.Fact]] = [(batch, model.make_fact_key("b", batch, 0, author), part)]
     world.envelopes[author] += replica.write(author, facts)[0]
 
 
@@ -158,7 +158,7 @@ def test_late_updates_do_not_undo_an_archived_batch(heard: int, compacted: bool)
     world = RandomWriters(1)
     here, author = world.new_ledger(), AUTHORS[0]
     write_batch(world, world.ledgers[author], author, "p")
-    key = model.make_key("r", "p", 0, "submit", author)
+    key = model.make_fact_key("r", "p", 0, "submit", author)
     for state in ("running", "running", "failed", "succeeded"):
         fact: tuple[str | None, str, model.Fact] = ("p", key, RunFact((1, "a", 1), state, 1, 1))
         world.envelopes[author] += world.ledgers[author].write(author, [fact])[0]

@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.spec.effective import apply_changes, validate_fact
+from node.spec.effective import apply_spec_changes, validate_fact
 from sharding.ownership import NO_TOKEN
 from state import facts as model
 from state import merge
@@ -87,6 +87,6 @@ def test_a_part_that_its_author_spoils_later_leaves_tasks_that_can_be_read(later
     ledger, seen = apply_facts(("b|p|0|b.1", PART), ("b|p|0|b.1", later))
     assert "b|p|0|b.1" in seen
     assert ledger.get_spec("p", 1) == LOST_SPEC
-    assert apply_changes(LOST_SPEC, merge.DEFAULT_DESIRED).spec.source["plugin"] == "lost"
+    assert apply_spec_changes(LOST_SPEC, merge.DEFAULT_DESIRED).spec.source["plugin"] == "lost"
     with pytest.raises(KeyError):
         ledger.get_spec("p", 2)

@@ -76,32 +76,40 @@ class RandomWriters:
                 specs = [f'{{"n":{i}}}'.encode() for i in range(start, start + 2)]
                 at = 1 + (sum(author.encode()) * 3 + start) % 5  # a part is immutable: the same whenever it is written
                 part = SubmitPart("t", "key", at, start, 4, specs, author, "c", "name")
-                return batch, model.make_key("b", batch, start, author), part
+                return batch, model.make_fact_key("b", batch, start, author), part
             case "o":
                 group = OutcomeGroup(state, BitMap([index]).serialize(), read=n)
-                return batch, model.make_key("o", batch, author, n), Outcomes(n, [group])
+                return batch, model.make_fact_key("o", batch, author, n), Outcomes(n, [group])
             case "w":
                 kind = rng.choice(["pause", "resume", "cancel", "run"])
                 return (
                     batch,
-                    model.make_key("w", batch, n, author),
+                    model.make_fact_key("w", batch, n, author),
                     CommandFact(at, kind, at, [index], author, {"n": n}, f"r{n}"),
                 )
             case "r":
-                return batch, model.make_key("r", *name), RunFact(token, state, 1, 1, finished_ms=n)
+                return batch, model.make_fact_key("r", *name), RunFact(token, state, 1, 1, finished_ms=n)
             case "p":
-                return batch, model.make_key("p", *name), RunPlan(token, [PlannedShard(str(n))])
+                return batch, model.make_fact_key("p", *name), RunPlan(token, [PlannedShard(str(n))])
             case "q":
-                return batch, model.make_key("q", *name), RunProgress({"0": ShardProgress(token, "running", at_ms=n)})
+                return (
+                    batch,
+                    model.make_fact_key("q", *name),
+                    RunProgress({"0": ShardProgress(token, "running", at_ms=n)}),
+                )
             case "d":
-                return batch, model.make_key("d", *name, n), FinishedShards([EndedShard("0", token, state, at_ms=n)])
+                return (
+                    batch,
+                    model.make_fact_key("d", *name, n),
+                    FinishedShards([EndedShard("0", token, state, at_ms=n)]),
+                )
             case "l":
                 letter = LetterFact(str(at), "0", "s", 1, "sink", "code", f"reason {n}", at, None)
-                return batch, model.make_key("l", *name, n), LetterList([letter])
+                return batch, model.make_fact_key("l", *name, n), LetterList([letter])
             case "x":
-                return batch, model.make_key("x", *name, n), ClearedLetters([str(at)])
+                return batch, model.make_fact_key("x", *name, n), ClearedLetters([str(at)])
             case _:
-                return None, model.make_key("e", author), StewardClaim(n)
+                return None, model.make_fact_key("e", author), StewardClaim(n)
 
 
 def describe_ledger(of: Ledger) -> list[object]:
@@ -232,7 +240,7 @@ def test_many_facts_are_cut_into_envelopes_well_below_the_bound() -> None:
     author = AUTHORS[0]
     spec = b"x" * 10_000
     facts: list[FactOf] = [
-        ("p", model.make_key("b", "p", start, author), SubmitPart("t", "k", 1, start, 200, [spec] * 10, author))
+        ("p", model.make_fact_key("b", "p", start, author), SubmitPart("t", "k", 1, start, 200, [spec] * 10, author))
         for start in range(0, 200, 10)
     ]
     writer = world.new_ledger()
@@ -254,7 +262,7 @@ def test_a_segment_is_sealed_when_it_is_full(monkeypatch: pytest.MonkeyPatch) ->
     numbers = []
     for start in range(5):
         part = SubmitPart("t", "k", 1, 0, 2, [b"{}"] * 2, author)
-        (item,), _ = writer.write(author, [(None, model.make_key("b", f"n{start}", 0, author), part)])
+        (item,), _ = writer.write(author, [(None, model.make_fact_key("b", f"n{start}", 0, author), part)])
         numbers.append(item.segment.number)
     assert numbers == [1, 1, 2, 2, 3]
 

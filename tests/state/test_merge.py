@@ -21,7 +21,7 @@ from state.facts import (
     RunPlan,
     RunProgress,
     ShardProgress,
-    merge_drops,
+    merge_drop_counts,
 )
 
 KINDS = [
@@ -116,8 +116,8 @@ def test_a_replaced_spec_drops_what_was_set_on_the_old_one() -> None:
 def test_no_reason_for_a_loss_is_forgotten() -> None:
     drops: Drops = {}
     for number in range(MAX_REASONS + 3):
-        drops = merge_drops(drops, {f"reason {number}": (10, "", number != MAX_REASONS)})
-    drops = merge_drops(drops, merge_drops({}, drops))
+        drops = merge_drop_counts(drops, {f"reason {number}": (10, "", number != MAX_REASONS)})
+    drops = merge_drop_counts(drops, merge_drop_counts({}, drops))
     assert len(drops) == MAX_REASONS + 1
     assert drops[OTHER_REASONS] == (60, f"reason {MAX_REASONS}", False)
 

@@ -8,7 +8,7 @@ import pytest
 from gossip.identity import Boot, NodeId
 from state import envelope
 from state.envelope import Writer, make_writer
-from state.facts import StewardClaim, make_key
+from state.facts import StewardClaim, make_fact_key
 from state.ledger import Ledger, SequenceGap
 from state.replay import EnvelopeId, LogGap, LogReplayer
 
@@ -47,7 +47,7 @@ def make_envelopes() -> list[bytes]:
     encoded = []
     for epoch in range(1, 11):
         for author in AUTHORS:
-            produced, _ = ledger.write(author, [(None, make_key("e", author), StewardClaim(epoch=epoch))])
+            produced, _ = ledger.write(author, [(None, make_fact_key("e", author), StewardClaim(epoch=epoch))])
             encoded += [envelope.encode_envelope(item) for item in produced]
     return encoded
 
@@ -80,7 +80,7 @@ def test_waiting_envelopes_are_released_when_the_missing_one_arrives() -> None:
         if place != 6:  # a's fourth
             shelf.loader.replay_record(data, place)
     assert shelf.list_waiting() == [LogGap(SLOT, AUTHORS[0], 5, 6)]
-    assert shelf.loader.release_deferred([(SLOT, AUTHORS[1], 4)]) == []
+    assert shelf.loader.release_deferred_envelopes([(SLOT, AUTHORS[1], 4)]) == []
     shelf.ledger.apply_envelope(envelope.decode_envelope(items[6]))
-    assert shelf.loader.release_deferred([(SLOT, AUTHORS[0], 4)]) == items[8::2]
-    assert shelf.loader.release_deferred([(SLOT, AUTHORS[0], 4)]) == []
+    assert shelf.loader.release_deferred_envelopes([(SLOT, AUTHORS[0], 4)]) == items[8::2]
+    assert shelf.loader.release_deferred_envelopes([(SLOT, AUTHORS[0], 4)]) == []

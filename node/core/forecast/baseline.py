@@ -62,7 +62,7 @@ class Baseline:
             values.append(scaled)
             del values[:-MAX_SEASON_VALUES]
 
-    def check_and_record(self, season: Season, value: float) -> float | None:
+    def check_and_record_value(self, season: Season, value: float) -> float | None:
         """Record the next value. If it is unusual, returns the expected value."""
         if not self._seasons:
             self.record_value(season, value)
@@ -82,7 +82,7 @@ class Baseline:
             self.record_value(season, value)
         return from_log_scale(expected) if unusual else None
 
-    def is_near(self, value: float, expected: float) -> bool:
+    def is_near_expected(self, value: float, expected: float) -> bool:
         return abs(value - expected) <= max(self._min_delta, self._min_ratio * expected)
 
     def _record_outlier(self, season: Season, value: float, error: float) -> None:
@@ -97,7 +97,7 @@ class Baseline:
             del self._strikes[season]
 
     def _is_outlier(self, value: float, expected: float, error: float) -> bool:
-        if self.learning or self.is_near(value, expected):
+        if self.learning or self.is_near_expected(value, expected):
             return False
         sizes = sorted(map(abs, self._errors))
         deviation = 1.4826 * median(sizes)  # as the standard deviation of a normal distribution

@@ -16,7 +16,7 @@ from sharding.ownership import NO_TOKEN
 from state import merge
 from state.entries import RunFacts, TaskFacts
 from state.facts import RunFact, RunSample, StreamProfile, Totals
-from state.summaries import is_pruned
+from state.summaries import is_run_pruned
 
 MAX_RECENT_RUNS = 60
 """Runs that are judged when a node begins to learn, and whose anomalies are kept."""
@@ -55,11 +55,11 @@ def _count_failed_attempts(run: RunFacts) -> int:
     return sum(shard.attempt - 1 for shard in run.ended.values())
 
 
-def select_samples(old: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
+def select_run_samples(old_runs: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
     """Return the samples to keep from these runs and summaries, oldest first."""
-    by_time = {item.scheduled_ms: item for summary in old.summaries for item in summary.samples}
+    by_time = {item.scheduled_ms: item for summary in old_runs.summaries for item in summary.samples}
     partial = {request.run for request in desired.requests if request.kind != "run"}
-    for name, run in old.runs.items():
+    for name, run in old_runs.runs.items():
         if (fact := merge.pick_run_fact(run.facts)) and fact.state in GOOD_STATES and name not in partial:
             streams = {stream: item.records for stream, item in fact.streams.items() if len(fact.streams) > 1}
             by_time[fact.scheduled_ms] = RunSample(
@@ -127,7 +127,7 @@ class PastRuns:
         self._seen.update(names[:-MAX_TRAINING_RUNS])
         for age, name in reversed(list(enumerate(reversed(names[-MAX_TRAINING_RUNS:])))):
             fact = merge.pick_run_fact(facts.runs[name].facts)
-            if fact is None or fact.state not in merge.TERMINAL or is_pruned(facts.summaries, name):
+            if fact is None or fact.state not in merge.TERMINAL or is_run_pruned(facts.summaries, name):
                 continue
             self._seen.add(name)
             anomalies = self._learn_run(
@@ -160,11 +160,11 @@ class PastRuns:
             metric = RUN_METRICS[name]
             if not judge:
                 baseline.record_value(season, value)
-            elif (usual := baseline.check_and_record(season, value)) is not None and (
+            elif (usual := baseline.check_and_record_value(season, value)) is not None and (
                 value > usual or metric.two_sided
             ):
                 normal = (run.normal.get((name, stream)) for run in self.recent.values())
-                if any(known is not None and baseline.is_near(value, known) for known in normal):
+                if any(known is not None and baseline.is_near_expected(value, known) for known in normal):
                     continue
                 cause = f"{name.replace('_', ' ')} {'above' if value > usual else 'below'} normal"
                 text = f"{metric.formatter(value)} instead of about {metric.formatter(usual)}"

@@ -45,7 +45,9 @@ class MovingAverage:
         return None if self._mean is None else compute_band(self._mean, self._errors)
 
 
-def estimate_remaining(duration: float, *, elapsed: float, progress: float | None, by_rate: float | None) -> float:
+def estimate_remaining_seconds(
+    duration: float, *, elapsed: float, progress: float | None, by_rate: float | None
+) -> float:
     """Blend the predicted duration with the run's own rate. The rate counts more as the run progresses."""
     remaining = duration - elapsed
     if by_rate is None or not progress:

@@ -39,10 +39,10 @@ def _infer_field_types(record: Any) -> dict[str, int] | None:
         record = dict(zip(record.__struct_encode_fields__, msgspec.structs.astuple(record), strict=True))
     if not isinstance(record, dict) or len(record) > MAX_FIELDS:
         return None
-    return {name: TYPE_BITS.get(type(value), 0) for name, value in record.items() if is_valid_name(name)}
+    return {name: TYPE_BITS.get(type(value), 0) for name, value in record.items() if is_storable_name(name)}
 
 
-def is_valid_name(name: object) -> bool:
+def is_storable_name(name: object) -> bool:
     """Check whether the name can be stored and shown."""
     return isinstance(name, str) and len(name) <= 100 and name.isprintable()
 

@@ -151,7 +151,7 @@ class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
 Jobs = list[Job] | JobBundle
 
 
-def explain_unusable(read: int, written: int, drops: Drops, *, min_records: int) -> str:
+def explain_unusable_run(read: int, written: int, drops: Drops, *, min_records: int) -> str:
     """Return why a run must not be published; "" if it may. Either none of the source's records could be used, or
     the run wrote fewer than `min_records`.
     """

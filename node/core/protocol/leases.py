@@ -69,7 +69,7 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True):
     votes: bool = True
 
 
-def compute_margin(ttl: float) -> float:
+def compute_lease_margin(ttl: float) -> float:
     """Return the seconds by which a holder stops before its lease ends, and a voter waits longer."""
     return ttl * 2 / 15
 

@@ -273,13 +273,13 @@ def decode_message(data: bytes) -> Any:
     try:
         return _decoder.decode(memoryview(data)[1:])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        kind = _read_tag(data)
+        kind = _read_message_tag(data)
         if kind is not None and kind not in _KINDS:
             raise UnknownKind(f"unknown message kind {kind[:40]!r}, from a later version") from None
         raise BadMessage(str(error)) from None
 
 
-def _read_tag(data: bytes) -> str | None:
+def _read_message_tag(data: bytes) -> str | None:
     """Return the message's name; None if the bytes have none."""
     try:
         parts = _array_decoder.decode(memoryview(data)[1:])

@@ -107,7 +107,7 @@ class Electorates:
 
     # ---- a new electorate
 
-    def add_if_stable(
+    def add_electorate_if_stable(
         self, present: Mapping[NodeId, Candidate], alive: frozenset[NodeId], now: float, wait: float
     ) -> bool:
         """Add a new electorate once the known members have been the same for `wait` seconds. Returns whether it did."""
@@ -136,25 +136,25 @@ class Electorates:
         for candidate in electorates[-1].candidates if electorates else ():
             self._reported_members.setdefault(candidate.id, candidate)
 
-    def has_same_newest(self, electorates: list[Electorate]) -> bool:
+    def has_same_newest_electorate(self, electorates: list[Electorate]) -> bool:
         return bool(electorates and self.active) and electorates[-1].version == self.active[-1].version
 
     def record_confirmation(self, sender: NodeId, electorates: list[Electorate], number: int, *, settled: bool) -> None:
         """Record a member's reply to query `number`, if its newest electorate is the same as this node's."""
-        if self.has_same_newest(electorates) and number >= self._min_query_number:
+        if self.has_same_newest_electorate(electorates) and number >= self._min_query_number:
             self._acks[sender] = settled
 
-    def list_unconfirmed(self) -> list[NodeId]:
+    def list_unconfirmed_members(self) -> list[NodeId]:
         """Return the members that have not confirmed the newest electorate yet."""
         return sorted(self.members - self.forgotten - {self.me} - self._acks.keys())
 
-    def try_settle(self, now: float, wait: float) -> bool:
+    def try_drop_old_electorates(self, now: float, wait: float) -> bool:
         """Drop the old electorates if all members have confirmed the newest one. Returns whether it did.
 
         A node that has never voted also needs a member that has. If there is none, it waits until the members have
         been the same for three times `wait` seconds.
         """
-        if not self.needs_confirmation or self.list_unconfirmed():
+        if not self.needs_confirmation or self.list_unconfirmed_members():
             return False
         early = not self._acks or now < self._wanted_since + 3 * wait
         if not self.settled and not any(self._acks.values()) and early:

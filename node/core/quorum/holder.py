@@ -48,7 +48,7 @@ class SlotLeases:
         """Return the result of the last request for the slot's lease."""
         return self._slots[slot].last if slot in self._slots else None
 
-    def grant_time(self, executor: NodeId, slots: list[int], now: float) -> dict[int, float]:
+    def grant_run_time(self, executor: NodeId, slots: list[int], now: float) -> dict[int, float]:
         """Allow an executor to run jobs of these slots: slot -> seconds. Slots whose lease this node does not hold
         are missing.
         """
@@ -93,7 +93,7 @@ class SlotLeases:
             if slot not in self.wanted:
                 self._release_lease(slot, state, now)
             elif not state.busy and now >= state.next_at:
-                self._take_or_renew(slot, state, now)
+                self._take_or_renew_lease(slot, state, now)
 
     def _release_lease(self, slot: int, state: _SlotLeaseState, now: float) -> None:
         """Release a lease that is no longer needed, as soon as no executor depends on it."""
@@ -104,16 +104,16 @@ class SlotLeases:
         self._granted.pop(slot, None)
         del self._slots[slot]
 
-    def _take_or_renew(self, slot: int, state: _SlotLeaseState, now: float) -> None:
+    def _take_or_renew_lease(self, slot: int, state: _SlotLeaseState, now: float) -> None:
         state.busy = True
         if state.token is not None and state.until > now:
-            self._propose("renew", slot, state.token, lambda result: self._handle_result(state, result))
+            self._propose("renew", slot, state.token, lambda result: self._handle_lease_result(state, result))
         else:
             state.token = None
             token = (0, str(self.me), int(self.boot))
-            self._propose("take", slot, token, lambda result: self._handle_result(state, result))
+            self._propose("take", slot, token, lambda result: self._handle_lease_result(state, result))
 
-    def _handle_result(self, state: _SlotLeaseState, result: LeaseResult) -> None:
+    def _handle_lease_result(self, state: _SlotLeaseState, result: LeaseResult) -> None:
         state.busy = False
         state.last = result
         if result.won:

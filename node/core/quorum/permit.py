@@ -57,7 +57,7 @@ class RunPermits:
         if key in self._permits:
             self._permits[key].owner = owner
 
-    def is_waiting(self, key: JobKey) -> bool:
+    def is_job_waiting(self, key: JobKey) -> bool:
         return key in self._permits and self._permits[key].waits
 
     def remove(self, key: JobKey) -> None:

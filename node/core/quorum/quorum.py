@@ -10,7 +10,7 @@ from gossip.member import LIVE, Member, MemberState
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, SavePromises
 from node.core.protocol.jobs import JobKey
-from node.core.protocol.leases import LeaseToken, Promise, VoteReply, VoteRequest, VoterRecord, compute_margin
+from node.core.protocol.leases import LeaseToken, Promise, VoteReply, VoteRequest, VoterRecord, compute_lease_margin
 from node.core.quorum.electorate import Electorate, Electorates
 from node.core.quorum.holder import SlotLeases
 from node.core.quorum.request import ROUND_TIMEOUT, LeaseResult, VotingRound
@@ -61,7 +61,7 @@ class QuorumLeases:
         self.me, self.boot, self.config = me, boot, config
         self.electorates = Electorates(me, replicas=replicas, slots=slots)
         self.voter = Voter()
-        self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot)
+        self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot_lease)
         self.founded = founded
         self.live: frozenset[NodeId] = frozenset()
         self._rng = rng
@@ -138,7 +138,7 @@ class QuorumLeases:
             return False
         if self.me in electorates.active[-1].members or self.now < self._settled_at + 2 * EXCHANGE_INTERVAL:
             return True  # other nodes may still ask for its promises
-        return len(electorates.active) > 1 and not self.live.isdisjoint(electorates.list_unconfirmed())
+        return len(electorates.active) > 1 and not self.live.isdisjoint(electorates.list_unconfirmed_members())
 
     def handle_message(self, sender: NodeId, message: messages.ReplicaMessage, now: float) -> None:
         self.now = now
@@ -159,7 +159,7 @@ class QuorumLeases:
         without_leases = {slot_by_job[key] for key in not_leased if key in slot_by_job} - {
             slot for key, slot in slot_by_job.items() if key not in not_leased
         }
-        granted = self.slot_leases.grant_time(
+        granted = self.slot_leases.grant_run_time(
             sender, [slot for slot in request.slots if slot not in without_leases], now
         )
         self._outbox.append(Send(sender, messages.PermitReply(request.stamp, granted, not_leased)))
@@ -256,18 +256,18 @@ class QuorumLeases:
             return
         del self._rounds[request.number]
         if request.kind == "take" and not result.won:
-            self._undo_take(request)
+            self._undo_partial_grant(request)
         request.done(result)
 
     def _retry_round(self, request: VotingRound, seen: int) -> None:
-        self._undo_take(request)
+        self._undo_partial_grant(request)
         del self._rounds[request.number]
         self._serial += 1
         request.restart_with_epoch(self._serial, self._next_epoch(request.name, seen), self.now)
         self._rounds[request.number] = request
         self._send_round(request)
 
-    def _undo_take(self, request: VotingRound) -> None:
+    def _undo_partial_grant(self, request: VotingRound) -> None:
         """Ask the voters that granted a failed take to undo their grant. `_handle_late_vote` does the same for grants
         that arrive later.
         """
@@ -291,38 +291,40 @@ class QuorumLeases:
             undone.add(sender)
             self._vote_requests.setdefault(sender, []).append(VoteRequest(reply.round, "undo", name, token))
 
-    def _propose_slot(self, kind: str, slot: int, token: LeaseToken, done: Callable[[LeaseResult], None]) -> None:
+    def _propose_slot_lease(self, kind: str, slot: int, token: LeaseToken, done: Callable[[LeaseResult], None]) -> None:
         self.propose_lease(kind, f"slot/{slot:03x}", slot, token, done, ttl=self.config.ttl, note=f"node {self.me}")
 
     # ---- electorates
 
     def _update_electorates(self) -> None:
         self._dirty |= self.founded and self.electorates.bootstrap_mesh()
-        self._dirty |= self.electorates.add_if_stable(self._present, self.live, self.now, self.config.stable_after)
+        self._dirty |= self.electorates.add_electorate_if_stable(
+            self._present, self.live, self.now, self.config.stable_after
+        )
         self._settle_electorates()
 
     def _settle_electorates(self) -> None:
         electorates, had_settled = self.electorates, self.electorates.settled
-        confirmed = electorates.needs_confirmation and not electorates.list_unconfirmed()
+        confirmed = electorates.needs_confirmation and not electorates.list_unconfirmed_members()
         majority_lost = confirmed and electorates.majority_forgotten
-        if electorates.try_settle(self.now, self.config.stable_after):
+        if electorates.try_drop_old_electorates(self.now, self.config.stable_after):
             self._dirty = True
             self._settled_at = self.now
             if not had_settled:
                 # A promise of an earlier boot may still be on its way to the proposer.
                 self._votes_from = self.now + 2 * ROUND_TIMEOUT
             if majority_lost:
-                self._votes_from = self.now + self.config.ttl + compute_margin(self.config.ttl)
+                self._votes_from = self.now + self.config.ttl + compute_lease_margin(self.config.ttl)
 
     def _query_electorates(self) -> None:
         self.electorates.query_number += 1
-        recipients = set(self.electorates.list_unconfirmed())
+        recipients = set(self.electorates.list_unconfirmed_members())
         if not self.electorates.settled:  # a node without slots may have founded the mesh, and voted so far
             recipients.update(node for node in self.live - {self.me} if not self._present[node].weight)
         for node in sorted(recipients):
-            self._replies.append(Send(node, self._build_sync(self.electorates.query_number, asks=True)))
+            self._replies.append(Send(node, self._build_sync_message(self.electorates.query_number, asks=True)))
 
-    def _build_sync(self, number: int, *, asks: bool, promises: bool = False) -> messages.ElectorateSync:
+    def _build_sync_message(self, number: int, *, asks: bool, promises: bool = False) -> messages.ElectorateSync:
         known = self.electorates.dump_state()
         promised = list(self.voter.promises.values()) if promises else []
         return messages.ElectorateSync(number, asks, known.maps, known.settled, known.forgotten, promised)
@@ -333,8 +335,8 @@ class QuorumLeases:
         self.electorates.merge_peer_view(electorates, {NodeId(node) for node in message.forgotten} - self.live)
         self._dirty |= len(self.electorates.forgotten) != before
         if message.asks:
-            same = self.electorates.has_same_newest(electorates)
-            self._replies.append(Send(sender, self._build_sync(message.number, asks=False, promises=same)))
+            same = self.electorates.has_same_newest_electorate(electorates)
+            self._replies.append(Send(sender, self._build_sync_message(message.number, asks=False, promises=same)))
             return
         self.voter.merge_promises(message.promises, self.now)
         self.electorates.record_confirmation(sender, electorates, message.number, settled=message.settled)

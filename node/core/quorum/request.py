@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from gossip.identity import NodeId
-from node.core.protocol.leases import NO_HOLDER, LeaseToken, VoteReply, VoteRequest, compute_margin
+from node.core.protocol.leases import NO_HOLDER, LeaseToken, VoteReply, VoteRequest, compute_lease_margin
 from node.core.quorum.electorate import Electorate
 
 ROUND_TIMEOUT = 1.0
@@ -89,7 +89,9 @@ class VotingRound:
         yes = set(self.list_granting_voters())
         voter_sets = self._list_voter_sets()
         if all(_has_majority(voters, yes) for voters in voter_sets):
-            result = LeaseResult(won=True, token=self.token, until=self.sent + self.ttl - compute_margin(self.ttl))
+            result = LeaseResult(
+                won=True, token=self.token, until=self.sent + self.ttl - compute_lease_margin(self.ttl)
+            )
             return self._attach_grant(result) if self.kind == "read" else result
         silent = {node for voters in voter_sets for node in voters} - self.replies.keys()
         if now < self.deadline and all(_has_majority(voters, yes | silent) for voters in voter_sets):
@@ -112,5 +114,5 @@ class VotingRound:
         return [electorate.get_voters(self.slot) for electorate in self.electorates.values()]
 
 
-def _has_majority(voters: tuple[NodeId, ...], yes: set[NodeId]) -> bool:
-    return 2 * len(yes.intersection(voters)) > len(voters)
+def _has_majority(voters: tuple[NodeId, ...], yes_voters: set[NodeId]) -> bool:
+    return 2 * len(yes_voters.intersection(voters)) > len(voters)

@@ -12,7 +12,7 @@ from node.core.protocol.leases import (
     Promise,
     VoteReply,
     VoteRequest,
-    compute_margin,
+    compute_lease_margin,
 )
 
 
@@ -29,12 +29,12 @@ class Voter:
     def start(self, now: float) -> None:
         """Count every grant from now, because after a restart the time at which it was given is unknown."""
         for name, promise in self.promises.items():
-            self._expires_at[name] = now + promise.ttl + compute_margin(promise.ttl)
+            self._expires_at[name] = now + promise.ttl + compute_lease_margin(promise.ttl)
 
     def handle_request(self, sender: NodeId, request: VoteRequest, now: float) -> VoteReply:
         match request.kind:
             case "take":
-                if granted := self._try_grant(request, now):
+                if granted := self._try_grant_lease(request, now):
                     self._last_granted[request.name] = (sender, request.round)
                 return self._build_reply(request, now, ok=granted)
             case "undo":
@@ -71,7 +71,7 @@ class Voter:
         floor = max(self.get_promised_epoch(LOCK_PREFIX), *(promise.promised[0] for promise in idle))
         self._store_promise(Promise(EPOCH_FLOOR_NAME, (floor, "", 0)))
 
-    def _try_grant(self, request: VoteRequest, now: float) -> bool:
+    def _try_grant_lease(self, request: VoteRequest, now: float) -> bool:
         promise = self.promises.get(request.name)
         grant = promise.grant if promise is not None else None
         renewed = grant == request.token
@@ -82,7 +82,7 @@ class Voter:
                 return False
         ttl = max(request.ttl, promise.ttl) if renewed and promise is not None else request.ttl
         self._store_promise(Promise(request.name, request.token, request.token, ttl, request.note))
-        until = now + request.ttl + compute_margin(request.ttl)
+        until = now + request.ttl + compute_lease_margin(request.ttl)
         self._expires_at[request.name] = max(until, self._expires_at.get(request.name, until)) if renewed else until
         return True
 
@@ -99,7 +99,7 @@ class Voter:
     def _build_reply(self, request: VoteRequest, now: float, *, ok: bool) -> VoteReply:
         if (promise := self.promises.get(request.name)) is None:
             return VoteReply(request.round, ok, self.get_promised_epoch(request.name))
-        left = self._expires_at.get(request.name, now) - compute_margin(promise.ttl) - now
+        left = self._expires_at.get(request.name, now) - compute_lease_margin(promise.ttl) - now
         grant = promise.grant if left > 0 else None
         return VoteReply(request.round, ok, self.get_promised_epoch(request.name), grant, max(0.0, left), promise.note)
 
@@ -111,7 +111,7 @@ class Voter:
                 local = msgspec.structs.replace(local, grant=None)
             self._store_promise(_merge_promise(local, remote))
             if remote.grant is not None:
-                until = now + remote.ttl + compute_margin(remote.ttl)
+                until = now + remote.ttl + compute_lease_margin(remote.ttl)
                 self._expires_at[remote.name] = max(until, self._expires_at.get(remote.name, until))
 
 

@@ -63,7 +63,7 @@ def get_stored_letters(facts: TaskFacts, run: str) -> Collection[LetterFact]:
     return facts.runs[run].letters.values() if run in facts.runs else ()
 
 
-def find_superseded_ids(facts: TaskFacts, run: str, root: str) -> list[str]:
+def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str) -> list[str]:
     """Return the ids of the dead letters that a full run makes obsolete: those of other runs, except its retries.
 
     `root`: the run that `run` retries, or `run` itself. A full run replaces what earlier runs wrote, and has read the
@@ -104,11 +104,11 @@ def count_passed_transforms(request: RunRequest, facts: TaskFacts) -> tuple[int,
     The second part of a position is the number of the step that set the record aside: the source is 0, the first
     transform 1. If there are no transforms, the first sink is 1.
     """
-    steps = {letter.id: _parse_step(letter.position) for _, letter in merge.list_dead_letters(facts)}
+    steps = {letter.id: _parse_step_number(letter.position) for _, letter in merge.list_dead_letters(facts)}
     return tuple(max(0, steps.get(item.get("id", ""), 0) - 1) for item in request.letters)
 
 
-def _parse_step(position: object) -> int:
+def _parse_step_number(position: object) -> int:
     match position:
         case [_, int(step), _]:
             return step
@@ -116,7 +116,7 @@ def _parse_step(position: object) -> int:
             return 0
 
 
-def find_failed_again(request: RunRequest, reported: Iterable[DeadLetter]) -> set[str]:
+def find_letters_failed_again(request: RunRequest, reported: Iterable[DeadLetter]) -> set[str]:
     """Return the ids of the dead letters that failed again in a replay. Their positions are their numbers, from 1."""
     originals, failed_ids = request.letters, set()
     for letter in reported:

@@ -26,7 +26,7 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
     placement: PlacementSpec | None = None
 
 
-def explain_ineligible(
+def explain_ineligible_node(
     node: NodeId, facts: NodeFacts, needs: TaskRequirements, region: str = "", *, drained: bool = False
 ) -> list[str]:
     """Return human-readable reasons why this node cannot run the task; empty if it can.

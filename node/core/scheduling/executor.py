@@ -172,7 +172,7 @@ class Executor:
                 self.permits.add(job, owner, now)
             else:
                 self._jobs_to_start.append(job)
-        self._queue_permitted()
+        self._queue_permitted_jobs()
 
     def _accept_bundle(self, owner: NodeId, bundle: JobBundle, now: float) -> bool:
         """Take the bundle as a whole. False if a member is known here already."""
@@ -187,7 +187,7 @@ class Executor:
             return False
         self._bundles[bundle] = _BundleLease(members, owner, now)
         self._short_jobs += len(members)
-        self._start_queued()  # what was leased before goes first
+        self._start_queued_jobs()  # what was leased before goes first
         self._effects.append(RunJobs(bundle))
         return True
 
@@ -224,7 +224,7 @@ class Executor:
                 lease.job = msgspec.structs.replace(lease.job, rate=rate)
                 self._effects.append(SetRate(key, rate))
 
-    def _queue_permitted(self) -> None:
+    def _queue_permitted_jobs(self) -> None:
         """Start the jobs that were waiting for their slot's lease."""
         self._jobs_to_start += [lease.job for job in self.permits.ready if (lease := self._leases.get(job.key))]
         self.permits.ready.clear()
@@ -233,10 +233,10 @@ class Executor:
         """Apply a steward's reply on how long jobs may run under the leases of their slots."""
         for key in reply.not_leased:  # a running job gets no more time, and stops on its own
             lease = self._leases.get(key)
-            if lease is not None and lease.owner == steward and not lease.stopping and self.permits.is_waiting(key):
+            if lease is not None and lease.owner == steward and not lease.stopping and self.permits.is_job_waiting(key):
                 self._stop_job(key, lease, drain=True)
         self.permits.handle_reply(steward, reply, now)
-        self._queue_permitted()
+        self._queue_permitted_jobs()
 
     def revoke_jobs(self, keys: list[JobKey], token: tuple[int, str, int], *, drain: bool) -> None:
         for key in keys:
@@ -246,7 +246,7 @@ class Executor:
 
     def _stop_job(self, key: JobKey, lease: _JobLease, *, drain: bool) -> None:
         lease.stopping = True
-        if self.permits.is_waiting(key):  # it has not started, so the runner will not report its end
+        if self.permits.is_job_waiting(key):  # it has not started, so the runner will not report its end
             job = lease.job
             report = JobReport(key=key, state="stopped", token=job.token, position=job.resume, attempt=job.attempt)
             self.handle_report(report, lease.at)
@@ -293,10 +293,10 @@ class Executor:
         if owner == self.me:
             return successes
         for success in successes:
-            self._send_success(owner, success, now)
+            self._send_bundle_success(owner, success, now)
         return []
 
-    def _send_success(self, owner: NodeId, success: messages.BundleSucceeded, now: float) -> None:
+    def _send_bundle_success(self, owner: NodeId, success: messages.BundleSucceeded, now: float) -> None:
         self._unacked_successes.update(dict.fromkeys(success.keys, (success, owner, now + RESEND_INTERVAL)))
         self._effects.append(Send(owner, success))
         self._outbox.setdefault(owner, [])  # Reports carry the credit
@@ -335,7 +335,7 @@ class Executor:
             self._resend_reports(now)
         if now >= self._next_holding:
             self._next_holding = now + HOLDING_INTERVAL
-            self._stop_orphans()
+            self._stop_orphaned_jobs()
             self._report_held_jobs(now)
 
     def _resend_reports(self, now: float) -> None:
@@ -352,11 +352,11 @@ class Executor:
             self._unacked_reports[report.key] = (report, to, now + RESEND_INTERVAL)
             self._queue_report(to, report)
 
-    def _stop_orphans(self) -> None:
+    def _stop_orphaned_jobs(self) -> None:
         """Stop jobs that wait for their slot's lease after their steward has died. They would wait for ever."""
         for key, lease in list(self._leases.items()):
             orphaned = lease.owner != self.me and lease.owner not in self._peers
-            if orphaned and not lease.stopping and self.permits.is_waiting(key):
+            if orphaned and not lease.stopping and self.permits.is_job_waiting(key):
                 self._stop_job(key, lease, drain=True)
 
     def _report_held_jobs(self, now: float) -> None:
@@ -381,14 +381,14 @@ class Executor:
     def _queue_report(self, owner: NodeId, report: JobReport) -> None:
         self._outbox.setdefault(owner, []).append(report)
 
-    def _start_queued(self) -> None:
+    def _start_queued_jobs(self) -> None:
         if self._jobs_to_start:
             self._effects.append(RunJobs(self._jobs_to_start))
             self._jobs_to_start = []
 
     def flush(self) -> tuple[list[Effect], list[JobReport]]:
         """Return the effects since the last flush, and the reports for this node's own steward."""
-        self._start_queued()
+        self._start_queued_jobs()
         local = self._outbox.pop(self.me, [])
         if self._outbox:
             credit = self.compute_credit()

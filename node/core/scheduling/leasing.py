@@ -10,9 +10,9 @@ from node.core.protocol import messages
 from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
 from node.core.protocol.messages import NodeFacts
 from node.core.quorum.holder import SlotLeases
-from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible
+from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.executor import Credit, Executor
-from node.core.scheduling.past import identify_task
+from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.run import LEASED_STATES, LiveRun, LiveShard
 from node.core.scheduling.run_start import build_job, set_starting_point
@@ -75,11 +75,11 @@ class Leasing:
         majority.
         """
         request = self.scheduler.find_next_run(task)
-        blocked = request is not None and not self._is_caught_up(task)
+        blocked = request is not None and not self._is_caught_up_for_task(task)
         (self._awaiting_catch_up.add if blocked else self._awaiting_catch_up.discard)(task.id)
         return None if blocked else request
 
-    def _is_caught_up(self, task: LiveTask) -> bool:
+    def _is_caught_up_for_task(self, task: LiveTask) -> bool:
         if task.needs_quorum and not self._can_start_in_slot(task.id.slot):
             return False
         if task.effective.spec.mode == "full":
@@ -97,7 +97,7 @@ class Leasing:
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)  # its home region may have lost its last voter
         self._awaiting_catch_up &= tasks.keys()
         for task in (tasks[key] for key in sorted(self._awaiting_catch_up)):
-            if self._is_caught_up(task):
+            if self._is_caught_up_for_task(task):
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
         wanted = {key[0] for key in self._awaiting_catch_up & self.quorum_tasks}
         wanted |= {key[0] for key in self.quorum_tasks if (run := tasks[key].run) is not None and run.phase != "wait"}
@@ -107,9 +107,9 @@ class Leasing:
         """Return the jobs that are no longer leased to this executor, for example because it was unreachable and
         another has them now.
         """
-        return [key for key in keys if not self._is_leased_to(node, key)]
+        return [key for key in keys if not self._is_job_leased_to_node(node, key)]
 
-    def _is_leased_to(self, node: NodeId, key: JobKey) -> bool:
+    def _is_job_leased_to_node(self, node: NodeId, key: JobKey) -> bool:
         task_id = parse_task_id(key.task)
         live_task = self.scheduler.tasks.get(task_id) if task_id is not None else None
         run = live_task.run if live_task is not None else None
@@ -133,16 +133,16 @@ class Leasing:
         return [
             node
             for node in sorted(self.node_facts)
-            if node in live and not explain_ineligible(node, self.node_facts[node], needs, self.scheduler.region)
+            if node in live and not explain_ineligible_node(node, self.node_facts[node], needs, self.scheduler.region)
         ]
 
-    def explain_nodes(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
+    def explain_node_eligibility(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
         """Return every known node, with the reasons why it cannot run the task; no reasons if it can."""
         live, members = self.scheduler.ownership.get_live_nodes(), self.scheduler.ownership.members
         drained = {node for node, member in members.items() if not member.meta.weight}
         return {
             node: ([] if node in live else ["is not alive"])
-            + explain_ineligible(node, facts, needs, self.scheduler.region, drained=node in drained)
+            + explain_ineligible_node(node, facts, needs, self.scheduler.region, drained=node in drained)
             for node, facts in sorted(self.node_facts.items())
         }
 
@@ -150,10 +150,10 @@ class Leasing:
         """Say why no node can run a task with these needs. Returns None if a node can."""
         live, region = self.scheduler.ownership.get_live_nodes(), self.scheduler.region
         for node, facts in self.node_facts.items():
-            if node in live and not explain_ineligible(node, facts, needs, region):
+            if node in live and not explain_ineligible_node(node, facts, needs, region):
                 return None
         names: dict[str, list[str]] = {}
-        for node, reasons in self.explain_nodes(needs).items():
+        for node, reasons in self.explain_node_eligibility(needs).items():
             names.setdefault(" and ".join(reasons), []).append(self.node_facts[node].name)
         clauses = [
             f"node {min(nodes)}{f' (and {len(nodes) - 1} more)' if len(nodes) > 1 else ''} {reasons}"
@@ -177,7 +177,7 @@ class Leasing:
         """
         nodes = [node for node in self.list_eligible_nodes(needs) if self._get_credit(node).short > 0]
         if speeds is not None:
-            nodes = speeds.pick_preferred(nodes)
+            nodes = speeds.pick_preferred_nodes(nodes)
         if self.scheduler.me in nodes:
             return self.scheduler.me
         return max(nodes, key=lambda node: self._get_credit(node).short, default=None)
@@ -194,7 +194,7 @@ class Leasing:
         if shard.node in nodes:
             return shard.node
         if speeds is not None:
-            nodes = speeds.pick_preferred(nodes)
+            nodes = speeds.pick_preferred_nodes(nodes)
         loads = self._count_shard_loads()
         return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", {node: loads[node] for node in nodes})
 
@@ -211,37 +211,37 @@ class Leasing:
                 return
             self._own_credit = self._executor.compute_credit()
             node_credits = [self._get_credit(node) for node in (self.scheduler.me, *self.credit)]
-            item = self.scheduler.backlog.peek_next(
-                short=self._should_lease_short(node_credits), long=any(credit.long > 0 for credit in node_credits)
+            item = self.scheduler.backlog.peek_next_item(
+                short=self._should_lease_short_jobs(node_credits), long=any(credit.long > 0 for credit in node_credits)
             )
             if item is None:
                 return
             unread = isinstance(item, BulkGroup) and item.needs is None
-            assigned += self._assign_item(item) or SPEC_READ_COST * unread
+            assigned += self._assign_backlog_item(item) or SPEC_READ_COST * unread
             if assigned >= MAX_JOBS_PER_PASS:
                 return
         self._still_parking = self.scheduler.backlog.parked_count > parked
 
-    def retry_parked(self) -> None:
+    def retry_parked_items(self) -> None:
         """Try the parked items again, once the last pass is complete. Otherwise later work never gets a turn."""
         if not (self._still_parking and self.scheduler.backlog.has_waiting):
-            self.scheduler.backlog.unpark_all()
+            self.scheduler.backlog.unpark_all_items()
 
-    def serve_starved(self) -> None:
+    def serve_starved_tenants(self) -> None:
         """Lease one job here to each tenant that has none here and has waited for long, even without credit.
 
         Otherwise a tenant whose jobs never end could keep all others out.
         """
-        heads, now = self.scheduler.backlog.peek_by_tenant(), self.scheduler.now
+        heads, now = self.scheduler.backlog.peek_item_per_tenant(), self.scheduler.now
         self._waiting_since = {tenant: self._waiting_since.get(tenant, now) for tenant in heads}
         starved = [tenant for tenant in heads if now - self._waiting_since[tenant] >= STARVED_AFTER]
         served = self._executor.collect_tenants() if starved and not self._executor.paused else set()
         for tenant in starved:
             if served and tenant not in served:
                 self._own_credit, self._loads = Credit(1, 1), None
-                self._assign_item(heads[tenant])
+                self._assign_backlog_item(heads[tenant])
 
-    def _should_lease_short(self, node_credits: list[Credit]) -> bool:
+    def _should_lease_short_jobs(self, node_credits: list[Credit]) -> bool:
         """Check whether to lease short jobs now. `node_credits`: one per node, this node first.
 
         Quick jobs wait until this node has room for many. Otherwise each report would start a smaller bundle, as in the
@@ -263,17 +263,19 @@ class Leasing:
         """Count the shards that each node runs for this steward, at most once per call of `assign_jobs`."""
         if self._loads is None:
             runs = (task.run for task in self.scheduler.tasks.values() if task.run is not None and not task.run.solo)
-            self._loads = Counter(shard.node for run in runs for shard in run.list_leased() if shard.node is not None)
+            self._loads = Counter(
+                shard.node for run in runs for shard in run.list_leased_shards() if shard.node is not None
+            )
         return self._loads
 
-    def _assign_item(self, item: BacklogItem) -> int:
+    def _assign_backlog_item(self, item: BacklogItem) -> int:
         if isinstance(item, BulkGroup):
-            assigned = self._assign_bulk(item)
+            assigned = self._assign_bulk_group(item)
             empty = not item.pending
         else:
             assert isinstance(item, LiveTask)
             assigned = self._assign_task(item)
-            empty = item.find_leasable(self.scheduler.now) is None
+            empty = item.find_leasable_shard(self.scheduler.now) is None
         if assigned:
             self.scheduler.backlog.charge_tenant(item, assigned)
             self._waiting_since.pop(item.tenant, None)
@@ -285,7 +287,7 @@ class Leasing:
             self.scheduler.backlog.park_item(item)
         return assigned
 
-    def _assign_bulk(self, group: BulkGroup) -> int:
+    def _assign_bulk_group(self, group: BulkGroup) -> int:
         if not group.pending:
             return 0
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
@@ -313,7 +315,7 @@ class Leasing:
             token=self.scheduler.ensure_claim(group.slot),
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
-            past=identify_task(ledger.batches[group.batch], self.scheduler.mesh_id),
+            past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
         )
         bundle = JobBundle(first, dict(zip(keys, specs, strict=True)))
         if b'"limits"' in b"".join(specs):
@@ -321,12 +323,12 @@ class Leasing:
         return bundle if len(keys) >= MIN_BUNDLE_SIZE else list(bundle)
 
     def _assign_task(self, task: LiveTask) -> int:
-        run, shard = task.run, task.find_leasable(self.scheduler.now)
+        run, shard = task.run, task.find_leasable_shard(self.scheduler.now)
         if run is not None and shard is run.step and run.phase == "plan" and not run.origin:
             before = run.since, run.ranges
             set_starting_point(self.scheduler, task, run)  # again: the other side of a partition may have begun it
             run.facts_dirty |= before != (run.since, run.ranges)
-            shard = task.find_leasable(self.scheduler.now)
+            shard = task.find_leasable_shard(self.scheduler.now)
         if run is None or shard is None or not self._can_lease(task) or (node := self._pick_node(task, shard)) is None:
             return 0
         self._lease_shard(task, run, shard, node)
@@ -335,7 +337,7 @@ class Leasing:
 
     def _can_lease(self, task: LiveTask) -> bool:
         """Check whether a job of the task can be leased now, to any node."""
-        if task.find_leasable(self.scheduler.now) is None:
+        if task.find_leasable_shard(self.scheduler.now) is None:
             return False
         return not task.needs_quorum or self._can_start_in_slot(task.id.slot)
 
@@ -365,13 +367,13 @@ class Leasing:
         if run is None:
             return
         by_node: dict[NodeId, list[JobKey]] = {}
-        for shard in run.list_leased():
+        for shard in run.list_leased_shards():
             if shard.node is not None:
                 by_node.setdefault(shard.node, []).append(run.make_job_key(str(task.id), shard))
         for node, keys in by_node.items():
             self.scheduler.effects.append(Send(node, messages.RevokeJobs(keys, run.token, drain)))
 
-    def revoke_bulk(self, group: BulkGroup, token: Token | None) -> None:
+    def revoke_bulk_leases(self, group: BulkGroup, token: Token | None) -> None:
         """Take back the leases of a bulk group. The next steward cannot do it, because it did not lease the jobs."""
         if token is None:
             return
@@ -392,16 +394,16 @@ class Leasing:
                     self.scheduler.backlog.push(group)
         for task in self.scheduler.tasks.values():
             if task.run is not None:
-                self._release_shards(task, {shard.key for shard in task.run.list_leased() if shard.node == node})
+                self._release_shards(task, {shard.key for shard in task.run.list_leased_shards() if shard.node == node})
 
     def _release_shards(self, task: LiveTask, lost: set[str]) -> None:
         if task.run is None or not lost:
             return
-        for shard in task.run.list_leased():
+        for shard in task.run.list_leased_shards():
             if shard.key in lost:
                 shard.release()
                 self.scheduler.unrecorded[task.id] = task
-        if task.find_leasable(self.scheduler.now) is not None:
+        if task.find_leasable_shard(self.scheduler.now) is not None:
             self.scheduler.backlog.push(task)
 
     def reconcile_jobs(self, node: NodeId, keys: list[JobKey]) -> None:
@@ -428,7 +430,7 @@ class Leasing:
             if (run := live_task.run) is not None:
                 lost = {
                     shard.key
-                    for shard in run.list_leased()
+                    for shard in run.list_leased_shards()
                     if shard.node == node
                     and shard.leased_at < before
                     and run.make_job_key(str(live_task.id), shard) not in held_keys

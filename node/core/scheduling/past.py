@@ -12,13 +12,13 @@ from state.entries import TaskGroup
 from state.facts import FIRST_RUN
 
 
-def identify_task(task_group: TaskGroup, mesh_id: str) -> TaskPast:
+def build_initial_past(task_group: TaskGroup, mesh_id: str) -> TaskPast:
     """Return the past of a task that has not run yet: its identity only."""
     request = hashlib.blake2b(f"{mesh_id}|{task_group.key}".encode(), digest_size=8).hexdigest()
     return TaskPast((task_group.created_ms, *task_group.duplicate_created_ms), request)
 
 
-def summarize_past(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
+def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
     """Describe the runs before `run`, in its generation, by the ids under which the sinks know them."""
     own = run.origin or run.name
     published = {
@@ -42,7 +42,7 @@ def summarize_past(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
     last_run = max(published, default="")
     with_records = max((name for name, (has_records, _) in published.items() if has_records), default="")
     return replace(
-        identify_task(task.group, mesh_id),
+        build_initial_past(task.group, mesh_id),
         last_run=last_run,
         last_run_with_records=with_records,
         checked=not with_records or published[with_records][1],

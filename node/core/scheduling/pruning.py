@@ -9,13 +9,13 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from collect_node.plugin import ordering
-from node.core.forecast.past_runs import GOOD_STATES, select_samples
+from node.core.forecast.past_runs import GOOD_STATES, select_run_samples
 from node.core.scheduling.task import LiveTask
 from state import coverage, merge
 from state.entries import TaskFacts
 from state.envelope import Writer
-from state.facts import CarriedState, Fact, RunSummary, make_key, merge_fields, split_into_fragments
-from state.summaries import is_pruned, is_scheduled_run
+from state.facts import CarriedState, Fact, RunSummary, make_fact_key, merge_fields, split_into_fragments
+from state.summaries import is_run_pruned, is_scheduled_run
 
 MAX_KEPT_SHARDS = 50_000
 """The most shards in all kept runs together. They take about 2 MiB in a backup, and 60 MB of memory."""
@@ -31,20 +31,22 @@ def find_surplus_runs(task: LiveTask, keep: int) -> list[str]:
         if (shards := shards + len(runs[name].ended)) > MAX_KEPT_SHARDS:
             keep = max(1, count)
             break
-    return _filter_removable(task, names[keep:]) if len(names) > keep + keep // 4 else []
+    return _filter_removable_runs(task, names[keep:]) if len(names) > keep + keep // 4 else []
 
 
 def find_expired_runs(task: LiveTask, ms: int) -> list[str]:
-    return _filter_removable(task, takewhile(lambda name: _get_finished_ms(task, name) < ms, sorted(task.facts.runs)))
+    return _filter_removable_runs(
+        task, takewhile(lambda name: _get_finished_ms(task, name) < ms, sorted(task.facts.runs))
+    )
 
 
 def _get_finished_ms(task: LiveTask, name: str) -> int:
     return max((fact.finished_ms or fact.started_ms for fact in task.facts.runs[name].facts.values()), default=0)
 
 
-def _filter_removable(task: LiveTask, names: Iterable[str]) -> list[str]:
+def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
     """Return the oldest of these runs, up to the first that is still needed."""
-    old = set(names) - set(_find_late_unfinished(task.facts))
+    old = set(names) - set(_find_late_unfinished_runs(task.facts))
     needed = {request.origin for request in task.desired.requests if not task.has_run_ended(request.run)}
     needed.add(max(task.facts.runs.keys() - task.replay_runs, default=""))
     for name, run in sorted(task.facts.runs.items(), reverse=True):
@@ -58,10 +60,10 @@ def _filter_removable(task: LiveTask, names: Iterable[str]) -> list[str]:
     return list(takewhile(lambda name: name not in needed, sorted(old)))
 
 
-def _find_late_unfinished(task: TaskFacts) -> list[str]:
+def _find_late_unfinished_runs(task: TaskFacts) -> list[str]:
     """Return the pruned runs that became known late, and whose end may still arrive."""
     facts = ((name, merge.pick_run_fact(run.facts)) for name, run in sorted(task.runs.items()))
-    return [name for name, fact in facts if fact and fact.state == "running" and is_pruned(task.summaries, name)]
+    return [name for name, fact in facts if fact and fact.state == "running" and is_run_pruned(task.summaries, name)]
 
 
 def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -> list[tuple[str | None, str, Fact]]:
@@ -70,17 +72,17 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
     old = TaskFacts(summaries=before, runs={name: task_facts.runs[name] for name in names})
     writers = (dict.fromkeys(map(str, run.writers), name) for name, run in old.runs.items())
     summary = replace(
-        _count_runs(old),
+        _count_old_runs(old),
         number=1 + max((earlier.number for earlier in before), default=0),
         writer=writer,
         replaces=_merge_by_max({**earlier.replaces, earlier.writer: earlier.number} for earlier in before),
         through=_merge_by_max([*(earlier.through for earlier in before), *writers]),
         last=max([*names, *(earlier.last for earlier in before)]),
-        unfinished=_find_late_unfinished(task_facts),
+        unfinished=_find_late_unfinished_runs(task_facts),
         collected=list(_merge_carried_state(live_task, old)),
-        samples=select_samples(old, live_task.desired),
+        samples=select_run_samples(old, live_task.desired),
     )
-    key = make_key("s", live_task.id.batch, live_task.id.group_index, summary.name, writer)
+    key = make_fact_key("s", live_task.id.batch, live_task.id.group_index, summary.name, writer)
     return [
         (live_task.id.batch, *fragment) for fragment in split_into_fragments(key, _attach_letters(live_task, summary))
     ]
@@ -90,13 +92,13 @@ def _merge_by_max(mappings: Iterable[Mapping[str, Ordered]]) -> dict[str, Ordere
     return dict(sorted(item for mapping in mappings for item in mapping.items()))
 
 
-def _count_runs(old: TaskFacts) -> RunSummary:
+def _count_old_runs(old_runs: TaskFacts) -> RunSummary:
     """Count the old runs. Both sides of a partition run the same schedule, so only the side with more runs counts."""
-    base = merge.pick_largest_summary(old) or RunSummary()
+    base = merge.pick_largest_summary(old_runs) or RunSummary()
     states, totals, due_ms = Counter(base.states), base.totals, base.due_ms
-    requested = _merge_by_max(summary.requested for summary in old.summaries)
-    for name, run in old.runs.items():
-        if (fact := merge.pick_run_fact(run.facts)) is None or is_pruned([base], name):
+    requested = _merge_by_max(summary.requested for summary in old_runs.summaries)
+    for name, run in old_runs.runs.items():
+        if (fact := merge.pick_run_fact(run.facts)) is None or is_run_pruned([base], name):
             continue
         state = "succeeded" if fact.state == "running" else fact.state  # it has ended in bulk
         states[state] += 1

@@ -54,7 +54,7 @@ class BacklogItem(Protocol):
     def leased_count(self) -> int: ...
 
 
-def _get_level(item: BacklogItem) -> int:
+def _get_priority_level(item: BacklogItem) -> int:
     return URGENT_LEVEL if item.is_urgent else item.priority
 
 
@@ -84,7 +84,7 @@ class _Lane:
         if not levels:
             del self.queues[item.tenant]
 
-    def peek_next(self, get_capacity: Callable[[str], int]) -> BacklogItem | None:
+    def peek_next_item(self, get_capacity: Callable[[str], int]) -> BacklogItem | None:
         """Return the first item of the tenant that is furthest behind, among the tenants that may start a job."""
         ready = [tenant for tenant, levels in self.queues.items() if URGENT_LEVEL in levels or get_capacity(tenant) > 0]
         if not ready:
@@ -101,7 +101,7 @@ class _Lane:
 
 
 class Backlog:
-    """Items with work that can be leased. Items that no node can take now are parked until `unpark_all`.
+    """Items with work that can be leased. Items that no node can take now are parked until `unpark_all_items`.
 
     `weights`: tenant -> its share, by default 1. `limits`: tenant -> how many of its jobs may be leased at once.
     """
@@ -129,7 +129,7 @@ class Backlog:
         """Check whether the tenant has items that are queued and not parked."""
         return any(tenant in lane.queues for lane in self._lanes)
 
-    def peek_by_tenant(self) -> dict[str, BacklogItem]:
+    def peek_item_per_tenant(self) -> dict[str, BacklogItem]:
         """Return one of the next items of each tenant that may start a job."""
         return {
             tenant: levels[max(levels)][0]
@@ -164,24 +164,24 @@ class Backlog:
     def push(self, item: BacklogItem) -> None:
         if not item.queued:
             item.queued = True
-            self._lanes[item.is_short].add(item, _get_level(item))
-            self._positions[id(item)] = _get_level(item), item.is_short
+            self._lanes[item.is_short].add(item, _get_priority_level(item))
+            self._positions[id(item)] = _get_priority_level(item), item.is_short
 
-    def peek_next(self, *, short: bool = True, long: bool = True) -> BacklogItem | None:
+    def peek_next_item(self, *, short: bool = True, long: bool = True) -> BacklogItem | None:
         """Return the item to serve next, among the kinds that may be served. It stays at the head of its queue. Items
         whose priority or kind has changed are moved first.
         """
-        while (item := self._pick_head(short=short, long=long)) is not None:
-            if self._positions[id(item)] == (_get_level(item), item.is_short):
+        while (item := self._pick_head_item(short=short, long=long)) is not None:
+            if self._positions[id(item)] == (_get_priority_level(item), item.is_short):
                 return item
             self.remove(item)
             self.push(item)
         return None
 
-    def _pick_head(self, *, short: bool, long: bool) -> BacklogItem | None:
+    def _pick_head_item(self, *, short: bool, long: bool) -> BacklogItem | None:
         """Prefer a long item to a short one, unless its own tenant has given the short one a higher priority."""
-        long_item = self._lanes[False].peek_next(self.get_capacity) if long else None
-        short_item = self._lanes[True].peek_next(self.get_capacity) if short else None
+        long_item = self._lanes[False].peek_next_item(self.get_capacity) if long else None
+        short_item = self._lanes[True].peek_next_item(self.get_capacity) if short else None
         if long_item is None or short_item is None:
             return short_item if long_item is None else long_item
         outranks = short_item.tenant == long_item.tenant and short_item.priority > long_item.priority
@@ -202,7 +202,7 @@ class Backlog:
         self.track_leases(item)
 
     def park_item(self, item: BacklogItem) -> None:
-        """Move the item from the head of its queue aside until `unpark_all`: no node can take it now."""
+        """Move the item from the head of its queue aside until `unpark_all_items`: no node can take it now."""
         self._remove_from_lane(item)
         self._parked.append(item)
 
@@ -210,7 +210,7 @@ class Backlog:
         level, short = self._positions.pop(id(item))
         self._lanes[short].remove(item, level)
 
-    def unpark_all(self) -> None:
+    def unpark_all_items(self) -> None:
         parked, self._parked = self._parked, []
         for item in parked:
             item.queued = False
@@ -258,7 +258,7 @@ class BulkGroup:
             self.pending.remove(index)
         return lease
 
-    def mark_succeeded(self, indices: list[int], counts: JobCounts) -> None:
+    def mark_tasks_succeeded(self, indices: list[int], counts: JobCounts) -> None:
         """Record that the runs of these leased tasks have succeeded, with nothing unusual to store."""
         for index in indices:
             del self.leased[index]
@@ -282,12 +282,12 @@ class BulkGroup:
             if self.leased.pop(index, None) is not None:
                 self.pending.insert(0, index)
 
-    def drop_done(self, done: BitMap) -> None:
+    def drop_done_tasks(self, done: BitMap) -> None:
         """Drop the tasks that another steward has recorded as done."""
         self.pending = array("I", [index for index in self.pending if index not in done])
         self.leased = {index: lease for index, lease in self.leased.items() if index not in done}
 
-    def collect_unrecorded(self) -> BitMap:
+    def collect_unrecorded_indices(self) -> BitMap:
         """Return the indices whose outcome has not been written yet."""
         return BitMap.union(BitMap(), *self.outcomes.values())
 

@@ -16,8 +16,8 @@ from node.core.protocol.jobs import JobCounts, JobReport
 from node.core.scheduling.dead_letters import (
     build_letter_facts,
     chunk_letters,
-    find_failed_again,
-    find_superseded_ids,
+    find_letters_failed_again,
+    find_superseded_letter_ids,
     get_stored_letters,
     list_pending_letters,
 )
@@ -28,7 +28,7 @@ from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.core.scheduling.timing import compute_retry_delay
-from sharding.ids import parse_indices, parse_task_id
+from sharding.ids import parse_task_id, parse_task_indices
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
@@ -143,7 +143,7 @@ class ResultRecorder:
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
         """Record a success as if each member of the bundle had sent its own report."""
         keys, counts, token = success.keys, success.counts, success.token
-        task_id, indices = parse_task_id(keys[0].task), parse_indices([key.task for key in keys])
+        task_id, indices = parse_task_id(keys[0].task), parse_task_indices([key.task for key in keys])
         assert task_id is not None
         groups = self.scheduler.bulk.get((task_id.slot, task_id.batch), ())
         others = dict(zip(indices, keys, strict=True))
@@ -155,7 +155,7 @@ class ResultRecorder:
             self.handle_report(sender, JobReport(key=key, state="done", token=token, counts=counts))
 
     def _record_bulk_success(self, group: BulkGroup, indices: list[int], counts: JobCounts) -> None:
-        group.mark_succeeded(indices, counts)
+        group.mark_tasks_succeeded(indices, counts)
         self._bulk_dirty.setdefault((group.slot, group.batch), self.scheduler.now)
 
     def _handle_bulk_report(self, group: BulkGroup, index: int, report: JobReport, sender: NodeId) -> None:
@@ -185,7 +185,7 @@ class ResultRecorder:
             case "done":
                 self._update_progress(task, run, shard, report)
                 run.streams = streams.merge_profiles(run.streams, report.streams)
-                self._handle_done(task, run, shard)
+                self._handle_shard_success(task, run, shard)
             case "failed" if report.lost_shards and shard is run.step:
                 self._rerun_lost_shards(task, run, report)
             case "failed":
@@ -207,7 +207,7 @@ class ResultRecorder:
         shard.reached, shard.spent = report.reached, report.spent
         skipped, dead = base.skipped + counts.skipped, base.dead + counts.dead
         read = max(base.read + counts.read, written + skipped + dead)
-        drops = model.merge_drops(base.drops, counts.drops)
+        drops = model.merge_drop_counts(base.drops, counts.drops)
         fields = model.merge_fields(before.fields, run.record_new_fields(counts.fields))
         shard.totals = Totals(read, written, skipped, dead, base.bytes + counts.bytes, drops, fields)
         shard.max_cursor = merge_reported(shard.max_cursor, report.high)
@@ -216,7 +216,7 @@ class ResultRecorder:
 
     def _store_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         if run.request.kind == "letters":
-            self._clear_replayed(task, run, report)
+            self._clear_replayed_letters(task, run, report)
             return
         if report.letters:
             letters = build_letter_facts(run.origin or run.name, report.letters, shard.attempt, self.scheduler.wall_ms)
@@ -226,13 +226,13 @@ class ResultRecorder:
         if report.state == "done":  # its dead letters may still be on their way from another replica
             run.letter_count = max(run.letter_count, report.counts.dead)
 
-    def _clear_replayed(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
+    def _clear_replayed_letters(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         """Clear the dead letters that were replayed successfully. They leave the list when the run is published."""
         originals = list_pending_letters(run.request, task.facts)
         # A resumed attempt does not report the dead letters that the previous attempt set aside again.
         if report.state != "done" or report.counts.read < len(originals):
             return
-        failed_ids = find_failed_again(run.request, report.letters)
+        failed_ids = find_letters_failed_again(run.request, report.letters)
         if cleared := [str(item["id"]) for item in originals if item["id"] not in failed_ids]:
             self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(cleared), numbered=True)
 
@@ -276,16 +276,16 @@ class ResultRecorder:
             barrier = self.scheduler.replicator.write(tasks[0].id.slot, (), self.scheduler.now)
             self.awaiting_write[barrier] = tasks
 
-    def _handle_done(self, task: LiveTask, run: LiveRun, shard: LiveShard) -> None:
+    def _handle_shard_success(self, task: LiveTask, run: LiveRun, shard: LiveShard) -> None:
         shard.state, shard.error, shard.code = "succeeded", "", ""
         if shard is run.step:
             run.published = True
-            if run.list_failed():
+            if run.list_failed_shards():
                 self.finish_run(task, run, "failed", error=_describe_failure(run))
             else:
                 self.finish_run(task, run, _pick_success_state(task, run))
             return
-        run.unrecorded_ends.append(shard.to_ended(run.token, self.scheduler.wall_ms))
+        run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
         if run.solo:
             run.published = True
             self.finish_run(task, run, _pick_success_state(task, run))
@@ -306,7 +306,7 @@ class ResultRecorder:
         shard.count_failure(self.scheduler.now, throttled=report.patience is not None)
         retry = self.scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
-        if quarantined or _should_retry(shard, report, retry, self.scheduler.now):
+        if quarantined or _should_retry_shard(shard, report, retry, self.scheduler.now):
             attempt, exact = shard.throttled_attempts or shard.stalled_attempts or 1, report.patience is not None
             delay = compute_retry_delay(retry, attempt, self.scheduler.rng, after=report.after, exact=exact)
             shard.release()
@@ -322,7 +322,7 @@ class ResultRecorder:
         if shard is run.step:
             self.finish_run(task, run, "failed", error=report.error)
             return
-        run.unrecorded_ends.append(shard.to_ended(run.token, self.scheduler.wall_ms))
+        run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
         self._advance_run(task, run)
 
     def _advance_run(self, task: LiveTask, run: LiveRun) -> None:
@@ -334,12 +334,12 @@ class ResultRecorder:
         else:
             self.scheduler.schedule_wakeup(task, self.scheduler.now)
 
-    def finish_if_complete(self, task: LiveTask) -> None:
+    def finish_run_if_complete(self, task: LiveTask) -> None:
         """End a run whose last steward was lost between the end of the last shard and the end of the run."""
         run = task.run
         if run is None or run.phase != "shards" or run.shards.open_count:
             return
-        if run.list_failed() or (not run.solo and run.explain_unpublishable()):
+        if run.list_failed_shards() or (not run.solo and run.explain_publish_blocker()):
             self.finish_run(task, run, "failed", error=_describe_failure(run))
         elif run.solo:
             run.published = True
@@ -354,11 +354,11 @@ class ResultRecorder:
             cursor = advance_cursor(before, (shard.max_cursor for shard in run.shards.values()))
         elif good and run.resumes_by_position:
             cursor = next((shard.position for shard in run.shards.values()), None)
-        self._record_ends(task, run)
+        self._record_ended_shards(task, run)
         if state == "partial":
-            _count_unreported(task, run)
+            _add_unreported_letters(task, run)
         if good and run.replaces_output:
-            old = find_superseded_ids(task.facts, run.name, run.origin or run.name)
+            old = find_superseded_letter_ids(task.facts, run.name, run.origin or run.name)
             for start in range(0, len(old), MAX_CLEARED_PER_FACT):
                 ids = old[start : start + MAX_CLEARED_PER_FACT]
                 self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)
@@ -381,12 +381,12 @@ class ResultRecorder:
     def flush(self) -> None:
         """Write the facts that are due: the ends of shards at once, bulk outcomes in groups, progress once a second."""
         if self._bulk_dirty:
-            self._flush_bulk()
+            self._flush_bulk_outcomes()
         unrecorded, self.scheduler.unrecorded = self.scheduler.unrecorded, {}
         for task in unrecorded.values():
             if (run := task.run) is None:
                 continue
-            self._record_ends(task, run)
+            self._record_ended_shards(task, run)
             if run.facts_dirty:
                 run.facts_dirty = False
                 self.scheduler.queue_run_fact(task, "r", run.name, run.to_fact("running"))
@@ -401,29 +401,29 @@ class ResultRecorder:
 
     def _record_progress(self, task: LiveTask, run: LiveRun) -> None:
         """Record as many shards as fit into a fact, leased ones first. The sinks know the others' positions."""
-        shards = [run.step] * bool(run.step.error) + run.shards.list_begun()
+        shards = [run.step] * bool(run.step.error) + run.shards.list_begun_shards()
         live = (
             (shard.key, shard.to_progress(run.token))
             for shard in sorted(shards, key=lambda shard: (shard.state == "pending", shard.position is None))
             if shard.state in OPEN_STATES and (shard.state != "pending" or shard.error or shard.position is not None)
         )
-        if chunk := next(chunk_by_size(live, _measure_encoded, MAX_FACT_BYTES), None):
+        if chunk := next(chunk_by_size(live, _measure_encoded_size, MAX_FACT_BYTES), None):
             self.scheduler.queue_run_fact(task, "q", run.name, RunProgress(dict(chunk)))
 
-    def _record_ends(self, task: LiveTask, run: LiveRun) -> None:
+    def _record_ended_shards(self, task: LiveTask, run: LiveRun) -> None:
         if run.unrecorded_ends:
-            for ends in chunk_by_size(run.unrecorded_ends, _measure_encoded, CHUNK_BYTES):
+            for ends in chunk_by_size(run.unrecorded_ends, _measure_encoded_size, CHUNK_BYTES):
                 self.scheduler.queue_run_fact(task, "d", run.name, FinishedShards(ends), numbered=True)
             run.unrecorded_ends = []
 
     def expedite_outcome(self, key: TaskKey) -> bool:
         """Check whether the task has a bulk success that is not written yet. If so, the next `flush` writes it."""
-        waits = any(key[2] in group.collect_unrecorded() for group in self.scheduler.bulk.get(key[:2], ()))
+        waits = any(key[2] in group.collect_unrecorded_indices() for group in self.scheduler.bulk.get(key[:2], ()))
         if waits:
             self._bulk_dirty[key[:2]] = -math.inf
         return waits
 
-    def _flush_bulk(self) -> None:
+    def _flush_bulk_outcomes(self) -> None:
         """Write the outcomes of a group when none of its tasks is leased any more, or 50 ms after the first outcome."""
         for batch_key, since in list(self._bulk_dirty.items()):
             slot, batch = batch_key
@@ -435,7 +435,7 @@ class ResultRecorder:
                 self.scheduler.emit_bulk_notice(group)
                 self.counters.add_bulk(group)
                 if (outcomes := group.take_outcomes(self.scheduler.wall_ms)) is not None:
-                    key = model.make_key("o", batch, self.scheduler.writer, self.scheduler.next_serial())
+                    key = model.make_fact_key("o", batch, self.scheduler.writer, self.scheduler.next_serial())
                     self.scheduler.queue_fact(slot, batch, key, outcomes)
             if remaining := [group for group in groups if len(group)]:
                 self.scheduler.bulk[batch_key] = remaining
@@ -443,7 +443,7 @@ class ResultRecorder:
                 self.scheduler.bulk.pop(batch_key, None)
 
 
-def _measure_encoded(value: object) -> int:
+def _measure_encoded_size(value: object) -> int:
     return len(msgspec.msgpack.encode(value))
 
 
@@ -458,7 +458,7 @@ def _pick_success_state(task: LiveTask, run: LiveRun) -> str:
     return "partial" if has_letters else "succeeded"
 
 
-def _count_unreported(task: LiveTask, run: LiveRun) -> None:
+def _add_unreported_letters(task: LiveTask, run: LiveRun) -> None:
     """Count the dead letters of attempts that ended between a commit and its report."""
     for key, count in Counter(letter.shard for letter in get_stored_letters(task.facts, run.name)).items():
         if (shard := run.shards.get(key)) and (missing := count - shard.totals.dead) > 0:
@@ -466,13 +466,13 @@ def _count_unreported(task: LiveTask, run: LiveRun) -> None:
 
 
 def _describe_failure(run: LiveRun) -> str:
-    failed = run.list_failed()
+    failed = run.list_failed_shards()
     if not failed:
-        return run.explain_unpublishable()
+        return run.explain_publish_blocker()
     return f"{len(failed)} of {len(run.shards)} shards failed: {failed[0].error}"
 
 
-def _should_retry(shard: LiveShard, report: JobReport, retry: Retry, now: float) -> bool:
+def _should_retry_shard(shard: LiveShard, report: JobReport, retry: Retry, now: float) -> bool:
     """Check whether a shard that failed gets another attempt."""
     if report.patience is not None:
         return now - shard.stuck_since < report.patience

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Since
 from gossip.identity import NodeId
 from node.core.forecast.streams import trim_profiles
-from node.core.protocol.jobs import JobKey, explain_missing_cursor, explain_unusable
+from node.core.protocol.jobs import JobKey, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.timing import ThroughputMeter
 from node.spec.effective import EffectiveSpec
 from sharding.ownership import Token
@@ -86,7 +86,7 @@ class LiveShard:
             self.at_ms, self.retry_ms, self.max_cursor, self.spent,
         )  # fmt: skip
 
-    def to_ended(self, token: Token, at_ms: int) -> EndedShard:
+    def to_ended_shard(self, token: Token, at_ms: int) -> EndedShard:
         return EndedShard(
             self.key, token, self.state, self.position, self.totals, self.node or "", self.attempt, self.error,
             self.code, self.max_cursor, at_ms, self.spent,
@@ -108,24 +108,29 @@ class LiveShard:
         """End the lease of a shard that is not done. It can be leased again, from its last known position."""
         self.state = "pending"
         self.node = self.reached = None
-        self.base = self.totals = _trim_to_committed(self.totals)
+        self.base = self.totals = _trim_to_committed_totals(self.totals)
 
-    def resume_from(self, ended: EndedShard) -> None:
+    def resume_from_shard(self, ended: EndedShard) -> None:
         """Continue where the shard of an earlier run has stopped."""
         self.position, self.max_cursor = ended.position, ended.high
         self.base = self.totals = ended.totals
         if ended.position is not None or ended.totals != _ZERO_TOTALS:
             self._mark_begun()
 
-    def restore_live(self, live: ShardProgress) -> None:
+    def restore_progress(self, progress: ShardProgress) -> None:
         self._mark_begun()
-        self.attempt, self.position = live.attempt, live.position
-        self.stalled_attempts = 0 if live.position is not None else live.attempt - 1
-        self._failed_position = live.position
-        self.base = self.totals = _trim_to_committed(live.totals)
-        self.error, self.code, self.max_cursor, self.at_ms = live.error, live.code, live.high, live.at_ms
+        self.attempt, self.position = progress.attempt, progress.position
+        self.stalled_attempts = 0 if progress.position is not None else progress.attempt - 1
+        self._failed_position = progress.position
+        self.base = self.totals = _trim_to_committed_totals(progress.totals)
+        self.error, self.code, self.max_cursor, self.at_ms = (
+            progress.error,
+            progress.code,
+            progress.high,
+            progress.at_ms,
+        )
 
-    def restore_end(self, ended: EndedShard) -> None:
+    def restore_outcome(self, ended: EndedShard) -> None:
         self.state, self.position, self.attempt = ended.state, ended.position, ended.attempt
         self.base = self.totals = ended.totals
         self.error, self.code, self.max_cursor = ended.error, ended.code, ended.high
@@ -134,7 +139,9 @@ class LiveShard:
 
 
 ByState = defaultdict[str, dict[str, LiveShard]]
-"""State -> key -> shard, in the order in which the shards entered the state. `_BEGUN`: see `ShardSet.list_begun`."""
+"""State -> key -> shard, in the order in which the shards entered the state. `_BEGUN`: see
+`ShardSet.list_begun_shards`.
+"""
 
 
 class ShardSet(dict[str, LiveShard]):
@@ -147,7 +154,7 @@ class ShardSet(dict[str, LiveShard]):
         self.weight = sum(shard.plan.weight for shard in self.values())
         self._ended, self._succeeded = _ZERO_TOTALS, 0.0
 
-    def list_begun(self) -> list[LiveShard]:
+    def list_begun_shards(self) -> list[LiveShard]:
         """Return the open shards on which work has begun. Those that ended since the last call go into the sums."""
         begun = self._by_state[_BEGUN]
         for shard in [shard for shard in begun.values() if shard.state not in OPEN_STATES]:
@@ -157,17 +164,19 @@ class ShardSet(dict[str, LiveShard]):
         return list(begun.values())
 
     def sum_totals(self) -> Totals:
-        running = [shard.totals for shard in self.list_begun()]
+        running = [shard.totals for shard in self.list_begun_shards()]
         return functools.reduce(Totals.add, running, self._ended)
 
     def add_totals(self, unreported: Totals) -> None:
         self._ended = self._ended.add(unreported)
 
     def sum_weight_done(self) -> float:
-        running = sum(interpolate_weight(shard.plan, shard.reached or shard.position) for shard in self.list_begun())
+        running = sum(
+            interpolate_weight(shard.plan, shard.reached or shard.position) for shard in self.list_begun_shards()
+        )
         return self._succeeded + running
 
-    def list_in_states(self, *states: str) -> list[LiveShard]:
+    def list_shards_in_states(self, *states: str) -> list[LiveShard]:
         return [shard for state in states for shard in self._by_state[state].values()]
 
     @property
@@ -175,7 +184,7 @@ class ShardSet(dict[str, LiveShard]):
         """How many shards have not ended."""
         return sum(len(self._by_state[state]) for state in OPEN_STATES)
 
-    def find_leasable(self, now: float) -> LiveShard | None:
+    def find_leasable_shard(self, now: float) -> LiveShard | None:
         """Return the first shard that waits for a node, and not for its retry."""
         return next((shard for shard in self._by_state["pending"].values() if shard.retry_at <= now), None)
 
@@ -241,10 +250,10 @@ class LiveRun:
             self.adopt_plan(plan.shards)
         for key, ended in facts.ended.items():
             if key in self.shards:
-                self.shards[key].restore_end(ended)
+                self.shards[key].restore_outcome(ended)
         for key, live in merge.merge_live_shards(facts).items():
             if key in self.shards:
-                self.shards[key].restore_live(live)
+                self.shards[key].restore_progress(live)
         self.letter_count = len([i for i in facts.letters if i not in facts.cleared])
         self.advance_phase()
         self.maybe_published = self.phase == "publish"
@@ -257,10 +266,10 @@ class LiveRun:
         """Move on to publishing when every shard has ended. All must have succeeded. In a run over ranges, it is enough
         that all shards of one part have.
         """
-        if self.phase != "shards" or self.solo or self.shards.open_count or self.explain_unpublishable():
+        if self.phase != "shards" or self.solo or self.shards.open_count or self.explain_publish_blocker():
             return
         # The ledger still has a repeated shard as succeeded. If it has failed, its range must not count as covered.
-        if not self.list_failed() or (self.ranges and self.list_publishable() and not self.repeats):
+        if not self.list_failed_shards() or (self.ranges and self.list_publishable_shards() and not self.repeats):
             attempt = self.step.attempt + 1 if self.repeats else 1
             self.phase = "publish"
             self.step = LiveShard(PlannedShard("publish"), "publish", attempt=attempt)
@@ -276,15 +285,15 @@ class LiveRun:
                 shard.attempt = before[key].attempt + 1
                 shard.totals = Totals(fields=before[key].totals.fields)
             else:
-                shard.restore_end(before[key].to_ended(self.token, before[key].at_ms))
+                shard.restore_outcome(before[key].to_ended_shard(self.token, before[key].at_ms))
         self.phase, self.step.state = "shards", "failed"
         self.repeats += 1
 
-    def explain_unpublishable(self) -> str:
+    def explain_publish_blocker(self) -> str:
         """Return why the collected records may not be published; "" if they may."""
         max_cursor = next((shard.max_cursor for shard in self.shards.values() if shard.max_cursor is not None), None)
         totals = self.shards.sum_totals()
-        refused = explain_unusable(totals.read, totals.written, totals.drops, min_records=self.min_records)
+        refused = explain_unusable_run(totals.read, totals.written, totals.drops, min_records=self.min_records)
         return refused or explain_missing_cursor(self.lower_bound, max_cursor, totals.written)
 
     @property
@@ -307,21 +316,21 @@ class LiveRun:
         section = self.effective.spec.incremental
         return Since(section.field if section else "", *self.since)
 
-    def list_failed(self) -> list[LiveShard]:
-        return self.shards.list_in_states("failed", "cancelled")
+    def list_failed_shards(self) -> list[LiveShard]:
+        return self.shards.list_shards_in_states("failed", "cancelled")
 
-    def list_publishable(self) -> tuple[str, ...]:
+    def list_publishable_shards(self) -> tuple[str, ...]:
         """Return the shards that may be published. A part of a range is published only if all its shards succeeded;
         otherwise the next run collects the whole part again. If a shard that covers no part has failed, returns none.
         """
-        missing = {repr(shard.plan.covers) for shard in self.list_failed()}
+        missing = {repr(shard.plan.covers) for shard in self.list_failed_shards()}
         if repr(None) in missing:
             return ()
         done = (shard for shard in self.shards.values() if shard.state == "succeeded" or self.solo)
         return tuple(sorted(shard.key for shard in done if repr(shard.plan.covers) not in missing))
 
-    def list_leased(self) -> list[LiveShard]:
-        return self.shards.list_in_states(*LEASED_STATES) + [self.step] * (self.step.state in LEASED_STATES)
+    def list_leased_shards(self) -> list[LiveShard]:
+        return self.shards.list_shards_in_states(*LEASED_STATES) + [self.step] * (self.step.state in LEASED_STATES)
 
     def make_job_key(self, task: str, shard: LiveShard) -> JobKey:
         if shard is self.step:
@@ -354,9 +363,9 @@ class LiveRun:
         """
         self.cancelled_since = now if self.cancelled_since is None else self.cancelled_since
         if self.phase != "publish":
-            return not (self.solo and self.effective.spec.incremental is not None and self.list_leased())
+            return not (self.solo and self.effective.spec.incremental is not None and self.list_leased_shards())
         return not (
-            self.list_leased() or (self.maybe_published and now < self.cancelled_since + CANCEL_PUBLISH_TIMEOUT)
+            self.list_leased_shards() or (self.maybe_published and now < self.cancelled_since + CANCEL_PUBLISH_TIMEOUT)
         )
 
     def to_fact(self, state: str, *, finished_ms: int = 0, cursor: Any = None, error: str = "") -> model.RunFact:
@@ -391,6 +400,6 @@ def interpolate_weight(plan: PlannedShard, position: Any) -> float:
     return plan.weight * float(max(0.0, min(1.0, (position - start) / (plan.end - start))))
 
 
-def _trim_to_committed(totals: Totals) -> Totals:
+def _trim_to_committed_totals(totals: Totals) -> Totals:
     """Return the totals on which the next attempt builds. It reads again what was read after the last commit."""
     return replace(totals, read=min(totals.read, totals.written + totals.skipped + totals.dead))

@@ -9,7 +9,7 @@ from collect_node.schema.spec import RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import Job, hash_position
 from node.core.scheduling.dead_letters import count_passed_transforms, list_pending_letters, list_replay_records
-from node.core.scheduling.past import is_refresh_pending, summarize_past
+from node.core.scheduling.past import is_refresh_pending, summarize_earlier_runs
 from node.core.scheduling.quarantine import get_inherited_crashes
 from node.core.scheduling.run import ADDITIVE_MODES, LiveRun, LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
@@ -20,7 +20,7 @@ from state import merge
 from state.coverage import find_gaps
 from state.facts import PlannedShard
 from state.merge import RunRequest
-from state.summaries import is_pruned
+from state.summaries import is_run_pruned
 
 
 def create_run(task: LiveTask, request: RunRequest, token: Token, now_ms: int, *, sharded: bool) -> LiveRun:
@@ -84,7 +84,9 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
         position = find_cursor(task, run.generation)
         run.since = None if position is None else (position, False)
     elif spec.mode == "range":
-        run.ranges = find_ranges_to_collect(spec, list_covered_parts(task, run.generation), force=run.request.force)
+        run.ranges = find_ranges_to_collect(
+            spec, list_covered_range_parts(task, run.generation), force=run.request.force
+        )
         if not run.ranges and not merge.merge_source_state(task.facts, run.generation):
             run.adopt_plan([])
             run.advance_phase()
@@ -117,7 +119,7 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     name = run.request.origin
     facts = {run_id: fact for run_id, other in task.facts.runs.items() if (fact := merge.pick_run_fact(other.facts))}
     if (failed := facts.get(name)) is None:
-        return is_pruned(task.facts.summaries, name)
+        return is_run_pruned(task.facts.summaries, name)
     if failed.revision < task.desired.cursor_revision:
         return True
     replays = task.replay_runs
@@ -151,10 +153,10 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     for shard in run.shards.values():
         ended = before.ended.get(shard.key)
         if ended is not None and ended.state == "succeeded" and not run.solo:
-            shard.restore_end(ended)
+            shard.restore_outcome(ended)
             run.unrecorded_ends.append(ended)
         elif ended is not None:
-            shard.resume_from(ended)
+            shard.resume_from_shard(ended)
     run.advance_phase()
 
 
@@ -165,7 +167,7 @@ def find_cursor(task: LiveTask, generation: int) -> object:
     return task.pick_cursor([given, *(run.cursor for run in runs)])
 
 
-def list_covered_parts(task: LiveTask, generation: int) -> list[tuple[object, object]]:
+def list_covered_range_parts(task: LiveTask, generation: int) -> list[tuple[object, object]]:
     """Return the ranges that finished shards of this generation cover, not joined."""
     return [part for _, part in merge.list_covered_ranges(task.facts, generation)]
 
@@ -182,7 +184,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
     publishes = run.solo or (shard is run.step and run.phase == "publish")
     plans = shard is run.step and run.phase == "plan"
     source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision) if plans else {}
-    finished = run.list_publishable() if publishes else ()
+    finished = run.list_publishable_shards() if publishes else ()
     # A new generation replaces the runs that a sink knows. A full refresh must not add to other rows either.
     refreshes = spec.mode == "incremental" and is_refresh_pending(task, run.generation)
     return Job(
@@ -205,8 +207,8 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         passed=count_passed_transforms(run.request, task.facts) if run.request.kind == "letters" else (),
         shards=finished,
         positions=tuple(hash_position(run.shards[key].position) for key in finished),
-        past=summarize_past(task, run, mesh_id) if run.solo or shard is run.step else None,
-        complete=not publishes or not run.list_failed(),
+        past=summarize_earlier_runs(task, run, mesh_id) if run.solo or shard is run.step else None,
+        complete=not publishes or not run.list_failed_shards(),
         records=run.shards.sum_totals().written if publishes else 0,
         replaces=(spec.mode == "full" or refreshes) and run.request.kind != "letters",
         origin=run.origin,

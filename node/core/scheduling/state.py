@@ -77,7 +77,7 @@ class SchedulerState:
         self.next_serial = count(1).__next__
         """Returns a number that this writer has not used yet. It makes the key of an immutable fact unique."""
 
-    def iter_items(self) -> Iterator[BacklogItem]:
+    def iter_backlog_items(self) -> Iterator[BacklogItem]:
         """Iterate over all live tasks and bulk groups."""
         return chain(self.tasks.values(), *self.bulk.values())
 
@@ -88,7 +88,7 @@ class SchedulerState:
             for name, task_group in self.replicator.ensure_ledger(slot).batches.items()
         )
 
-    def can_take_over(self, slot: int, node: NodeId) -> bool:
+    def can_take_over_slot(self, slot: int, node: NodeId) -> bool:
         """Check whether the replica has enough of the slot's data to steward it."""
         if self.me in self.ownership.placement.get_replicas(slot):
             return node in self.replicator.synced
@@ -103,12 +103,12 @@ class SchedulerState:
         """
         if (task.id.slot, task.id.batch) in self.unsaved or task.run is not None or task.has_unrecorded_end:
             return None
-        request = task.find_next_request() if self.can_run_here(task) else None
+        request = task.find_next_request() if self.can_run_in_region(task) else None
         if request is None or task.is_awaiting_command(request):
             return None
         return None if task.desired.paused and not task.is_cancelled(request) else request
 
-    def can_run_here(self, task: LiveTask) -> bool:
+    def can_run_in_region(self, task: LiveTask) -> bool:
         """Check whether the task may run in this region.
 
         It may in its home region. If that region is dead it may run elsewhere, unless it is pinned. A task with
@@ -130,7 +130,7 @@ class SchedulerState:
             token = claim if ours else next_token(claim, self.me, self.boot)
             self._released_slots.discard(slot)
             if token != claim:
-                self.queue_fact(slot, None, model.make_key("e", self.writer), model.StewardClaim(token[0]))
+                self.queue_fact(slot, None, model.make_fact_key("e", self.writer), model.StewardClaim(token[0]))
             self.owned_slots[slot] = token
         return token
 
@@ -153,7 +153,7 @@ class SchedulerState:
     def queue_run_fact(self, task: LiveTask, kind: str, run: str, fact: Fact, *, numbered: bool = False) -> None:
         slot, batch, index = task.id
         serial = [self.next_serial()] if numbered else []
-        self.queue_fact(slot, batch, model.make_key(kind, batch, index, run, self.writer, *serial), fact)
+        self.queue_fact(slot, batch, model.make_fact_key(kind, batch, index, run, self.writer, *serial), fact)
 
     def queue_plan(self, task: LiveTask, run: str, plan: model.RunPlan) -> None:
         slot, batch, index = task.id
@@ -197,7 +197,7 @@ class SchedulerState:
 
     def emit_bulk_notice(self, group: BulkGroup) -> None:
         """Report the bulk tasks that have succeeded: a few one by one, many as a number."""
-        ended = group.collect_unrecorded()
+        ended = group.collect_unrecorded_indices()
         task_group = self.replicator.ensure_ledger(group.slot).batches.get(group.batch)
         fields: dict[str, object] = {
             "tenant": group.tenant,

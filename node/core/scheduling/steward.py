@@ -17,7 +17,7 @@ from node.core.scheduling.run import OPEN_STATES, LiveRun
 from node.core.scheduling.run_start import create_run, set_starting_point
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
-from node.spec.effective import BulkKind, apply_changes, find_bulk_kind
+from node.spec.effective import BulkKind, apply_spec_changes, find_bulk_kind
 from sharding.ids import TaskId, is_single_batch
 from state import facts as model
 from state import merge
@@ -27,7 +27,7 @@ from state.facts import CommandFact, SubmitPart
 from state.ledger import FactChange
 from state.merge import RunRequest
 from state.replication.messages import Send
-from state.summaries import is_pruned
+from state.summaries import is_run_pruned
 
 MAX_HANDOVER_SLOTS = 256
 """Slots offered to one node at once."""
@@ -101,7 +101,7 @@ class Steward:
                 else:
                     self._dirty_tasks.add((slot, batch, int(rest.split("|")[1])))
 
-    def on_appended(self, write: int) -> None:
+    def on_log_appended(self, write: int) -> None:
         """Start the work that waited for this log write to be durable."""
         saved: dict[int, set[str]] = {}
         for slot, batch in [batch_key for batch_key, number in self.scheduler.unsaved.items() if number <= write]:
@@ -125,7 +125,7 @@ class Steward:
             epoch = scheduler.replicator.ensure_ledger(slot).get_claim()[0] + 1
             if slot not in scheduler.owned_slots and scheduler.me in scheduler.ownership.placement.get_replicas(slot):
                 scheduler.owned_slots[slot] = (epoch, scheduler.me, scheduler.boot)
-                scheduler.queue_fact(slot, None, model.make_key("e", scheduler.writer), model.StewardClaim(epoch))
+                scheduler.queue_fact(slot, None, model.make_fact_key("e", scheduler.writer), model.StewardClaim(epoch))
                 self._adopt_slot(slot)
 
     def handle_reports(self, sender: NodeId, reports: list[JobReport]) -> None:
@@ -151,7 +151,7 @@ class Steward:
             return
         for task in self.results.awaiting_write.pop(write_id, ()):
             run = task.run
-            if run is None or run.phase != "wait" or is_pruned(task.facts.summaries, run.name):
+            if run is None or run.phase != "wait" or is_run_pruned(task.facts.summaries, run.name):
                 continue
             facts = task.facts.runs.get(run.name)
             plan = merge.pick_plan(facts) if facts is not None else None
@@ -171,8 +171,8 @@ class Steward:
         if scheduler.now >= self._next_unpark:
             self._next_unpark = scheduler.now + UNPARK_INTERVAL
             self.leasing.update_slot_leases()
-            self.leasing.retry_parked()
-            self.leasing.serve_starved()
+            self.leasing.retry_parked_items()
+            self.leasing.serve_starved_tenants()
         for task in scheduler.pop_due_tasks():
             self._advance_task(task)
         if 0.0 < self._recheck_at <= scheduler.now:
@@ -215,7 +215,7 @@ class Steward:
         slots, self._dirty_slots = self._dirty_slots, set()
         for slot in sorted(slots):
             self._recheck_slot(slot)
-        self._adopt_more()
+        self._adopt_next_groups()
         dirty_batches, self._dirty_batches = self._dirty_batches, set()
         for slot, batch in sorted(dirty_batches):
             if slot in self.scheduler.owned_slots:
@@ -246,7 +246,7 @@ class Steward:
             if taken and (slot in self._unadopted or scheduler.has_work(slot)):
                 scheduler.ensure_claim(slot)  # at once, or the former steward gets it back on its return
         elif slot in scheduler.owned_slots and (not is_steward or scheduler.is_claim_superseded(slot)):
-            reclaim = is_steward or scheduler.ownership.should_reclaim(slot, ledger.get_claim()[1], scheduler.now)
+            reclaim = is_steward or scheduler.ownership.should_reclaim_slot(slot, ledger.get_claim()[1], scheduler.now)
             self._release_slot(slot)
             if reclaim:  # the node with the larger claim is gone, or was cut off: claim the slot again
                 scheduler.owned_slots[slot] = None
@@ -255,9 +255,9 @@ class Steward:
 
     def _adopt_slot(self, slot: int) -> None:
         self._unadopted[slot] = sorted(self.scheduler.replicator.ensure_ledger(slot).batches, reverse=True)
-        self._adopt_more()
+        self._adopt_next_groups()
 
-    def _adopt_more(self) -> None:
+    def _adopt_next_groups(self) -> None:
         """Take up batches of new slots, as far as the allowance of this tick goes."""
         while self._unadopted and self._adopt_budget > 0:
             slot, names = next(iter(self._unadopted.items()))
@@ -278,7 +278,7 @@ class Steward:
             self.scheduler.backlog.remove(task)
         for batch in self.scheduler.replicator.ensure_ledger(slot).batches:
             for group in self.scheduler.bulk.pop((slot, batch), ()):
-                self.leasing.revoke_bulk(group, self.scheduler.owned_slots[slot])
+                self.leasing.revoke_bulk_leases(group, self.scheduler.owned_slots[slot])
                 self.scheduler.backlog.remove(group)
             self._adopted.pop((slot, batch), None)
         self._unadopted.pop(slot, None)
@@ -301,7 +301,7 @@ class Steward:
             self.scheduler.unsaved.pop((slot, name), None)
         self._dirty_tasks = {key for key in self._dirty_tasks if key[0] != slot or key[1] not in names}
 
-    def hand_over_all(self) -> None:
+    def hand_over_all_slots(self) -> None:
         """Offer all slots to other nodes, because this node leaves the mesh."""
         self.scheduler.ownership.leaving = True
         self.scheduler.effects += offer_all_slots(self.scheduler)
@@ -313,14 +313,14 @@ class Steward:
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         task_group = ledger.batches[name]
         for group in self.scheduler.bulk.get((slot, name), ()):
-            group.drop_done(task_group.done)  # even while another part of the batch is not durable
+            group.drop_done_tasks(task_group.done)  # even while another part of the batch is not durable
         if (slot, name) in self.scheduler.unsaved:
             return
         kinds: dict[BulkKind, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
         for start in sorted(task_group.parts.keys() - adopted):
             adopted.add(start)
-            self._adopt_part(slot, name, start, kinds)
+            self._adopt_submit_part(slot, name, start, kinds)
         if task_group.conflicting_submits:  # another spec may count now
             for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] == name]:
                 self._refresh_task(key)
@@ -331,7 +331,7 @@ class Steward:
         if len(self.scheduler.bulk) > MAX_DECODED_BATCHES:
             ledger.clear_spec_cache()
 
-    def _adopt_part(self, slot: int, name: str, start: int, kinds: dict[BulkKind, list[int]]) -> None:
+    def _adopt_submit_part(self, slot: int, name: str, start: int, kinds: dict[BulkKind, list[int]]) -> None:
         """Add the simple tasks of the part to `kinds`. The others become live tasks."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         task_group, specs = ledger.batches[name], ledger.get_part_specs(name, start)
@@ -363,7 +363,9 @@ class Steward:
         elif task.desired != desired or task_group.conflicting_submits:
             before, task.desired = task.priority, desired
             self.scheduler.rates_changed[key] = task
-            task.effective = apply_changes(self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index), desired)
+            task.effective = apply_spec_changes(
+                self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index), desired
+            )
             if task.priority != before:
                 self.scheduler.backlog.remove(task)
         if task.run is not None:
@@ -373,14 +375,14 @@ class Steward:
     def _create_live_task(self, key: TaskKey, task_group: TaskGroup, desired: merge.DesiredState) -> LiveTask:
         slot, name, index = key
         raw = self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index)
-        task = LiveTask(TaskId(slot, name, index), task_group, apply_changes(raw, desired), desired)
+        task = LiveTask(TaskId(slot, name, index), task_group, apply_spec_changes(raw, desired), desired)
         self.scheduler.tasks[key] = task
         for group in self.scheduler.bulk.get((slot, name), ()):
             if lease := group.remove(index):
                 run = self._start_run(task, merge.build_first_request(task_group))
                 shard = run.shards["0"]
                 shard.state, (shard.node, shard.leased_at) = "leased", lease
-                shard.rate = apply_changes(raw, merge.DEFAULT_DESIRED).limits.rate
+                shard.rate = apply_spec_changes(raw, merge.DEFAULT_DESIRED).limits.rate
                 self.scheduler.rates_changed[key] = task
                 self.scheduler.backlog.track_leases(task)
         return task
@@ -392,13 +394,13 @@ class Steward:
         if task.needs_quorum:
             self.leasing.quorum_tasks.add(task.id)
         run = task.run
-        if run is not None and (self._drop_if_ended(task, run) or self._end_if_cancelled(task, run)):
+        if run is not None and (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
             run = None
         if task.scheduled and not task.desired.paused:
             task.queue_due_runs(self.scheduler.wall_ms)
         if (request := self.leasing.find_startable_run(task)) is not None:
-            self._end_if_cancelled(task, self._start_run(task, request))
-        self.results.finish_if_complete(task)
+            self._end_run_if_cancelled(task, self._start_run(task, request))
+        self.results.finish_run_if_complete(task)
         if task.scheduled:  # even during a run: runs that fall due are skipped or queued
             self.scheduler.schedule_wakeup(task, self.scheduler.now + task.seconds_until_check(self.scheduler.wall_ms))
         if task.run is not None:
@@ -410,7 +412,7 @@ class Steward:
     def _queue_task(self, task: LiveTask) -> None:
         if task.desired.paused:
             self.leasing.revoke_leases(task, drain=True)
-        elif task.find_leasable(self.scheduler.now) is not None:
+        elif task.find_leasable_shard(self.scheduler.now) is not None:
             self.scheduler.backlog.push(task)
         if (at := task.next_retry_time(self.scheduler.now)) is not None:
             self.scheduler.schedule_wakeup(task, at)
@@ -423,7 +425,7 @@ class Steward:
         task.run = None
         return True
 
-    def _end_if_cancelled(self, task: LiveTask, run: LiveRun) -> bool:
+    def _end_run_if_cancelled(self, task: LiveTask, run: LiveRun) -> bool:
         if not task.is_cancelled(run.request):
             return False
         can_end = run.can_cancel(self.scheduler.now)
@@ -432,9 +434,9 @@ class Steward:
         if not can_end:
             self.scheduler.schedule_wakeup(task, self.scheduler.now + 1.0)  # a message or the executor may be lost
             return False
-        for shard in run.shards.list_in_states(*OPEN_STATES):
+        for shard in run.shards.list_shards_in_states(*OPEN_STATES):
             shard.state = "cancelled"
-            run.unrecorded_ends.append(shard.to_ended(run.token, self.scheduler.wall_ms))
+            run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
         self.results.finish_run(task, run, "cancelled")
         return True
 
@@ -472,7 +474,9 @@ def offer_to_preferred(scheduler: SchedulerState) -> list[Send]:
     successors = (
         (scheduler.ownership.find_successor(slot, scheduler.now), slot) for slot in sorted(scheduler.owned_slots)
     )
-    offered = [(node, slot) for node, slot in successors if node is not None and scheduler.can_take_over(slot, node)]
+    offered = [
+        (node, slot) for node, slot in successors if node is not None and scheduler.can_take_over_slot(slot, node)
+    ]
     return _build_handovers(offered, MAX_HANDOVER_SLOTS)
 
 
@@ -481,7 +485,7 @@ def offer_all_slots(scheduler: SchedulerState) -> list[Send]:
     offered = []
     for slot in sorted(scheduler.owned_slots):
         owners = scheduler.ownership.placement.get_replicas(slot)
-        node = next((node for node in owners if node != scheduler.me and scheduler.ownership.is_ready(node)), None)
+        node = next((node for node in owners if node != scheduler.me and scheduler.ownership.is_node_ready(node)), None)
         if node is not None:
             offered.append((node, slot))
     return _build_handovers(offered, len(offered))

@@ -23,7 +23,7 @@ from state import merge
 from state.entries import TaskFacts, TaskGroup
 from state.facts import FIRST_RUN
 from state.merge import DesiredState, RunRequest
-from state.summaries import is_pruned, is_scheduled_run, parse_run_revision
+from state.summaries import is_run_pruned, is_scheduled_run, parse_run_revision
 
 MAX_CATCH_UP = 1000
 """How many missed instants `catch_up = "all"` makes up for at most."""
@@ -81,7 +81,7 @@ class LiveTask:
 
     @property
     def leased_count(self) -> int:
-        return 0 if self.run is None else len(self.run.list_leased())
+        return 0 if self.run is None else len(self.run.list_leased_shards())
 
     @property
     def needs(self) -> TaskRequirements:
@@ -124,7 +124,7 @@ class LiveTask:
         if not self.scheduled:
             return None
         last = self.past.last_good
-        since = last.started_ms if last else self.next_start_after(self.group.created_ms)
+        since = last.started_ms if last else self.find_next_start_time(self.group.created_ms)
         return (wall_ms - since) / 1000 if wall_ms >= since else None
 
     def measure_lateness(self, wall_ms: int) -> float | None:
@@ -192,7 +192,7 @@ class LiveTask:
             return True
         if self.id.group_index not in self.group.tasks:
             return False
-        return self._get_run_state(run) in merge.TERMINAL or is_pruned(self.facts.summaries, run)
+        return self._get_run_state(run) in merge.TERMINAL or is_run_pruned(self.facts.summaries, run)
 
     def _get_run_state(self, run: str) -> str | None:
         """Return the state of the run in the ledger."""
@@ -204,7 +204,7 @@ class LiveTask:
         """Note that the run has ended here. Only runs whose end is not in the ledger yet are remembered."""
         self.ended_runs = {run, *(name for name in self.ended_runs if not self._is_end_recorded(name))}
 
-    def list_requests(self) -> list[RunRequest]:
+    def list_run_requests(self) -> list[RunRequest]:
         """Return the runs to do, in order: the submit, what users asked for later, runs that an earlier steward began,
         and what is due by schedule.
         """
@@ -257,7 +257,7 @@ class LiveTask:
 
     def find_next_request(self) -> RunRequest | None:
         """Return the next run to start or take over. A cancelled run counts while the ledger shows it as running."""
-        for request in self.list_requests():
+        for request in self.list_run_requests():
             if not self.has_run_ended(request.run) and (
                 not self.is_cancelled(request) or self._get_run_state(request.run) == "running"
             ):
@@ -269,7 +269,7 @@ class LiveTask:
             return True
         return not self.scheduled if request.kind == "schedule" else self.desired.is_cancelled(request)
 
-    def find_leasable(self, now: float) -> LiveShard | None:
+    def find_leasable_shard(self, now: float) -> LiveShard | None:
         """Return the next shard, plan or publish job that can be leased now."""
         run = self.run
         if run is None or self.desired.paused or run.phase == "wait":
@@ -278,15 +278,15 @@ class LiveTask:
             return None
         if run.phase in ("plan", "publish"):
             return run.step if run.step.state == "pending" and run.step.retry_at <= now else None
-        capacity = compute_concurrency(self.effective.limits, len(run.shards)) - len(run.list_leased())
-        return run.shards.find_leasable(now) if capacity > 0 else None
+        capacity = compute_concurrency(self.effective.limits, len(run.shards)) - len(run.list_leased_shards())
+        return run.shards.find_leasable_shard(now) if capacity > 0 else None
 
     def get_rate_share(self) -> float | None:
         """Return the share of the task's rate for each shard that runs now."""
         run = self.run
         if run is None or not self.effective.limits.rate:
             return None
-        running = sum(shard is not run.step for shard in run.list_leased())
+        running = sum(shard is not run.step for shard in run.list_leased_shards())
         return compute_rate_share(self.effective.limits, run.shards.open_count, running)
 
     def update_shard_rates(self) -> dict[NodeId, list[tuple[JobKey, float]]]:
@@ -295,7 +295,7 @@ class LiveTask:
         run, share = self.run, self.get_rate_share()
         if run is None or share is None:
             return rates
-        for shard in run.list_leased():
+        for shard in run.list_leased_shards():
             if shard.rate and shard.node is not None and abs(share / shard.rate - 1) > MIN_RATE_CHANGE:
                 shard.rate = share
                 rates.setdefault(shard.node, []).append((run.make_job_key(str(self.id), shard), share))
@@ -310,7 +310,7 @@ class LiveTask:
             heapq.heappop(retries)
         return retries[0] if retries else None
 
-    def _find_last_scheduled(self, wall_ms: int) -> int:
+    def _find_last_scheduled_time(self, wall_ms: int) -> int:
         """Return the latest scheduled time that has a run, or the time from which the schedule counts. Future times,
         recorded by a clock that was ahead, do not count yet.
         """
@@ -329,7 +329,7 @@ class LiveTask:
     def queue_due_runs(self, wall_ms: int) -> None:
         """Add the scheduled times that have come to `due_times`, as `catch_up` and `overlap` say."""
         self.due_times = [ms for ms in self.due_times if not self.has_run_ended(self._derive_run_id(ms))]
-        last = self._find_last_scheduled(wall_ms)
+        last = self._find_last_scheduled_time(wall_ms)
         wall_ms -= self.delay_ms
         instants = self._list_due_times(last, wall_ms)
         self.seen_ms = instants[-1] if instants else last
@@ -352,32 +352,32 @@ class LiveTask:
         times: list[int] = []
         if self.effective.spec.catch_up != "all":
             span = 60_000
-            while wall_ms - span > at and self.next_scheduled_after(wall_ms - span) > wall_ms:
+            while wall_ms - span > at and self.find_next_scheduled_time(wall_ms - span) > wall_ms:
                 span *= 2
             at = max(at, wall_ms - span)
         while len(times) < MAX_CATCH_UP:
-            at = self.next_scheduled_after(at)
+            at = self.find_next_scheduled_time(at)
             if at > wall_ms:
                 break
             times.append(at)
         return times
 
-    def next_scheduled_after(self, ms: int) -> int:
-        after = dt.datetime.fromtimestamp(ms / 1000, dt.UTC)
+    def find_next_scheduled_time(self, after_ms: int) -> int:
+        after = dt.datetime.fromtimestamp(after_ms / 1000, dt.UTC)
         spec = self.effective.spec
         assert spec.schedule is not None
         return int(find_next_instant(spec.schedule, spec.timezone, after).timestamp() * 1000)
 
-    def next_start_after(self, ms: int) -> int:
+    def find_next_start_time(self, after_ms: int) -> int:
         delay = self.delay_ms
-        return self.next_scheduled_after(ms - delay) + delay
+        return self.find_next_scheduled_time(after_ms - delay) + delay
 
     def next_run_ms(self, wall_ms: int) -> int:
         """Return the next start time that has no run yet. A clock that was ahead may have run some too early."""
         taken = set(self._iter_run_times())
-        at = self.next_scheduled_after(wall_ms - self.delay_ms)
+        at = self.find_next_scheduled_time(wall_ms - self.delay_ms)
         while at in taken:
-            at = self.next_scheduled_after(at)
+            at = self.find_next_scheduled_time(at)
         return at + self.delay_ms
 
     def _iter_run_times(self) -> Iterator[int]:
@@ -386,7 +386,7 @@ class LiveTask:
 
     def seconds_until_check(self, wall_ms: int) -> float:
         """Return the seconds until the steward must look at the schedule again."""
-        return min(60.0, (self.next_start_after(wall_ms) - wall_ms) / 1000)
+        return min(60.0, (self.find_next_start_time(wall_ms) - wall_ms) / 1000)
 
 
 def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:

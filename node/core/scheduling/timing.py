@@ -114,7 +114,7 @@ class NodeSpeeds:
             self._costs.pop(node, None)
             self._costs[node] = math.inf if records is None else max(1e-3, seconds) / max(1, records)
 
-    def pick_preferred(self, nodes: list[NodeId]) -> list[NodeId]:
+    def pick_preferred_nodes(self, nodes: list[NodeId]) -> list[NodeId]:
         """Return the nodes for the next shard: those that were not slow, or now and then the least known node."""
         costs = {node: cost for node, cost in self._costs.items() if node in nodes}
         if (best := min(costs.values(), default=math.inf)) == math.inf:

@@ -55,7 +55,7 @@ class TokenManager:
     def __init__(self, host: ServiceHost) -> None:
         self._host, self._store = host, host.access
 
-    def _list_records(self, tenant: str | None) -> list[AccessTokenRecord]:
+    def _list_token_records(self, tenant: str | None) -> list[AccessTokenRecord]:
         """List the records of one tenant, or all records if `tenant` is None."""
         return [record for record in self._store.list_records(time.time()) if tenant in (None, record.tenant)]
 
@@ -65,7 +65,7 @@ class TokenManager:
 
         Valid tokens come first. Revoked tokens are included, and so are tokens that expired less than a week ago.
         """
-        tokens = map(self._describe_token, self._list_records(caller.tenant))
+        tokens = map(self._describe_token, self._list_token_records(caller.tenant))
         return sorted(tokens, key=lambda token: (token.state != "valid", token.name, token.created_at))
 
     @post("/v1/access-tokens", role="admin", scope="tenant", status=201, problems=(404, 409, 503))
@@ -76,10 +76,10 @@ class TokenManager:
 
         The answer is the only place where the token is ever shown. It expires no later than your own token.
         """
-        if caller.tenant is not None and len(self._list_records(caller.tenant)) >= MAX_TOKENS_PER_TENANT:
+        if caller.tenant is not None and len(self._list_token_records(caller.tenant)) >= MAX_TOKENS_PER_TENANT:
             detail = f"the tenant {caller.tenant} has {MAX_TOKENS_PER_TENANT} access tokens, revoked ones included"
             raise build_refusal(409, "too-many-tokens", f"{detail}: ask an admin of the mesh for another")
-        _check_body(body, caller.tenant)
+        _check_token_request(body, caller.tenant)
         token = await self.create_token(
             body.name, body.role, body.expires, tenant=caller.tenant or body.tenant, latest=caller.expires
         )
@@ -109,7 +109,9 @@ class TokenManager:
         if tenant is not None and tenant not in self._host.quotas.tenants:
             raise build_not_found(f"there is no tenant {tenant!r}: run `collect tenant create {tenant}` first")
         now, text = time.time(), generate_token()
-        same_name = [record for record in self._list_records(tenant) if (record.name, record.tenant) == (name, tenant)]
+        same_name = [
+            record for record in self._list_token_records(tenant) if (record.name, record.tenant) == (name, tenant)
+        ]
         if login and len(same_name) >= MAX_TOKENS_PER_PERSON:
             detail = f"{name} has signed in {MAX_TOKENS_PER_PERSON} times in the last days"
             raise build_refusal(409, "too-many-tokens", f"{detail}: ask an admin for an access token")
@@ -144,7 +146,7 @@ class TokenManager:
         """
         matches = [
             msgspec.structs.replace(record, withdrawn=True)
-            for record in self._list_records(caller.tenant)
+            for record in self._list_token_records(caller.tenant)
             if name in (record.name, record.id) and record.is_valid(time.time())
         ]
         # A tenant must not block a revocation by giving its token the name or id of another.
@@ -177,7 +179,7 @@ class TokenManager:
         )
 
 
-def _check_body(body: AccessTokenBody, own_tenant: str | None) -> None:
+def _check_token_request(body: AccessTokenBody, own_tenant: str | None) -> None:
     problems = SpecProblems()
     if not NAME_PATTERN.fullmatch(body.name) or body.name == OWNER.name:
         allowed = f"1 to 63 letters, digits or . _ @ -, but not {OWNER.name}"

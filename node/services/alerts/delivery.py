@@ -60,7 +60,7 @@ class AlertSender:
         try:
             url, password = self._read_credentials(receiver)
             async with asyncio.timeout(TIMEOUT):
-                await self._send_by_kind(receiver, message, url=url, password=password)
+                await self._dispatch_message(receiver, message, url=url, password=password)
         except TimeoutError:
             raise DeliveryError(f"no answer within {TIMEOUT:g} s", uncertain=True) from None
         except (CollectError, aiohttp.ClientError, OSError, ValueError) as error:
@@ -77,7 +77,7 @@ class AlertSender:
                 raise DeliveryError(refusal)
         return url, secrets[receiver.password["secret"]][0] if isinstance(receiver.password, dict) else ""
 
-    async def _send_by_kind(self, receiver: Receiver, message: AlertMessage, *, url: str, password: str) -> None:
+    async def _dispatch_message(self, receiver: Receiver, message: AlertMessage, *, url: str, password: str) -> None:
         if receiver.kind == "apprise":
             await _send_with_apprise(url, message)
             return

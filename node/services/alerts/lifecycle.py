@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 
 from collect_node.schema.alerts import Alert, AlertDelivery, AlertGroup, AlertStatus
 from node.services.alerts.settings import Receiver
-from node.services.alerts.symptoms import derive_id, merge_groups
+from node.services.alerts.symptoms import hash_to_id, merge_symptom_groups
 
 MAX_CAUSES = 10
 """Maximum alerts per tenant and rule. Further causes share one alert."""
@@ -32,17 +32,17 @@ def limit_causes(groups: Iterable[AlertGroup], known: Collection[str]) -> dict[s
         cause_counts[group.tenant, group.rule] += 1
         fits = cause_counts[group.tenant, group.rule] <= MAX_CAUSES
         result.append(
-            group if fits else replace(group, id=derive_id(group.tenant, group.rule, OTHER_CAUSES), cause=OTHER_CAUSES)
+            group if fits else replace(group, id=hash_to_id(group.tenant, group.rule, OTHER_CAUSES), cause=OTHER_CAUSES)
         )
-    return merge_groups(result)
+    return merge_symptom_groups(result)
 
 
-def is_shrinking(alert: Alert, group: AlertGroup | None) -> bool:
+def is_alert_shrinking(alert: Alert, group: AlertGroup | None) -> bool:
     """Check whether nodes report fewer tasks than a firing alert has. A new silence counts at once."""
     return alert.state == "firing" and (group is None or (group.count < alert.count and group.muted <= alert.muted))
 
 
-def update_present(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
+def update_active_alert(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
     """Return the next state of an alert whose cause persists."""
     since = now if alert is None or alert.state == "resolved" else alert.since
     fires = (alert and alert.state == "firing") or (now - since).total_seconds() >= wait
@@ -54,22 +54,22 @@ def update_present(alert: Alert | None, group: AlertGroup, *, now: datetime, wai
     return alert if replace(alert, updated_at=now, examples=examples) == after else after
 
 
-def update_absent(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:
+def update_absent_alert(alert: Alert, *, now: datetime, settled: bool) -> Alert | None:
     """Return the next state of an alert whose cause no node sees. `settled`: it has been gone long enough."""
     if alert.state == "pending":
         return None
     has_ended = settled if alert.ends_at is None else now >= alert.ends_at
-    return mark_resolved(alert, now) if alert.state == "firing" and has_ended else alert
+    return mark_alert_resolved(alert, now) if alert.state == "firing" and has_ended else alert
 
 
-def mark_resolved(alert: Alert, now: datetime) -> Alert:
+def mark_alert_resolved(alert: Alert, now: datetime) -> Alert:
     return replace(alert, state="resolved", updated_at=now, ends_at=now)
 
 
-def should_receive(name: str, receiver: Receiver, alert: AlertStatus) -> bool:
+def should_receive_alert(receiver_name: str, receiver: Receiver, alert: AlertStatus) -> bool:
     if receiver.kind == "heartbeat" or receiver.tenant not in (None, alert.tenant):
         return False
-    if receiver.fallback_for is not None and name not in alert.deliveries:
+    if receiver.fallback_for is not None and receiver_name not in alert.deliveries:
         first = alert.deliveries.get(receiver.fallback_for)
         if first is None or first.failures < FAILURES_BEFORE_FALLBACK:
             return False

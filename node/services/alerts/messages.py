@@ -7,7 +7,7 @@ from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
 from node.core.task_view import format_timestamp
 from node.services.alerts.lifecycle import OTHER_CAUSES, REFRESH_INTERVAL
-from node.services.alerts.symptoms import derive_id
+from node.services.alerts.symptoms import hash_to_id
 
 NO_END = "0001-01-01T00:00:00Z"
 REPEAT_NOTE = "may be a repeat"
@@ -75,7 +75,7 @@ class AlertMessage(NamedTuple):
             "commonLabels": entry["labels"],
             "commonAnnotations": entry["annotations"],
             "externalURL": self.page,
-            "alerts": [{**entry, "status": alert.state, "fingerprint": derive_id(self.mesh, alert.id).zfill(16)}],
+            "alerts": [{**entry, "status": alert.state, "fingerprint": hash_to_id(self.mesh, alert.id).zfill(16)}],
         }
 
     def to_alertmanager(self, now: datetime) -> list[dict[str, Any]]:

@@ -10,9 +10,9 @@ from node.api.context import Caller, record_change
 from node.api.request import IdempotencyKey, TenantFilter
 from node.api.route import delete, get, post
 from node.problems import build_not_found, build_refusal
-from node.services.alerts.lifecycle import mark_resolved
+from node.services.alerts.lifecycle import mark_alert_resolved
 from node.services.alerts.store import Acknowledgement, AlertStore
-from node.services.alerts.symptoms import derive_id
+from node.services.alerts.symptoms import hash_to_id
 
 MANUAL = "manual"
 MAX_PER_TENANT = 200
@@ -38,7 +38,7 @@ class AlertRoutes:
         If an alert with the same text is already firing, only its end and severity change.
         """
         tenant, now = caller.tenant or body.tenant, datetime.now(UTC)
-        name, alerts = derive_id(tenant, MANUAL, body.text), self._store.alerts.get_all()
+        name, alerts = hash_to_id(tenant, MANUAL, body.text), self._store.alerts.get_all_values()
         known = alerts.get(name)
         count = sum((alert.tenant, alert.rule) == (tenant, MANUAL) for alert in alerts.values())
         if not known and count >= MAX_PER_TENANT:
@@ -75,7 +75,7 @@ class AlertRoutes:
         if current.rule != MANUAL:
             remedy = f"`collect alert ack {current.id}` stops its repeats"
             raise build_refusal(409, "not-manual", f"this alert is resolved when its cause is gone; {remedy}")
-        ended = mark_resolved(current, datetime.now(UTC))
+        ended = mark_alert_resolved(current, datetime.now(UTC))
         await self._store.alerts.put({ended.id: ended})
         return _redact_status(self._store.build_status(ended), caller)
 
@@ -90,12 +90,15 @@ class AlertRoutes:
     ) -> Silence:
         """Hold back messages for a while. Without `alert`, `rule`, `tenant` and `tasks`, this applies to all alerts."""
         tenant = caller.tenant or body.tenant
-        if sum(silence.tenant == tenant for silence in self._store.silences.get_all().values()) >= MAX_PER_TENANT:
+        if (
+            sum(silence.tenant == tenant for silence in self._store.silences.get_all_values().values())
+            >= MAX_PER_TENANT
+        ):
             raise build_refusal(409, "too-many", f"there are {MAX_PER_TENANT} silences; wait until one expires")
         if body.rule not in (None, *(rules := self._store.list_rules())):
             raise build_not_found(f"there is no rule {body.rule!r}; there are: {', '.join(rules)}")
         silence = Silence(
-            id=derive_id(tenant, key),
+            id=hash_to_id(tenant, key),
             ends_at=datetime.now(UTC) + timedelta(seconds=body.expires),
             by=caller.name,
             alert=body.alert and self._find_alert(body.alert, caller).id,

@@ -42,7 +42,7 @@ class SymptomScanner:
         self._ended: dict[int, tuple[object, list[Symptom]]] = {}
         """Slot -> the state in which it was read, and the symptoms of its tasks that have ended."""
 
-    async def scan_once(self, silences: Sequence[Silence]) -> float:
+    async def scan_symptoms(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
         await self.stalls.begin_scan()
         all_symptoms, spent, began = [*self._scan_node(), *self.raised.list_symptoms()], 0.0, time.thread_time()
@@ -54,7 +54,7 @@ class SymptomScanner:
         self.groups = group_symptoms(all_symptoms, silences)
         return (spent + time.thread_time() - began) / MAX_TIME_SHARE
 
-    def list_lagging(self, tenant: str | None) -> list[TaskLag]:
+    def list_lagging_tasks(self, tenant: str | None) -> list[TaskLag]:
         candidates = (task for owner, tasks in self._lagging.items() if tenant in (None, owner) for task in tasks)
         return heapq.nlargest(MAX_LAGGING_TASKS, candidates)
 
@@ -68,7 +68,7 @@ class SymptomScanner:
             free = shutil.disk_usage(self._host.data).free
         except OSError:  # the node is not ready then, which is an alert too
             return
-        for title, rule in self._host.settings.get_all(RULES).items():
+        for title, rule in self._host.settings.get_all_values(RULES).items():
             if rule.metric == "disk_free" and rule.compute_excess(free) > 0:
                 example = AlertExample(name, f"{free >> 20:,} MiB are free")
                 yield Symptom(None, title, rule.condition, example, rule.severity)
@@ -76,7 +76,7 @@ class SymptomScanner:
     def _scan_tasks(self) -> Iterator[list[Symptom]]:
         """Yield the symptoms in small steps, so that the caller can let other work run in between."""
         settings, scheduler = self._host.settings, self._core.scheduler
-        rules, linger = settings.get_all(RULES), 3 * settings.get(WAIT) + 3
+        rules, linger = settings.get_all_values(RULES), 3 * settings.get(WAIT) + 3
         behind: dict[str, list[TaskLag]] = {}
         # Not `scheduler.owned_slots`: it lacks the slots whose tasks are all in the archive.
         for slot, ledger in list(self._core.replicator.ledgers.items()):
@@ -89,25 +89,25 @@ class SymptomScanner:
                 watched = task.facts.runs or task.scheduled or task.effective.spec.expect.deadline
                 yield list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger)) if watched else []
                 yield [*self.stalls.check_task(task), *find_dead_letters(task)]
-            yield from self._scan_ended(ledger, frozenset(live))
+            yield from self._scan_ended_tasks(ledger, frozenset(live))
         for group in [group for groups in scheduler.bulk.values() for group in groups]:
             if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
                 yield list(self.stalls.check_group(group))
         self._lagging = behind
 
-    def _scan_ended(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
+    def _scan_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Yield the symptoms of ended tasks. A slot is read again when it has changed, and once an hour."""
         state = (dict(ledger.heads), live, read_wall_ms() // 3_600_000)
         read_in, cached = self._ended.get(ledger.slot, (None, []))
         if read_in != state:
             cached = []
-            for symptoms in self._read_ended(ledger, live):
+            for symptoms in self._check_ended_tasks(ledger, live):
                 cached += symptoms
                 yield []
             self._ended[ledger.slot] = state, cached
         yield cached
 
-    def _read_ended(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
+    def _check_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Check the tasks that have dead letters, and those that ended recently and have a name or a failed run."""
         since = read_wall_ms() - RECENT_END_MS
         for batch, holder in self._list_batches(ledger, since):

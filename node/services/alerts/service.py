@@ -40,13 +40,13 @@ class AlertService(Service):
 
     def list_concerns(self, tenant: str | None) -> Iterable[Concern]:
         """List the open alerts about tasks. A silence only holds back messages, so silenced alerts count too."""
-        for alert in self._store.alerts.get_all().values():
+        for alert in self._store.alerts.get_all_values().values():
             about_tasks = any(example.task for example in alert.examples)
             if about_tasks and alert.state != "resolved" and tenant in (None, alert.tenant):
                 yield to_concern(alert, name_tenant=tenant is None)
 
     async def collect_metrics(self) -> Iterable[Metric]:
-        alerts = [alert for alert in self._store.alerts.get_all().values() if alert.state != "resolved"]
+        alerts = [alert for alert in self._store.alerts.get_all_values().values() if alert.state != "resolved"]
         counts = Counter((alert.tenant, alert.rule) for alert in alerts)
         about = "Open alerts of the whole mesh, by rule. Every node reports the same numbers."
         return [
@@ -61,12 +61,12 @@ class AlertService(Service):
 
     @handles
     async def _list_lagging_tasks(self, call: ListLaggingTasks) -> list[TaskLag]:
-        return self._scan.list_lagging(call.tenant)
+        return self._scan.list_lagging_tasks(call.tenant)
 
     async def run(self) -> None:
         try:
             await asyncio.gather(
-                self._repeat_step(lambda: self._scan.scan_once(self._store.list_active_silences())),
+                self._repeat_step(lambda: self._scan.scan_symptoms(self._store.list_active_silences())),
                 self._repeat_step(self._steward.run_round),
             )
         finally:

@@ -19,7 +19,7 @@ from node.clock import read_boottime, read_wall_ms
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.run import LiveRun, LiveShard
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
-from node.core.task_view import explain_blocked, explain_waiting
+from node.core.task_view import explain_blocked_task, explain_waiting_task
 from node.error_summary import normalize_error
 from node.service import ServiceHost
 from node.services.alerts.settings import STALLED_AFTER
@@ -75,7 +75,7 @@ class StallDetector:
 
     def check_task(self, task: LiveTask) -> Iterator[Symptom]:
         name = task.group.name or str(task.id)
-        if reason := explain_blocked(self._core, task):
+        if reason := explain_blocked_task(self._core, task):
             yield _build_blocked_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
         elif not task.desired.paused and (reason := self._explain_stall(task)):
             yield self._build_stall_symptom(task.tenant, AlertExample(name, reason, str(task.id)))
@@ -85,7 +85,7 @@ class StallDetector:
         now = read_boottime()
         overdue = [index for index, (_, since) in group.leased.items() if now - since > self._limit]
         if overdue:
-            example = _build_example(group, overdue[0], "its node has reported nothing")
+            example = _build_task_example(group, overdue[0], "its node has reported nothing")
             yield self._build_stall_symptom(group.tenant, example, len(overdue))
         elif group.leased:
             self._busy_at = now
@@ -97,26 +97,26 @@ class StallDetector:
             decode_spec(ledger.get_spec(group.batch, first)), entry.roots, entry.origin
         )
         if reason := self._core.steward.leasing.explain_no_node(needs):
-            yield _build_blocked_symptom(group.tenant, _build_example(group, first, reason), len(group.pending))
-        elif reason := self._explain_queue(group.tenant, self._track_progress(group, (len(group),), 0)):
-            yield self._build_stall_symptom(group.tenant, _build_example(group, first, reason), len(group.pending))
+            yield _build_blocked_symptom(group.tenant, _build_task_example(group, first, reason), len(group.pending))
+        elif reason := self._explain_queue_wait(group.tenant, self._track_progress(group, (len(group),), 0)):
+            yield self._build_stall_symptom(group.tenant, _build_task_example(group, first, reason), len(group.pending))
 
     def _explain_stall(self, task: LiveTask) -> str | None:
         """Say where the task is stuck, or return None if it is not."""
         run = task.run
         if run is None and task.scheduled and not task.due_times:
             return None
-        if (waits := explain_waiting(self._core, task)) or run is None:
+        if (waits := explain_waiting_task(self._core, task)) or run is None:
             return (waits or "its run cannot begin") if self._track_progress(task.id, (), 0) > self._limit else None
-        leased, begun = run.list_leased(), [*run.shards.list_begun(), run.step]
+        leased, begun = run.list_leased_shards(), [*run.shards.list_begun_shards(), run.step]
         error = next((shard.error for shard in begun if shard.error), None)
-        if leased and _follows_stream(run) and all(map(_is_caught_up, leased)):
+        if leased and _follows_stream(run) and all(map(_is_shard_caught_up, leased)):
             return None
         positions = hash(repr([shard.position for shard in begun if shard.position is not None]))
         step = (run.name, run.phase, run.shards.open_count, positions, bool(leased or error))
         seconds = self._track_progress(task.id, step, run.shards.sum_totals().read)
         if not (leased or error):
-            return self._explain_queue(task.tenant, seconds)
+            return self._explain_queue_wait(task.tenant, seconds)
         between_records = max((1 / shard.rate for shard in leased if shard.rate), default=0)
         if seconds > self._limit + between_records:
             return error or _describe_activity(run)
@@ -124,7 +124,7 @@ class StallDetector:
             self._busy_at = read_boottime()
         return None
 
-    def _explain_queue(self, tenant: str, waited: float) -> str | None:
+    def _explain_queue_wait(self, tenant: str, waited: float) -> str | None:
         if min(waited, read_boottime() - self._mesh_busy_at) <= self._limit:
             return None
         return next(iter(self._host.quotas.explain_delays(tenant)), QUEUE_STUCK)
@@ -149,7 +149,7 @@ def _build_blocked_symptom(tenant: str, example: AlertExample, tasks: int = 1) -
     return Symptom(tenant, "blocked", example.text, example, "critical", tasks=tasks)
 
 
-def _build_example(group: BulkGroup, index: int, text: str) -> AlertExample:
+def _build_task_example(group: BulkGroup, index: int, text: str) -> AlertExample:
     task = str(TaskId(group.slot, group.batch, index))
     return AlertExample(task, text, task)
 
@@ -159,7 +159,7 @@ def _follows_stream(run: LiveRun) -> bool:
     return "idle" in run.effective.spec.source
 
 
-def _is_caught_up(shard: LiveShard) -> bool:
+def _is_shard_caught_up(shard: LiveShard) -> bool:
     """Check whether the job waits for its source, and has committed all that it has read."""
     totals = shard.totals
     committed = shard.reached in (None, shard.position) or totals.read <= totals.written + totals.skipped + totals.dead

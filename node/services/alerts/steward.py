@@ -23,7 +23,7 @@ from node.services.alerts.delivery import TIMEOUT, AlertSender, DeliveryError
 from node.services.alerts.messages import AlertMessage, summarize_alert
 from node.services.alerts.settings import INTERVAL, LINK, RECEIVERS, REPEAT, RESOLVE_AFTER, RULES, WAIT, Receiver
 from node.services.alerts.store import AlertStore
-from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom, group_symptoms, merge_groups
+from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom, group_symptoms, merge_symptom_groups
 
 log = get_logger(__name__)
 
@@ -59,7 +59,7 @@ class AlertSteward:
     def elect_node(self) -> NodeId:
         """Choose the live member that has the most of the receivers' secrets. The lowest id breaks ties."""
         core = self._host.core
-        needed = {name for receiver in self._settings.get_all(RECEIVERS).values() for name in receiver.secrets}
+        needed = {name for receiver in self._settings.get_all_values(RECEIVERS).values() for name in receiver.secrets}
 
         def rank_node(node: NodeId) -> tuple[int, NodeId]:
             facts = self._host.node_facts.get(node)
@@ -73,7 +73,7 @@ class AlertSteward:
             self._answers, self._smaller_since = {}, {}
             return
         await self._update_alerts()
-        for name, receiver in self._settings.get_all(RECEIVERS).items():
+        for name, receiver in self._settings.get_all_values(RECEIVERS).items():
             if name not in self.sending or self.sending[name].done():
                 serve = self._send_heartbeat if receiver.kind == "heartbeat" else self._notify_receiver
                 self.sending[name] = asyncio.create_task(serve(name, receiver))
@@ -85,7 +85,7 @@ class AlertSteward:
 
     # ---- alerts
 
-    async def _gather_groups(self) -> tuple[dict[str, AlertGroup], bool]:
+    async def _gather_symptom_groups(self) -> tuple[dict[str, AlertGroup], bool]:
         """Return the groups of the mesh, and whether they cover all tasks. A silent node's last response counts."""
         answers = await self._host.ask_live_nodes(ListAlertGroups())
         fresh = {node: groups for node, groups in answers.items() if groups is not None}
@@ -93,25 +93,25 @@ class AlertSteward:
         concerns = await self._host.rpc.call_local(ListConcerns())
         parts = [group_symptoms(map(_concern_to_symptom, concerns), ()), *self._answers.values()]
         complete = len(fresh) == len(answers) and not any(concern.failing for concern in concerns)
-        return merge_groups(group for part in parts for group in part), complete
+        return merge_symptom_groups(group for part in parts for group in part), complete
 
     async def _update_alerts(self) -> None:
-        groups, complete = await self._gather_groups()
-        before, now = self._store.alerts.get_all(), datetime.now(UTC)
+        groups, complete = await self._gather_symptom_groups()
+        before, now = self._store.alerts.get_all_values(), datetime.now(UTC)
         groups = lifecycle.limit_causes(groups.values(), self._store.list_open_ids())
         # While tasks move to another node, no node reports them. So an alert shrinks as slowly as it resolves.
-        smaller = [name for name, alert in before.items() if lifecycle.is_shrinking(alert, groups.get(name))]
+        smaller = [name for name, alert in before.items() if lifecycle.is_alert_shrinking(alert, groups.get(name))]
         known = self._smaller_since if complete else {}
         self._smaller_since = {name: known.get(name, read_boottime()) for name in smaller}
         limit = read_boottime() - self._settings.get(RESOLVE_AFTER) if complete else -math.inf
         lingering = {name for name, since in self._smaller_since.items() if since > limit}
         after: dict[str, Alert | None] = {
-            name: lifecycle.update_present(before.get(name), group, now=now, wait=self._get_wait_seconds(group))
+            name: lifecycle.update_active_alert(before.get(name), group, now=now, wait=self._get_wait_seconds(group))
             for name, group in groups.items()
             if name not in lingering
         }
         for name in before.keys() - groups.keys():
-            after[name] = lifecycle.update_absent(before[name], now=now, settled=name not in lingering)
+            after[name] = lifecycle.update_absent_alert(before[name], now=now, settled=name not in lingering)
         changes = {name: alert for name, alert in after.items() if alert != before.get(name)}
         for name, alert in changes.items():
             if alert and alert.state not in ("pending", before[name].state if name in before else ""):
@@ -126,30 +126,34 @@ class AlertSteward:
     # ---- messages
 
     async def _notify_receiver(self, name: str, receiver: Receiver) -> None:
-        for listed in [alert for alert in self._store.list_statuses() if self._is_due(name, receiver, alert)]:
+        for listed in [alert for alert in self._store.list_statuses() if self._is_message_due(name, receiver, alert)]:
             alert = self._store.alerts.get(listed.id)  # it may have changed during the last message
-            if alert and self._rounds and self._is_due(name, receiver, status := self._store.build_status(alert)):
-                await self._send_and_record(name, receiver, status)
+            if (
+                alert
+                and self._rounds
+                and self._is_message_due(name, receiver, status := self._store.build_status(alert))
+            ):
+                await self._send_and_record_alert(name, receiver, status)
 
-    def _is_due(self, name: str, receiver: Receiver, alert: AlertStatus) -> bool:
+    def _is_message_due(self, receiver_name: str, receiver: Receiver, alert: AlertStatus) -> bool:
         repeat = 0 if alert.acknowledged_by else self._settings.get(REPEAT)
-        return lifecycle.should_receive(name, receiver, alert) and lifecycle.is_message_due(
+        return lifecycle.should_receive_alert(receiver_name, receiver, alert) and lifecycle.is_message_due(
             alert,
-            alert.deliveries.get(name),
+            alert.deliveries.get(receiver_name),
             now=datetime.now(UTC),
             interval=math.inf if alert.acknowledged_by else self._settings.get(INTERVAL),
             repeat=lifecycle.REFRESH_INTERVAL if receiver.kind == "alertmanager" else repeat,
         )
 
-    async def _send_and_record(self, name: str, receiver: Receiver, alert: AlertStatus) -> None:
-        key = f"{alert.id} {name}"
-        begun = lifecycle.begin_delivery(alert, alert.deliveries.get(name), datetime.now(UTC))
+    async def _send_and_record_alert(self, receiver_name: str, receiver: Receiver, alert: AlertStatus) -> None:
+        key = f"{alert.id} {receiver_name}"
+        begun = lifecycle.begin_delivery(alert, alert.deliveries.get(receiver_name), datetime.now(UTC))
         with contextlib.suppress(Refused):
             await self._store.deliveries.put({key: begun})
         if self._store.deliveries.get(key) != begun:  # this node stops, or another has taken over
             return
         ended = replace(begun, outcome="sent", failures=0, error=None)
-        if error := await self._try_deliver(name, receiver, alert, repeat=begun.uncertain):
+        if error := await self._try_deliver_alert(receiver_name, receiver, alert, repeat=begun.uncertain):
             unsure, failures = begun.uncertain or error.uncertain, begun.failures + 1
             ended = replace(begun, outcome="failed", failures=failures, uncertain=unsure, error=str(error))
         with contextlib.suppress(Refused):
@@ -158,19 +162,21 @@ class AlertSteward:
     async def _send_heartbeat(self, name: str, receiver: Receiver) -> None:
         if read_boottime() - self._last_heartbeats.get(name, -math.inf) >= HEARTBEAT_INTERVAL:
             self._last_heartbeats[name] = read_boottime()
-            await self._try_deliver(name, receiver, _build_test_alert())
+            await self._try_deliver_alert(name, receiver, _build_test_alert())
 
-    async def _try_deliver(
-        self, name: str, receiver: Receiver, alert: Alert, *, repeat: bool = False
+    async def _try_deliver_alert(
+        self, receiver_name: str, receiver: Receiver, alert: Alert, *, repeat: bool = False
     ) -> DeliveryError | None:
-        page = self._settings.get(LINK) or self._host.health.build_meta().http
+        page = self._settings.get(LINK) or self._host.health.build_gossip_meta().http
         try:
-            await self._sender.deliver_message(receiver, AlertMessage(alert, name, self._host.mesh_id, page, repeat))
+            await self._sender.deliver_message(
+                receiver, AlertMessage(alert, receiver_name, self._host.mesh_id, page, repeat)
+            )
         except DeliveryError as error:
-            log.warning("an alert was not delivered", receiver=name, error=str(error))
-            self._failing[name] = receiver, str(error)
+            log.warning("an alert was not delivered", receiver=receiver_name, error=str(error))
+            self._failing[receiver_name] = receiver, str(error)
             return error
-        self._failing.pop(name, None)
+        self._failing.pop(receiver_name, None)
         return None
 
     # ---- for operators
@@ -180,8 +186,8 @@ class AlertSteward:
         """Get the receivers, the rules, and the node that sends the messages."""
         return AlertSetup(
             steward=self._host.core.ownership.members[self.elect_node()].meta.name,
-            receivers={name: receiver.kind for name, receiver in self._settings.get_all(RECEIVERS).items()},
-            rules={name: rule.condition for name, rule in self._settings.get_all(RULES).items()},
+            receivers={name: receiver.kind for name, receiver in self._settings.get_all_values(RECEIVERS).items()},
+            rules={name: rule.condition for name, rule in self._settings.get_all_values(RULES).items()},
         )
 
     @post("/v1/alerts/receivers/{name}/test", role="operator", problems=(404,))
@@ -196,10 +202,10 @@ class AlertSteward:
     @handles
     async def _send_test_alert(self, call: SendTestAlert) -> str | None:
         self._settings.refresh()
-        name, receivers = call.name, self._settings.get_all(RECEIVERS)
+        name, receivers = call.name, self._settings.get_all_values(RECEIVERS)
         if name not in receivers:
             raise build_not_found(f"there is no receiver {name!r}; there are: {', '.join(receivers) or 'none'}")
-        error = await self._try_deliver(name, receivers[name], _build_test_alert())
+        error = await self._try_deliver_alert(name, receivers[name], _build_test_alert())
         return None if error is None else str(error)
 
 

@@ -90,7 +90,7 @@ class AlertTable(Generic[T]):
                 return msgspec.json.decode(entry.value, type=self._shape)
         return None
 
-    def get_all(self) -> dict[str, T]:
+    def get_all_values(self) -> dict[str, T]:
         names = (entry.name for entry in self._log.list_records(time.time()) if entry.kind == self._kind)
         return {name: value for name in names if (value := self.get(name)) is not None}
 
@@ -125,25 +125,25 @@ class AlertStore:
         self.silences = AlertTable(host, "silence", Silence, days=0)
 
     def list_rules(self) -> list[str]:
-        return [*BUILT_IN_RULES, *self._settings.get_all(RULES)]
+        return [*BUILT_IN_RULES, *self._settings.get_all_values(RULES)]
 
     def list_open_ids(self) -> set[str]:
-        return {name for name, alert in self.alerts.get_all().items() if alert.state != "resolved"}
+        return {name for name, alert in self.alerts.get_all_values().items() if alert.state != "resolved"}
 
     def list_active_silences(self) -> list[Silence]:
-        return [silence for silence in self.silences.get_all().values() if silence.ends_at > datetime.now(UTC)]
+        return [silence for silence in self.silences.get_all_values().values() if silence.ends_at > datetime.now(UTC)]
 
     def list_statuses(self) -> list[AlertStatus]:
         """List firing alerts first; within a state, critical first, then newest first."""
         silences = self.list_active_silences()
-        alerts = [self.build_status(alert, silences) for alert in self.alerts.get_all().values()]
+        alerts = [self.build_status(alert, silences) for alert in self.alerts.get_all_values().values()]
         alerts.sort(key=lambda alert: (STATE_ORDER.index(alert.state), alert.severity, -alert.since.timestamp()))
         return alerts
 
     def build_status(self, alert: Alert, silences: list[Silence] | None = None) -> AlertStatus:
         silences = self.list_active_silences() if silences is None else silences
         acknowledgement = self.acknowledgements.get(alert.id)
-        sent = {name: self.deliveries.get(f"{alert.id} {name}") for name in self._settings.get_all(RECEIVERS)}
+        sent = {name: self.deliveries.get(f"{alert.id} {name}") for name in self._settings.get_all_values(RECEIVERS)}
         return AlertStatus(
             **msgspec.structs.asdict(alert),
             summary=summarize_alert(alert),

@@ -36,7 +36,7 @@ class Symptom(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def derive_id(*parts: str | None) -> str:
+def hash_to_id(*parts: str | None) -> str:
     return hashlib.blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
@@ -103,11 +103,11 @@ def silence_matches(silence: Silence, group: AlertGroup) -> bool:
 def group_symptoms(symptoms: Iterable[Symptom], silences: Sequence[Silence]) -> list[AlertGroup]:
     by_cause: dict[str, list[Symptom]] = {}
     for symptom in symptoms:
-        by_cause.setdefault(derive_id(*symptom[:3]), []).append(symptom)
-    return [_build_group(name, members, silences) for name, members in by_cause.items()]
+        by_cause.setdefault(hash_to_id(*symptom[:3]), []).append(symptom)
+    return [_build_symptom_group(name, members, silences) for name, members in by_cause.items()]
 
 
-def _build_group(name: str, members: list[Symptom], silences: Sequence[Silence]) -> AlertGroup:
+def _build_symptom_group(name: str, members: list[Symptom], silences: Sequence[Silence]) -> AlertGroup:
     leading = min(members, key=lambda symptom: symptom.severity != "critical")
     group = AlertGroup(
         id=name, tenant=leading.tenant, rule=leading.rule, cause=leading.cause, severity=leading.severity
@@ -119,19 +119,19 @@ def _build_group(name: str, members: list[Symptom], silences: Sequence[Silence])
     return replace(group, count=count, muted=count - sum(symptom.tasks for symptom in unmuted), examples=examples)
 
 
-def merge_groups(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:
+def merge_symptom_groups(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:
     """Merge the groups of all nodes by id. The examples are taken from the nodes in turn."""
     parts: dict[str, list[AlertGroup]] = {}
     for group in groups:
         parts.setdefault(group.id, []).append(group)
-    return {name: _sum_groups(same) for name, same in parts.items()}
+    return {name: _sum_symptom_groups(same) for name, same in parts.items()}
 
 
-def _sum_groups(parts: list[AlertGroup]) -> AlertGroup:
-    unmuted = [part for part in parts if part.muted < part.count] or parts
+def _sum_symptom_groups(groups: list[AlertGroup]) -> AlertGroup:
+    unmuted = [part for part in groups if part.muted < part.count] or groups
     examples = [
         example for index in range(MAX_EXAMPLES) for part in unmuted for example in part.examples[index : index + 1]
     ]
-    count, muted = sum(part.count for part in parts), sum(part.muted for part in parts)
-    leading = min(parts, key=lambda part: part.severity != "critical")
+    count, muted = sum(part.count for part in groups), sum(part.muted for part in groups)
+    leading = min(groups, key=lambda part: part.severity != "critical")
     return replace(leading, count=count, muted=muted, examples=examples[:MAX_EXAMPLES])

@@ -67,7 +67,7 @@ class AuditChain:
         if last := next((lines[-1] for lines in map(_read_lines, reversed(files)) if lines), None):
             self.hash = _hash_line(last)
             with contextlib.suppress(LogTampered):  # `verify` reports it
-                self._first = _read_link(last, self.number).first or int(files[0].stem)
+                self._first = _parse_chain_link(last, self.number).first or int(files[0].stem)
 
     def append(self, entries: Sequence[AuditEntry]) -> None:
         """Append the entries durably. If it raises OSError, nothing was written."""
@@ -86,12 +86,12 @@ class AuditChain:
             for old in outdated:
                 old.unlink()
 
-    def expire_tenant(self, tenant: str, *, before: str, now: str, plan: bool) -> int:
+    def expire_tenant_entries(self, tenant: str, *, before: str, now: str, plan: bool) -> int:
         """Delete the entries of a tenant before an instant, and return their number. Raises OSError."""
         count = 0
         for path in self._list_files():
             lines = _read_lines(path) if path.exists() else []  # `append` removes old files
-            kept = [_make_stub(line) if _is_expired(line, tenant, before) else line for line in lines]
+            kept = [_make_stub(line) if _is_entry_expired(line, tenant, before) else line for line in lines]
             old, new = sum(map(_is_stub, lines)), sum(map(_is_stub, kept))
             count += new - old
             if new > old and not plan:
@@ -103,7 +103,7 @@ class AuditChain:
                 _replace_first_lines(path, kept)
         return count
 
-    def iter_newest_first(self) -> Iterator[AuditEntry]:
+    def iter_newest_entries(self) -> Iterator[AuditEntry]:
         """Yield all entries that can be read. `verify` finds the others."""
         for path in reversed(self._list_files()):
             yield from filter(None, map(_parse_entry, reversed(_read_lines(path))))
@@ -112,14 +112,14 @@ class AuditChain:
         """Return how many entries there are. Raises LogTampered. `heads`: number -> hash, as members remember them."""
         files, count = self._list_files(), 0
         number = int(files[0].stem) - 1 if files else 0
-        self._check_beginning(files, heads)
+        self._check_oldest_entries(files, heads)
         last = heads.get(number) if number else ""
         for path in files:
             if int(path.stem) != number + 1:
                 raise LogTampered(f"entries {number + 1} to {int(path.stem) - 1} are missing")
             for line in _read_lines(path):
                 count, number = count + 1, number + 1
-                if last not in (None, _read_link(line, number).previous):
+                if last not in (None, _parse_chain_link(line, number).previous):
                     raise LogTampered(f"entry {number - 1} was changed, or others beside it removed")
                 last = _hash_line(line)
                 if heads.get(number, last) != last:
@@ -136,7 +136,7 @@ class AuditChain:
     def _list_files(self) -> list[Path]:
         return sorted(self._folder.glob(f"{'[0-9]' * 12}.jsonl"))
 
-    def _check_beginning(self, files: Sequence[Path], heads: Mapping[int, str]) -> None:
+    def _check_oldest_entries(self, files: Sequence[Path], heads: Mapping[int, str]) -> None:
         """Raise LogTampered if the oldest entries were removed before their time."""
         expected = self._first
         # The last entry may be forged too. But the entries after a head are younger than that head, so only a short
@@ -150,7 +150,7 @@ class AuditChain:
     def _choose_files(self) -> tuple[Path, list[Path]]:
         """Choose the file for the next entries, a new one each day, and the files that are then too old to keep."""
         files = self._list_files()
-        if files and _is_of_today(files[-1]) and files[-1].stat().st_size < MAX_FILE_BYTES:
+        if files and _is_modified_today(files[-1]) and files[-1].stat().st_size < MAX_FILE_BYTES:
             return files[-1], []
         self._folder.mkdir(mode=0o700, exist_ok=True)
         path, size = self._folder / f"{self.number + 1:012d}.jsonl", 0
@@ -162,7 +162,7 @@ class AuditChain:
         return path, []
 
 
-def _is_of_today(path: Path) -> bool:
+def _is_modified_today(path: Path) -> bool:
     return time.gmtime(path.stat().st_mtime)[:3] == time.gmtime()[:3]
 
 
@@ -201,7 +201,7 @@ def _replace_first_lines(path: Path, lines: list[bytes]) -> None:
         os.utime(path, ns=(state.st_atime_ns, state.st_mtime_ns))
 
 
-def _is_expired(line: bytes, tenant: str, before: str) -> bool:
+def _is_entry_expired(line: bytes, tenant: str, before: str) -> bool:
     entry = _parse_entry(line) if tenant.encode() in line else None
     return entry is not None and entry.tenant == tenant and entry.at < before
 
@@ -244,7 +244,7 @@ def _digest_bytes(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=16).hexdigest()
 
 
-def _read_link(line: bytes, number: int) -> ChainLink:
+def _parse_chain_link(line: bytes, number: int) -> ChainLink:
     try:
         return _decode_link(line)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

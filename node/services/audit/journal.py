@@ -80,7 +80,7 @@ class _Allowance:
     full_at: float = 0.0
     latest: AuditEntry | None = None
 
-    def take_one(self, now: float) -> bool:
+    def take_token(self, now: float) -> bool:
         if self.full_at - now > (BURST - 1) * INTERVAL:
             return False
         self.full_at = max(self.full_at, now) + INTERVAL
@@ -114,17 +114,17 @@ class AuditJournal:
         if caller is None or caller.role == "viewer" or 400 <= response.status < 500:
             allowance = self._allowances[entry.tenant, entry.who]
             entry.skipped = 0 if allowance.latest is None else allowance.latest.skipped + 1
-            allowance.latest = None if allowance.take_one(read_boottime()) else entry
+            allowance.latest = None if allowance.take_token(read_boottime()) else entry
             if allowance.latest is not None:
                 return
         self._entries.append(entry)
         self.waiting.set()
 
-    def release_skipped(self, *, stopping: bool = False) -> None:
+    def record_skipped_requests(self, *, stopping: bool = False) -> None:
         """Record the last skipped request of each token that is allowed one again, so that its count is not lost."""
         now = read_boottime()
         for key, allowance in list(self._allowances.items()):
-            if allowance.latest is not None and (stopping or allowance.take_one(now)):
+            if allowance.latest is not None and (stopping or allowance.take_token(now)):
                 self._entries.append(msgspec.structs.replace(allowance.latest, at=format_timestamp(read_wall_ms())))
                 allowance.latest = None
             elif allowance.full_at < now:
@@ -152,25 +152,27 @@ class AuditJournal:
         """Return the newest matching entries, oldest first."""
         await self.flush()
         async with self._lock:
-            return await asyncio.to_thread(self._find_latest, wanted)
+            return await asyncio.to_thread(self._find_latest_entries, wanted)
 
-    def _find_latest(self, wanted: ReadAuditEntries) -> list[AuditEntry]:
+    def _find_latest_entries(self, query: ReadAuditEntries) -> list[AuditEntry]:
         entries: list[AuditEntry] = []
-        for entry in self.chain.iter_newest_first():
-            if entry.at < wanted.since or len(entries) == wanted.limit:
+        for entry in self.chain.iter_newest_entries():
+            if entry.at < query.since or len(entries) == query.limit:
                 break
-            if wanted.matches(entry):
+            if query.matches(entry):
                 entries.append(entry)
         return entries[::-1]
 
-    async def expire_tenant(self, tenant: str, before: str, *, plan: bool) -> int:
-        """Delete old entries of a tenant, as `AuditChain.expire_tenant` does."""
+    async def expire_tenant_entries(self, tenant: str, before: str, *, plan: bool) -> int:
+        """Delete old entries of a tenant, as `AuditChain.expire_tenant_entries` does."""
 
         async def expire_under_lock() -> int:
             await self.flush()
             async with self._lock:
                 now = format_timestamp(read_wall_ms())
-                return await asyncio.to_thread(self.chain.expire_tenant, tenant, before=before, now=now, plan=plan)
+                return await asyncio.to_thread(
+                    self.chain.expire_tenant_entries, tenant, before=before, now=now, plan=plan
+                )
 
         return await asyncio.shield(expire_under_lock())
 

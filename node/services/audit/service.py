@@ -122,7 +122,7 @@ class AuditService(Service):
     @handles
     async def _expire_entries(self, call: ExpireAuditEntries) -> int:
         try:
-            return await self._journal.expire_tenant(call.tenant, call.before, plan=call.plan)
+            return await self._journal.expire_tenant_entries(call.tenant, call.before, plan=call.plan)
         except OSError as error:
             raise build_refusal(507, "disk", f"the audit log cannot be rewritten: {error.strerror}") from None
 
@@ -133,12 +133,12 @@ class AuditService(Service):
                     async with asyncio.timeout(SHARE_INTERVAL):
                         await self._journal.waiting.wait()
                 await asyncio.sleep(FLUSH_DELAY)
-                self._journal.release_skipped()
+                self._journal.record_skipped_requests()
                 await self._journal.flush()
                 if read_boottime() - self._shared_at >= SHARE_INTERVAL:
                     await self._share_head()
         finally:
-            self._journal.release_skipped(stopping=True)
+            self._journal.record_skipped_requests(stopping=True)
             await self._journal.flush()
             await self._share_head()
 

@@ -58,18 +58,18 @@ class BackupService(Service):
         if (shipper := self.shipper) is None:
             return
         try:
-            await asyncio.gather(self._ship_forever(shipper), self._watch_peers_and_drill(shipper))
+            await asyncio.gather(self._ship_changes_forever(shipper), self._watch_peers_and_drill(shipper))
         finally:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._try_ship(shipper), FINAL_WRITE_TIMEOUT)
+                await asyncio.wait_for(self._try_ship_changes(shipper), FINAL_WRITE_TIMEOUT)
 
-    async def _ship_forever(self, shipper: BackupShipper) -> None:
+    async def _ship_changes_forever(self, shipper: BackupShipper) -> None:
         while True:
             if self.host.health.synced:  # until then the node assumes it stewards all slots
-                await self._try_ship(shipper)
+                await self._try_ship_changes(shipper)
             await asyncio.sleep(SHIP_INTERVAL)
 
-    async def _try_ship(self, shipper: BackupShipper) -> None:
+    async def _try_ship_changes(self, shipper: BackupShipper) -> None:
         try:
             await shipper.ship_changes()
         except (OSError, ValueError) as error:
@@ -169,7 +169,7 @@ class BackupService(Service):
         kinds = []
         for kind in self.host.membership.shared_records:
             given = records.get(kind.name) if kind.backed_up else None
-            if given and (changed := kind.merge_encoded(base64.b64decode(given), time.time())):
+            if given and (changed := kind.merge_encoded_records(base64.b64decode(given), time.time())):
                 await enrollment.share_records(kind, *changed)
                 kinds.append(kind.label)
         return kinds

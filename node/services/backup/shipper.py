@@ -13,7 +13,7 @@ from pyroaring import BitMap
 from collect_node.schema.backup import DrillResult
 from node.backup import objects
 from node.backup.objects import BackupEntry, BackupObject
-from node.backup.replay import BackupReplay, list_days
+from node.backup.replay import BackupReplay, list_backup_days
 from node.backup.stores import BackupStore
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
@@ -83,17 +83,17 @@ class BackupShipper:
         return bool(self._series.objects)
 
     def _on_changes(self, slot: int, changes: list[FactChange], author: Writer) -> None:
-        if changes and self._is_backed_up_here(slot):
+        if changes and self._should_back_up_slot(slot):
             seq = self._core.replicator.ledgers[slot].heads.get(author, 0)
             self._record_facts(slot, [StoredFact(key, msgspec.msgpack.encode(fact), seq=seq) for key, fact in changes])
 
-    def _is_backed_up_here(self, slot: int) -> bool:
+    def _should_back_up_slot(self, slot: int) -> bool:
         return slot in self._series.copied or self._core.find_steward(slot) == self._core.me
 
     def _record_facts(self, slot: int, content: list[StoredFact] | bytes) -> None:
         if self._bytes > MAX_QUEUED_BYTES:
             self._waiting, self._bytes, self._series.copied, self._safe = [], 0, set(), set()
-        if self._is_backed_up_here(slot):
+        if self._should_back_up_slot(slot):
             self._queue_entry(BackupEntry(read_wall_ms(), slot, content))
 
     def _queue_entry(self, entry: BackupEntry) -> None:
@@ -111,10 +111,10 @@ class BackupShipper:
     async def ship_changes(self) -> None:
         """Write everything that the store lacks. Raises OSError, ValueError; the next call then continues."""
         async with self._busy:
-            await self._ship_locked()
+            await self._ship_changes_under_lock()
 
-    async def _ship_locked(self) -> None:
-        await self._upload_pending()
+    async def _ship_changes_under_lock(self) -> None:
+        await self._upload_pending_object()
         if self._series.day != objects.format_day(read_wall_ms()):
             await self._ship_next_object()
             self._begin_series(safe=self._series.copied)
@@ -163,7 +163,7 @@ class BackupShipper:
             shared=shared,
         )
         self._waiting, self._bytes = [], 0
-        await self._upload_pending()
+        await self._upload_pending_object()
 
     def _encode_changed_records(self) -> dict[str, bytes]:
         now, changed = time.time(), {}
@@ -173,7 +173,7 @@ class BackupShipper:
                 changed[kind.name] = msgspec.msgpack.encode(kind.list_records(now))
         return changed
 
-    async def _upload_pending(self) -> None:
+    async def _upload_pending_object(self) -> None:
         if (content := self._unsent) is not None:
             self.written += await asyncio.to_thread(self._store_object, content)
             self._unsent, self.last, self._sent_at = None, content.name, read_boottime()
@@ -186,7 +186,7 @@ class BackupShipper:
     def _expire_old_days(self) -> None:
         """Delete old days. The latest days are always kept, so a clock that jumps ahead cannot wipe the backup."""
         mesh, days = self._host.mesh_id, int(self._config.keep // 86_400) + 1
-        for day in list_days(self._store, mesh)[:-days]:
+        for day in list_backup_days(self._store, mesh)[:-days]:
             self._store.expire_folder(f"{mesh}/{day}")
 
     # ---- drills
@@ -194,7 +194,7 @@ class BackupShipper:
     async def run_drill(self) -> DrillResult:
         """Read a random slot back, and compare it. If it differs, a new series begins. Raises OSError, ValueError."""
         async with self._busy:
-            await self._ship_locked()
+            await self._ship_changes_under_lock()
             series = self._series
             slot = random.choice([*series.copied] or [None])
             expected = [] if slot is None else list(self._snapshot_slot(slot))
@@ -204,7 +204,7 @@ class BackupShipper:
         facts, problems = await asyncio.to_thread(self._compare_with_store, series, length, numbers, expected)
         if problems:
             async with self._busy:
-                await self._upload_pending()
+                await self._upload_pending_object()
                 self._begin_series(safe=set())
         return DrillResult(
             at=format_timestamp(read_wall_ms()),

@@ -47,13 +47,13 @@ class HealthReport:
     def assess_health(self, answers: Mapping[NodeId, NodeStatus | None]) -> MeshHealth:
         """Judge the mesh. `answers`: the status of each node that was asked; None if it did not answer."""
         concerns = [*self._gather_warnings(answers), *self.list_shared_concerns(answers)]
-        self._set_start_times(concerns)
+        self._set_concern_start_times(concerns)
         return judge_health([*concerns, *self.list_task_concerns(None)])
 
     def list_task_concerns(self, tenant: str | None) -> list[Concern]:
         return [concern for service in self._host.services for concern in service.list_concerns(tenant)]
 
-    def _set_start_times(self, concerns: list[Concern]) -> None:
+    def _set_concern_start_times(self, concerns: list[Concern]) -> None:
         now = read_wall_ms()
         self._seen = {key: seen for key, seen in self._seen.items() if now - seen[1] < FORGET_AFTER_MS}
         for concern in concerns:
@@ -104,7 +104,7 @@ class HealthReport:
                     effect="numbers and tasks may be missing here",
                     remedy="look at its log",
                 )
-            elif not self._core.ownership.is_ready(node):
+            elif not self._core.ownership.is_node_ready(node):
                 reason = f": {member.meta.reason}" if member.meta.reason else ""
                 yield Concern(id=f"unready {node}", what=f"node {name} is not ready{reason}", effect="it takes no work")
 

@@ -46,7 +46,7 @@ def _read_gauges(host: ServiceHost) -> dict[str, tuple[str, float]]:
         ),
         "collect_replication_missing_writes": (
             "Writes that another replica has and the node lacks.",
-            core.replication_lag.count_missing(core.now),
+            core.replication_lag.count_missing_envelopes(core.now),
         ),
         "collect_slots_without_enough_copies": (
             "Parts of the task list that have fewer copies than they should.",

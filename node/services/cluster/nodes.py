@@ -39,23 +39,23 @@ class DrainControl:
         self._done = False
         if self.requested:
             log.warning("this node is still draining from before its restart; `collect drain NODE --cancel` stops that")
-            self._apply_to_core(wanted=True)
+            self._set_core_draining(draining=True)
 
     @property
     def requested(self) -> bool:
         return self._path.exists()
 
-    def set_draining(self, *, wanted: bool) -> None:
+    def set_draining(self, *, draining: bool) -> None:
         """Start or cancel the drain. The order is saved to disk first.
 
         Raises Refused: 409 if no other node can take over, 507 if the write fails.
         """
-        if wanted == self.requested:
+        if draining == self.requested:
             return
-        if wanted and self._is_only_node():
+        if draining and self._is_only_node():
             raise build_refusal(409, "nobody-else", f"this node cannot be drained: {ONLY_NODE_MESSAGE}")
         try:
-            if wanted:
+            if draining:
                 replace_file(self._path, b"1\n")
             else:
                 self._path.unlink()
@@ -66,12 +66,12 @@ class DrainControl:
                 f"the order cannot be written to the node's disk ({error.strerror}); nothing was changed. Free some "
                 "space there, or stop the node and let others take over with `collect drain NODE --forget`",
             ) from None
-        log.info("this node is drained" if wanted else "the drain of this node was cancelled")
-        self._apply_to_core(wanted=wanted)
+        log.info("this node is drained" if draining else "the drain of this node was cancelled")
+        self._set_core_draining(draining=draining)
 
-    def _apply_to_core(self, *, wanted: bool) -> None:
-        self._core.copies.draining = wanted
-        self._core.executor.set_paused(paused=wanted)
+    def _set_core_draining(self, *, draining: bool) -> None:
+        self._core.copies.draining = draining
+        self._core.executor.set_paused(paused=draining)
         self._done = False
 
     def _is_only_node(self) -> bool:
@@ -184,7 +184,7 @@ class NodeControl:
     @handles
     async def _obey_order(self, order: PauseNode | DrainNode) -> NodeStatus:
         if isinstance(order, DrainNode):
-            self._drain.set_draining(wanted=order.action == "drain")
+            self._drain.set_draining(draining=order.action == "drain")
         elif self._drain.requested:
             detail = f"this node is being drained; {order.action} it after `collect drain NODE --cancel`"
             raise build_refusal(409, "draining", detail)

@@ -63,7 +63,7 @@ class ClusterOverview:
     @handles
     async def report_status(self, _: ReadNodeStatus) -> NodeStatus:
         tasks = Counter[str]()
-        for (_tenant, state), number in (await self._host.counts.read_for_users()).items():
+        for (_tenant, state), number in (await self._host.counts.read_user_counts()).items():
             tasks[state] += number
         return NodeStatus(
             self.core.copies.count_missing_copies(),
@@ -108,9 +108,9 @@ class ClusterOverview:
     def record_sample(self) -> None:
         """Extend the history. Call it every `HISTORY_STEP` seconds."""
         self._rate_history.append(self._measure_rates()[1])
-        self.judge_locally()
+        self.judge_health_locally()
 
-    def judge_locally(self) -> MeshHealth:
+    def judge_health_locally(self) -> MeshHealth:
         """Return the health of the mesh as far as this node knows it without asking the others."""
         return self.report.assess_health({self.core.me: NodeStatus(self.core.copies.count_missing_copies())})
 

@@ -29,14 +29,14 @@ class ClusterService(Service):
         self._tenants = TenantView(host, self._nodes.overview)
         self.parts = (self._nodes, self._nodes.overview, self._tenants)
         if "api" not in host.config.node.roles:
-            self.guards = (self._only_probes,)
+            self.guards = (self._refuse_all_but_probes,)
 
-    async def _only_probes(self, request: web.Request) -> None:
+    async def _refuse_all_but_probes(self, request: web.Request) -> None:
         if request.path not in PROBES:
             raise build_refusal(503, "no-api", "this node does not have the role api; ask a node that has it")
 
     async def collect_metrics(self) -> Iterable[Metric]:
-        return collect_node_metrics(self.host, self._nodes.overview.judge_locally().state)
+        return collect_node_metrics(self.host, self._nodes.overview.judge_health_locally().state)
 
     def list_warnings(self) -> Iterable[str]:
         return self.host.notices()

@@ -64,7 +64,7 @@ class TenantView:
 
     @handles
     async def _report_status(self, call: ReadTenantStatus) -> TenantStatus:
-        counts, samples = await self._host.counts.read_for_users(), list(self._samples)
+        counts, samples = await self._host.counts.read_user_counts(), list(self._samples)
         return TenantStatus(
             tasks={state: number for (owner, state), number in counts.items() if owner == call.tenant},
             load=_compute_rates(call.tenant, samples[-2:][0], self._take_sample()),
@@ -97,7 +97,7 @@ class TenantView:
         )
 
     def _assess_health(self, tenant: str, mesh: MeshHealth | None) -> MeshHealth:
-        if (exhausted := self._host.quotas.find_exhausted(tenant)) is not None:
+        if (exhausted := self._host.quotas.find_exhausted_quota(tenant)) is not None:
             concern = Concern(id="quota", what=str(exhausted), remedy="ask an admin of the mesh", failing=True)
             return MeshHealth(state="failing", summary="your tasks wait: a quota is used up", concerns=[concern])
         node_health = judge_health([concern for concern in (mesh.concerns if mesh else ()) if not concern.tenant])

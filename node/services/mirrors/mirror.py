@@ -26,8 +26,8 @@ from node.services.mirrors.rows import (
     MirrorRow,
     MirrorStore,
     build_rows,
-    describe_difference,
-    may_change,
+    describe_row_difference,
+    may_row_change,
 )
 from sharding.ids import TaskId, parse_task_id
 from sharding.ownership import Token
@@ -99,7 +99,7 @@ class Mirror:
     async def _sync_step(self, store: MirrorStore) -> bool:
         """Write some changes, and sweep some slots. Returns whether there was more to do."""
         async with self._busy:
-            tasks, more = self._take_changed(), bool(self._changed)
+            tasks, more = self._take_changed_batches(), bool(self._changed)
             await self._write_tasks(store, tasks, changed=True)
             slots = [self._unswept.pop() for _ in range(min(SLOTS_PER_SWEEP, len(self._unswept)))]
             await self._write_tasks(store, self._select_all_tasks(slots), changed=False)
@@ -126,7 +126,7 @@ class Mirror:
         for rows in self._chunk_rows(self._select_all_tasks([slot]), store):
             for table in store.tables:
                 unequal = [mismatch for mismatch in await _compare_rows(store, table, rows) if mismatch.how]
-                late = [row for row in unequal if row.how != AHEAD and self._is_pending(row.task)]
+                late = [row for row in unequal if row.how != AHEAD and self._is_task_pending(row.task)]
                 late_ids = {row.id for row in late}
                 findings += [
                     self._build_finding(table, row, repair=repair) for row in unequal if row.id not in late_ids
@@ -147,7 +147,7 @@ class Mirror:
                 if (batch := parse_batch_name(key)) is not None:
                     self._changed.setdefault((slot, batch), BitMap()).update(_list_affected_indexes(key, fact))
 
-    def _take_changed(self) -> TaskSelection:
+    def _take_changed_batches(self) -> TaskSelection:
         """Take the batches that have waited longest, with about `ROWS_PER_CHUNK` tasks."""
         taken, count = TaskSelection(), 0
         while self._changed and count < ROWS_PER_CHUNK:
@@ -163,7 +163,7 @@ class Mirror:
         self._unswept.update(slot for slot, claim in claims.items() if claim != self._claims.get(slot))
         self._claims = claims
 
-    def _is_pending(self, task: str) -> bool:
+    def _is_task_pending(self, task: str) -> bool:
         task_id = parse_task_id(task)
         assert task_id is not None
         slot, batch, index = task_id
@@ -183,22 +183,24 @@ class Mirror:
         for rows in self._chunk_rows(tasks, store):
             for table in store.tables:
                 compared = await _compare_rows(store, table, rows)
-                stale = [entry for entry in compared if entry.how or (changed and entry.row and may_change(entry.row))]
+                stale = [
+                    entry for entry in compared if entry.how or (changed and entry.row and may_row_change(entry.row))
+                ]
                 await _apply_differences(store, table, stale)
 
     def _chunk_rows(self, tasks: TaskSelection, store: MirrorStore) -> Iterator[list[MirrorRow]]:
         """Yield the rows in chunks. All rows of a task are in the same chunk."""
         rows: list[MirrorRow] = []
         for (slot, batch), indexes in tasks.items():
-            for reader in self._open_readers(slot, batch, indexes):
-                rows += build_rows(reader, compute_version(self._core.replicator.ensure_ledger(slot)), store.tables)
+            for reader in self._open_task_readers(slot, batch, indexes):
+                rows += build_rows(reader, compute_row_version(self._core.replicator.ensure_ledger(slot)), store.tables)
                 if len(rows) >= ROWS_PER_CHUNK:
                     yield rows
                     rows = []
         if rows:
             yield rows
 
-    def _open_readers(self, slot: int, batch: str, indexes: BitMap | None) -> Iterator[TaskReader]:
+    def _open_task_readers(self, slot: int, batch: str, indexes: BitMap | None) -> Iterator[TaskReader]:
         if self._core.find_steward(slot) != self._core.me:
             self._claims.pop(slot, None)  # if the slot comes back, it is swept
             return
@@ -219,7 +221,7 @@ class Mirror:
         return ledger if batch in ledger.batches else None
 
 
-def compute_version(ledger: Ledger) -> int:
+def compute_row_version(ledger: Ledger) -> int:
     """Return a version that grows with each new steward, and then with each envelope."""
     return min(ledger.get_claim()[0] << 36 | sum(ledger.heads.values()), 2**63 - 1)
 
@@ -245,7 +247,7 @@ async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow
     compared = []
     for row in rows:
         if row.table == table:
-            how = describe_difference(row, stored.pop(row.values["id"], None))
+            how = describe_row_difference(row, stored.pop(row.values["id"], None))
             compared.append(RowDifference(row.values["id"], row.values["task"], row, how))
     return compared + [
         RowDifference(name, values["task"], None, "is not in the mesh")

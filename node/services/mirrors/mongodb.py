@@ -74,16 +74,16 @@ def _build_document(row: MirrorRow) -> dict[str, Any]:
         name: dt.datetime.fromisoformat(value) if value and kinds[name] == "timestamp" else value
         for name, value in row.values.items()
     }
-    return {"_id": values.pop("id"), **values, **_make_storable(msgspec.to_builtins(row.details(), str_keys=True))}
+    return {"_id": values.pop("id"), **values, **_to_bson_value(msgspec.to_builtins(row.details(), str_keys=True))}
 
 
-def _make_storable(value: Any, depth: int = 0) -> Any:
+def _to_bson_value(value: Any, depth: int = 0) -> Any:
     """Turn values that MongoDB would refuse into JSON text. Otherwise one odd record would stop the whole mirror."""
     match value:
         case dict() if depth < MAX_DEPTH and not any(key.startswith("$") or "\0" in key for key in value):
-            return {key: _make_storable(inner, depth + 1) for key, inner in value.items()}
+            return {key: _to_bson_value(inner, depth + 1) for key, inner in value.items()}
         case list() | tuple() if depth < MAX_DEPTH:
-            return [_make_storable(inner, depth + 1) for inner in value]
+            return [_to_bson_value(inner, depth + 1) for inner in value]
         case int() if -(2**63) <= value < 2**63:
             return value
         case float() | None:

@@ -70,7 +70,7 @@ class Broker:
                 connected()
                 takers = (self._consume_tasks(channel, arrived) for _ in range(PREFETCH))
                 async with run_concurrently(
-                    _wait_until_closed(channel), self._publish_events(channel), *takers
+                    _wait_until_channel_closed(channel), self._publish_events(channel), *takers
                 ) as ends:
                     done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
                     if not (end := done.pop()).cancelled():  # the driver cancels calls on a closed channel
@@ -87,7 +87,7 @@ class Broker:
             try:
                 await self._host.rpc.call_local(SubmitTaskFile(_parse_task(message), _derive_idempotency_key(message)))
             except Refused as refused:
-                if _should_requeue(refused):
+                if _should_requeue_message(refused):
                     await asyncio.sleep(REQUEUE_DELAY)
                     await channel.basic_nack(message.delivery_tag, requeue=True)
                     continue
@@ -99,7 +99,7 @@ class Broker:
     async def _publish_events(self, channel: AbstractChannel) -> None:
         while True:
             await self._host.events.wait_for_event(self._published)
-            events = self._host.events.list_since(self._published)[:MAX_UNCONFIRMED]
+            events = self._host.events.list_events_after(self._published)[:MAX_UNCONFIRMED]
             await asyncio.gather(*(self._publish_event(channel, event) for event in events))
             self._published = events[-1][0]
 
@@ -130,17 +130,17 @@ async def _declare_topology(rabbit: RabbitConnection) -> AbstractChannel:
     return channel
 
 
-async def _wait_until_closed(channel: Any) -> None:
+async def _wait_until_channel_closed(channel: Any) -> None:
     """Return when no more messages can come."""
     while channel.consumers and not channel.is_closed:
         await asyncio.sleep(REQUEUE_DELAY)
 
 
-def _should_requeue(refused: Refused) -> bool:
+def _should_requeue_message(refusal: Refused) -> bool:
     """Decide whether to requeue a message. It blocks those behind it, so it must not wait for a daily quota."""
-    if refused.problem.status == 429 and refused.problem.errors:
-        return any(item.value == "submit_rate" for item in refused.problem.errors)
-    return refused.problem.status > 500 or refused.retry_after is not None
+    if refusal.problem.status == 429 and refusal.problem.errors:
+        return any(item.value == "submit_rate" for item in refusal.problem.errors)
+    return refusal.problem.status > 500 or refusal.retry_after is not None
 
 
 def _parse_task(message: DeliveredMessage) -> Any:

@@ -104,19 +104,19 @@ def _build_run_details(reader: TaskReader, run: Run) -> Values:
     return {"shards": reader.list_shards(run.id, slice(MAX_LISTED_ITEMS)), "dropped": run.records.dropped}
 
 
-def may_change(row: MirrorRow) -> bool:
+def may_row_change(row: MirrorRow) -> bool:
     """Check whether columns that are not compared may have changed."""
     return row.table == TASKS or (row.table == RUNS and row.values["state"] not in TERMINAL)
 
 
-def describe_difference(row: MirrorRow, stored: Values | None) -> str:
+def describe_row_difference(row: MirrorRow, stored_row: Values | None) -> str:
     """Say how the stored row differs, as the end of a sentence. Returns "" if it does not."""
-    if stored is None:
+    if stored_row is None:
         return "is missing"
-    if (stored["version"] or 0) > row.values["version"]:
+    if (stored_row["version"] or 0) > row.values["version"]:
         return AHEAD
     compared: Sequence[str] = COMPARED_COLUMNS[row.table]
-    if row.values.get("state") in ACTIVE_STATES and stored["state"] in ACTIVE_STATES:
+    if row.values.get("state") in ACTIVE_STATES and stored_row["state"] in ACTIVE_STATES:
         compared = ("revision",) if row.table == TASKS else ()
-    unequal = (name for name in compared if stored[name] != row.values[name])
-    return "; ".join(f"has {name} {stored[name]}, not {row.values[name]}" for name in unequal)
+    unequal = (name for name in compared if stored_row[name] != row.values[name])
+    return "; ".join(f"has {name} {stored_row[name]}, not {row.values[name]}" for name in unequal)

@@ -37,7 +37,7 @@ class MirrorService(Service):
         self._failures: dict[str, str] = {}
 
     async def run(self) -> None:
-        running = {asyncio.create_task(self._serve_forever(name)) for name in self._stores}
+        running = {asyncio.create_task(self._serve_store_forever(name)) for name in self._stores}
         try:
             await asyncio.Event().wait()
         finally:
@@ -59,8 +59,8 @@ class MirrorService(Service):
             samples.append(Metric("collect_store_backlog", "gauge", about, store.waiting, labels))
         return samples
 
-    async def _serve_forever(self, name: str) -> None:
-        handler, on_success = self._stores[name], partial(self._mark_recovered, name)
+    async def _serve_store_forever(self, name: str) -> None:
+        handler, on_success = self._stores[name], partial(self._mark_store_recovered, name)
         while True:
             try:
                 if isinstance(handler, Mirror):
@@ -76,7 +76,7 @@ class MirrorService(Service):
                 self._failures[name] = _describe_error(error)
             await asyncio.sleep(RECONNECT_DELAY)
 
-    def _mark_recovered(self, name: str) -> None:
+    def _mark_store_recovered(self, name: str) -> None:
         if self._failures.pop(name, None):
             log.info("a store can be used again", store=name)
 

@@ -99,7 +99,7 @@ class AdaptiveLimit:
         if overloaded:
             self._errors += began == self.round
             if self._errors >= max(OVERLOAD_COUNT, ERROR_SHARE * self._current.count):
-                self._back_off()
+                self._lower_limit()
             return
         if self._phase != "restart" or (self._late and began != self.round):
             self._detect_sudden_queue(seconds, now)
@@ -125,7 +125,7 @@ class AdaptiveLimit:
                 self._phase, self._step = "restart", MAX_STEP
                 self._begin_round(served)
 
-    def _back_off(self) -> None:
+    def _lower_limit(self) -> None:
         self._step = max(-MAX_STEP, min(-MIN_STEP, 2 * self._step))
         self._rounds_to_wait = min(MAX_HOLD_ROUNDS, 2 * self.value)
         self._begin_round(int(self.value * (1 + self._step)))
@@ -138,7 +138,7 @@ class AdaptiveLimit:
         self._step, self._rounds_to_wait = max(MIN_STEP, self._step), max(0, self._rounds_to_wait - 1)
         limit, slack = self.value, self._slack
         served = limit * min(1.0, slack * self._base.mean / self._current.mean)
-        if self._base_is_stale():
+        if self._is_baseline_stale():
             self._phase, self._step, limit = "drain", 2 * MIN_STEP, int(DRAIN_SHARE * served / slack)
         elif self._phase == "climb" and self._current.is_slower_than(self._base, QUEUE_FACTOR * slack):
             limit = math.ceil(served - 0.2)
@@ -148,7 +148,7 @@ class AdaptiveLimit:
             limit, self._step = math.ceil(limit * (1 + self._step)), min(MAX_STEP, 1.2 * self._step)
         self._begin_round(min(limit, ceiling))
 
-    def _base_is_stale(self) -> bool:
+    def _is_baseline_stale(self) -> bool:
         if self._phase == "hold" and (
             not self._rounds_to_wait or self._current.is_slower_than(self._base, REMEASURE_FACTOR * self._slack)
         ):

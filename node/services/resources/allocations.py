@@ -102,7 +102,7 @@ class Allocations:
     async def _record_permit(self, call: RecordPermit) -> None:
         self._until[call.key, call.holder] = read_boottime() + call.ttl
 
-    async def renew_all(self) -> None:
+    async def renew_all_permits(self) -> None:
         self._until = {names: until for names, until in self._until.items() if until > read_boottime()}
         await asyncio.gather(*(self._notify_coordinator(*names, "renew") for names in self._until))
 

@@ -44,7 +44,7 @@ SHARED_MEMORY: dict[ScopeKind, Setting[int | None]] = {
 LIMITS = (CONCURRENCY, NODE_CONCURRENCY, MEMORY, *SHARED_MEMORY.values())
 
 
-def apply_limits(host: ServiceHost) -> None:
+def apply_resource_limits(host: ServiceHost) -> None:
     core, settings, node = host.core, host.settings, host.config.node
     mesh_limit = settings.get(NODE_CONCURRENCY, node.name) or settings.get(CONCURRENCY)
     node_limit = core.config.concurrency if "collect" in node.roles else 0
@@ -54,6 +54,6 @@ def apply_limits(host: ServiceHost) -> None:
     host.memory.limits = {
         MemoryScope(kind, name.removeprefix("default:")): limit
         for kind, setting in SHARED_MEMORY.items()
-        for name, limit in settings.get_all(setting).items()
+        for name, limit in settings.get_all_values(setting).items()
         if kind != "node" or name == node.name
     }

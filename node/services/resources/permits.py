@@ -88,12 +88,12 @@ class PermitQueue:
                 outcome[0], overloaded=outcome[1], began=claim.round, ceiling=ceiling, now=now
             )
 
-    def drop_expired(self, now: float) -> None:
+    def drop_expired_claims(self, now: float) -> None:
         for claims in (self.open, self.waiting):
             for request in [request for request, claim in claims.items() if claim.until <= now]:
                 del claims[request]
 
-    def grant_waiting(self, setting: Concurrency, now: float) -> None:
+    def grant_waiting_claims(self, setting: Concurrency, now: float) -> None:
         self.open = {request: claim for request, claim in self.open.items() if claim.until > now}
         while self.waiting and now >= self._opens and len(self.open) < self.compute_limit(setting):
             request = next(iter(self.waiting))
@@ -107,9 +107,9 @@ class SharedPermits:
         self._host, self._rates = host, rates
         self.permits: dict[str, PermitQueue] = {}
 
-    def drop_unused(self, now: float) -> None:
+    def drop_unused_queues(self, now: float) -> None:
         for key, permits in list(self.permits.items()):
-            permits.drop_expired(now)
+            permits.drop_expired_claims(now)
             if not (permits.open or permits.waiting or (self.get_setting(key) and self._rates.is_coordinator(key))):
                 del self.permits[key]
 
@@ -145,7 +145,7 @@ class SharedPermits:
                 permits.release(request, setting, call.outcome, now)
         if lock.until <= now:
             raise build_refusal(503, "no-turn", lock.trouble)
-        permits.grant_waiting(setting, now)
+        permits.grant_waiting_claims(setting, now)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GRANT_AHEAD / 2):
                 return given is None or await given.wait()

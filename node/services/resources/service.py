@@ -9,7 +9,7 @@ from node.execution.shared_rate import RENEWAL_INTERVAL, qualify_rate_key
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.resources.allocations import Allocations
-from node.services.resources.limits import LIMITS, apply_limits
+from node.services.resources.limits import LIMITS, apply_resource_limits
 from node.services.resources.permits import TARGET_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
@@ -22,7 +22,7 @@ class ResourceService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         for prefix in ("limits.", "memory."):
-            host.settings.add_listener(prefix, lambda: apply_limits(host))
+            host.settings.add_listener(prefix, lambda: apply_resource_limits(host))
         self._rates = SharedRates(host)
         self._permits = SharedPermits(host, self._rates)
         self._allocations = Allocations(host, self._permits)
@@ -55,5 +55,5 @@ class ResourceService(Service):
         while True:
             for schedule in self._rates.schedules.values():
                 schedule.measure_rate(read_boottime())
-            self._permits.drop_unused(read_boottime())
-            await asyncio.gather(self._allocations.renew_all(), asyncio.sleep(RENEWAL_INTERVAL))
+            self._permits.drop_unused_queues(read_boottime())
+            await asyncio.gather(self._allocations.renew_all_permits(), asyncio.sleep(RENEWAL_INTERVAL))

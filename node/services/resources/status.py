@@ -58,11 +58,11 @@ class ResourceStatus:
             yield ResourceUse(scope.kind, scope.name, "memory", memory.used.get(scope, 0), limit, scope.setting, node)
 
     def _list_target_usage(self) -> Iterator[ResourceUse]:
-        for key, rate in self._host.settings.get_all(RATES).items():
+        for key, rate in self._host.settings.get_all_values(RATES).items():
             if self._rates.is_coordinator(key):
                 used = self._rates.schedules.get(key, TokenSchedule()).per_second
                 yield ResourceUse("target", key, "rate", used, rate, RATES.prefix + key)
-        for key, setting in self._host.settings.get_all(TARGET_CONCURRENCY).items():
+        for key, setting in self._host.settings.get_all_values(TARGET_CONCURRENCY).items():
             if self._rates.is_coordinator(key):
                 queue = self._permits.permits.get(key, PermitQueue())
                 limit, name = queue.compute_limit(setting), TARGET_CONCURRENCY.prefix + key

@@ -47,12 +47,14 @@ class SinkErasures:
     async def erase_records(self, task: LiveTask, erasure: Erasure) -> tuple[int, str | None]:
         """Return the number of erased records, and why some may be left."""
         core = self._host.core
-        eligible = [node for node, reasons in core.steward.leasing.explain_nodes(task.needs).items() if not reasons]
+        eligible = [
+            node for node, reasons in core.steward.leasing.explain_node_eligibility(task.needs).items() if not reasons
+        ]
         if not eligible:
             return 0, "no node has the roots, secrets and plugins of the task"
         call = EraseRecords(task.tenant, task.effective.raw, erasure)
         try:
-            return await call_while_alive(self._host, core.me if core.me in eligible else eligible[0], call)
+            return await call_node_while_alive(self._host, core.me if core.me in eligible else eligible[0], call)
         except (NoAnswer, Refused) as error:
             return 0, str(error)
 
@@ -72,7 +74,7 @@ class SinkErasures:
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.
                 async with nullcontext() if erasure.plan else locks.hold(f"erase-{erasure.task}", wait=LOCK_WAIT):
-                    report = await self._run_until_finished(job)
+                    report = await self._run_job_until_finished(job)
             except CollectError as error:
                 problems.append(f"sink {table['plugin']}: {error}")
                 continue
@@ -84,14 +86,14 @@ class SinkErasures:
                 problems.append(describe_remains(remains))
         return count, "; ".join(problems) or None
 
-    async def _run_until_finished(self, job: Job) -> JobReport:
+    async def _run_job_until_finished(self, job: Job) -> JobReport:
         """Run the job in a worker, again if it was interrupted through no fault of its own."""
         while (report := await self._host.run_in_worker(job, ERASURE_TIMEOUT)).state == "stopped":
             pass
         return report
 
 
-async def call_while_alive(host: ServiceHost, node: NodeId, call: Call[R]) -> R:
+async def call_node_while_alive(host: ServiceHost, node: NodeId, call: Call[R]) -> R:
     """Call the node, and wait as long as it is alive. Raises NoAnswer, Refused."""
     ownership = host.core.ownership
     member = ownership.members[node]
@@ -112,7 +114,7 @@ def describe_remains(places: Sequence[str]) -> str:
 
 def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:
     """Name the parts of a task's history that contain one of the values."""
-    places = {place for run in facts.runs.values() for place in _search_run(run, erasure)}
+    places = {place for run in facts.runs.values() for place in _find_remains_in_run(run, erasure)}
     for summary in facts.summaries:
         if erasure.occurs_in([text for _, text, _ in summary.totals.drops.values()]):
             places.add(_ERRORS)
@@ -121,7 +123,7 @@ def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:
     return [f"{place} of the task's runs" for place in sorted(places)]
 
 
-def _search_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
+def _find_remains_in_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
     live = [shard for progress in run.live.values() for shard in progress.shards.values()]
     shards: list[ShardProgress | EndedShard] = [*live, *run.ended.values()]
     positions = [shard.position for shard in shards] + [letter.position for letter in run.letters.values()]

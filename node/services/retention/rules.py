@@ -28,7 +28,7 @@ class RetentionRule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     audit: Seconds | None = None
 
 
-def _check_rule(rule: RetentionRule) -> None:
+def _check_retention_rule(rule: RetentionRule) -> None:
     if (rule.records is None) == bool(rule.field):
         raise ValueError('needs both records and field, such as {records = "90d", field = "created_at"}')
     if 0 in (rule.tasks, rule.runs, rule.dead_letters, rule.records, rule.audit):
@@ -40,7 +40,11 @@ def _check_rule(rule: RetentionRule) -> None:
 
 
 RULES: Setting[RetentionRule | None] = Setting(
-    "retention.*", RetentionRule, None, "How long the data of TENANT or of TENANT:TASK is kept.", check=_check_rule
+    "retention.*",
+    RetentionRule,
+    None,
+    "How long the data of TENANT or of TENANT:TASK is kept.",
+    check=_check_retention_rule,
 )
 RUNS = Setting(
     "tasks.keep_runs",
@@ -50,7 +54,9 @@ RUNS = Setting(
 )
 
 
-def find_rule(rules: Mapping[str, RetentionRule | None], tenant: str, name: str | None) -> RetentionRule | None:
+def find_retention_rule(
+    rules: Mapping[str, RetentionRule | None], tenant: str, name: str | None
+) -> RetentionRule | None:
     """Find the rule for a task. Its own rule replaces its tenant's rule."""
     own = (f"{tenant}:{name}", f"{tenant}:{name.partition('.')[0]}") if name else ()
     return next((rules[key] for key in (*own, tenant) if key in rules), None)

@@ -25,8 +25,8 @@ from node.core.task_view import TaskReader, format_timestamp
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
-from node.services.retention.erasure import SinkErasures, call_while_alive, describe_remains, find_remains
-from node.services.retention.rules import RULES, RetentionRule, find_rule
+from node.services.retention.erasure import SinkErasures, call_node_while_alive, describe_remains, find_remains
+from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
 from state.commands import Delete
@@ -82,7 +82,7 @@ class Sweeper:
     async def expire_audit_logs(self, nodes: list[NodeId], request: SweepRequest) -> list[DeletionReport]:
         """Have these nodes delete the old entries of tenants from their audit logs."""
         results = []
-        for key, rule in () if request.field or request.task else self._host.settings.get_all(RULES).items():
+        for key, rule in () if request.field or request.task else self._host.settings.get_all_values(RULES).items():
             tenant, _, name = key.partition(":")
             if rule.audit is None or request.tenant not in (None, tenant):
                 continue
@@ -99,7 +99,7 @@ class Sweeper:
         name = self._core.ownership.members[node].meta.name
         try:
             call = ExpireAuditEntries(result.tenant or "", format_timestamp(since_ms), result.plan)
-            count = await call_while_alive(self._host, node, call)
+            count = await call_node_while_alive(self._host, node, call)
         except (NoAnswer, Refused) as error:
             result.problem = f"the audit log of node {name} was left out: {error}"
             return
@@ -114,7 +114,7 @@ class Sweeper:
         if node is None:
             return [DeletionReport(problem="some tasks have no steward now; repeat the command later")]
         try:
-            return await call_while_alive(self._host, node, SweepSlots(slots, request))
+            return await call_node_while_alive(self._host, node, SweepSlots(slots, request))
         except (NoAnswer, Refused) as error:
             return [DeletionReport(problem=str(error))]
 
@@ -124,16 +124,16 @@ class Sweeper:
 
     async def sweep_slots(self, slots: list[int], request: SweepRequest) -> AsyncIterator[DeletionReport]:
         """Yield a result for each batch with findings. If the request names tasks, every matching batch has one."""
-        rules = self._host.settings.get_all(RULES)
+        rules = self._host.settings.get_all_values(RULES)
         only = parse_task_id(request.task or "")
         for first, tenant, name in self._list_batches(slots) if rules or request.field else ():
             await asyncio.sleep(0)
             task = first._replace(group_index=only.group_index) if only else first
-            rule = RetentionRule() if request.field else find_rule(rules, tenant, name)
+            rule = RetentionRule() if request.field else find_retention_rule(rules, tenant, name)
             if (
                 rule is None
                 or not request.selects_task(task, tenant, name)
-                or (only and not self._open_readers(task, request))
+                or (only and not self._open_task_readers(task, request))
             ):
                 continue
             result = DeletionReport(task=str(task), name=name, tenant=tenant, plan=request.plan or rule.plan)
@@ -162,7 +162,7 @@ class Sweeper:
             }
             yield from ((TaskId(slot, batch, 0), *owner) for batch, owner in owners.items())
 
-    def _open_readers(self, first: TaskId, request: SweepRequest, *, plain: bool = True) -> list[TaskReader]:
+    def _open_task_readers(self, first: TaskId, request: SweepRequest, *, plain: bool = True) -> list[TaskReader]:
         """Open the tasks of a batch that the request selects. `plain`: also tasks that ended without incident."""
         slot, batch, _ = first
         ledger = self._compactor.read_archived(slot, batch) or self._core.replicator.ensure_ledger(slot)
@@ -180,7 +180,7 @@ class Sweeper:
             before=format_timestamp(_compute_cutoff(rule.records)) if rule.records else "",
         )  # fmt: skip
         if erasure.field or rule.dead_letters:
-            for reader in self._open_readers(first, request, plain=bool(erasure.field)):
+            for reader in self._open_task_readers(first, request, plain=bool(erasure.field)):
                 source = self._host.registry.find_source(reader.effective.spec.source["plugin"])
                 erasure = msgspec.structs.replace(erasure, counted_positions=(source or Source).counted_positions)
                 await self._erase_letters(reader, erasure, _compute_cutoff(rule.dead_letters), result)
@@ -188,7 +188,7 @@ class Sweeper:
                     await self._erase_records(reader, erasure, result)
                 if erasure.values and (places := find_remains(reader.facts, erasure)):
                     _add_problem(result, describe_remains(places))
-        for reader in self._open_readers(first, request, plain=False) if rule.runs else ():
+        for reader in self._open_task_readers(first, request, plain=False) if rule.runs else ():
             if len(reader.facts.runs) > 1:
                 await self._prune_runs(reader.id, _compute_cutoff(rule.runs), result)
 
@@ -203,7 +203,7 @@ class Sweeper:
 
     def _accumulates_records(self, first: TaskId, request: SweepRequest) -> bool:
         """Check whether the runs accumulate records. After a deletion, the next submit would replace them all."""
-        return any(reader.effective.spec.mode != "full" for reader in self._open_readers(first, request))
+        return any(reader.effective.spec.mode != "full" for reader in self._open_task_readers(first, request))
 
     async def _erase_records(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
@@ -246,7 +246,9 @@ class Sweeper:
         )
         if end is None or not end.states or end.ended_ms >= since_ms:
             return
-        indexes = [reader.id.group_index for reader in self._open_readers(first, request) if not reader.desired.deleted]
+        indexes = [
+            reader.id.group_index for reader in self._open_task_readers(first, request) if not reader.desired.deleted
+        ]
         if not result.plan:
             self._compactor.restore_batch(slot, batch)
             fact = user_facts.build_command_fact(

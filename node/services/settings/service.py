@@ -21,7 +21,7 @@ from node.calls import Call, handles
 from node.config.setting import Setting
 from node.execution.plugin_calls import ReadPluginSetting
 from node.problems import build_validation_error
-from node.security.revisions import Revision, find_conflicts
+from node.security.revisions import Revision, find_revision_conflicts
 from node.service import Metric, Service, ServiceHost
 from node.services.settings.view import SettingsView
 from node.spec.model import RequestBody
@@ -123,7 +123,7 @@ class SettingService(Service):
                 events.publish(
                     "settings", {"revision": revision.number, "who": revision.who, "keys": list(revision.edits)}
                 )
-        for conflict in find_conflicts(after):
+        for conflict in find_revision_conflicts(after):
             if not known.issuperset((conflict.lost.stamp, conflict.won.stamp)):
                 details = SettingsView(self.host, admin=False).describe_conflict(conflict)
                 log.warning("two nodes changed a setting concurrently", **details)
@@ -187,7 +187,7 @@ class SettingService(Service):
     ) -> Reply[SettingRevision]:
         who, expected = change.caller.name, change.if_revision
         revision = self._settings.plan_update(values, who=who, lasts=lasts, if_revision=expected)
-        await self._check_on_other_nodes(values)
+        await self._check_values_on_peers(values)
         if not change.plan:
             revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
             edits = SettingsView(self.host, admin=False).describe_revision(revision).changes
@@ -212,7 +212,7 @@ class SettingService(Service):
         stamps = sorted((key, last.stamp) for key, last in settings.current.items() if key not in settings.rejected)
         return settings.revision, hashlib.blake2b(msgspec.msgpack.encode(stamps), digest_size=8).hexdigest()
 
-    async def _check_on_other_nodes(self, changes: Mapping[str, Any]) -> None:
+    async def _check_values_on_peers(self, changes: Mapping[str, Any]) -> None:
         """Raise Refused 422 if another live node cannot use a value. It may have another version, or other plugins."""
         core, problems = self.host.core, SpecProblems()
         names = {node: core.ownership.members[node].meta.name for node in core.ownership.get_live_nodes() - {core.me}}

@@ -8,7 +8,7 @@ from collect_node.schema.cluster import SettingChange, SettingRevision, SettingV
 from gossip.identity import NodeId
 from node.core.task_view import format_timestamp
 from node.problems import build_refusal
-from node.security.revisions import MAX_HISTORY, UNSET, Revision, SettingConflict, find_conflicts
+from node.security.revisions import MAX_HISTORY, UNSET, Revision, SettingConflict, find_revision_conflicts
 from node.service import ServiceHost
 from node.spec.problems import MASK
 
@@ -21,7 +21,7 @@ class SettingsView:
     def __init__(self, host: ServiceHost, *, admin: bool) -> None:
         self._settings, self._roster, self._admin = host.settings, host.roster, admin
         host.settings.refresh()
-        conflicts = find_conflicts(host.settings.applied)
+        conflicts = find_revision_conflicts(host.settings.applied)
         self._winners = {(conflict.key, conflict.lost.stamp): conflict.won for conflict in conflicts}
 
     def list_values(self) -> list[SettingValue]:
@@ -40,7 +40,7 @@ class SettingsView:
         default = _expand_defaults(setting.default) if setting else None
         result = SettingValue(key=key, value=default, default=default, about=setting.about if setting else UNKNOWN)
         if revision := self._find_revision(key):
-            result.value, result.revision = self._decode_or_mask(key, revision.edits[key].value), revision.number
+            result.value, result.revision = self._decode_or_mask_value(key, revision.edits[key].value), revision.number
             result.who, result.at = revision.who, format_timestamp(revision.at_ms)
             result.until = _format_expiry(revision)
         return result
@@ -73,8 +73,8 @@ class SettingsView:
         edit, winner = revision.edits[key], self._winners.get((key, revision.stamp))
         return SettingChange(
             key=key,
-            before=self._decode_or_mask(key, edit.before),
-            after=self._decode_or_mask(key, edit.value),
+            before=self._decode_or_mask_value(key, edit.before),
+            after=self._decode_or_mask_value(key, edit.value),
             lost_to=f"revision {winner.number} of {self._get_node_name(winner)}" if winner else None,
         )
 
@@ -83,7 +83,7 @@ class SettingsView:
         revision = self._settings.current.get(key)
         return revision if revision and revision.edits[key].value != UNSET else None
 
-    def _decode_or_mask(self, key: str, text: bytes) -> Any:
+    def _decode_or_mask_value(self, key: str, text: bytes) -> Any:
         setting = self._settings.find_setting(key)
         visible = self._admin or text == UNSET or (setting is not None and not setting.private)
         return msgspec.json.decode(text) if visible else MASK

@@ -75,14 +75,14 @@ class BulkSubmit:
             key = f"{self._key}/{start // GROUP_SIZE}{suffix}"
             self._pending.add(asyncio.create_task(self._submit_group(specs, key)))
             while len(self._pending) >= MAX_CONCURRENT_SUBMITS:
-                await self._await_pending(asyncio.FIRST_COMPLETED)
+                await self._await_pending_submits(asyncio.FIRST_COMPLETED)
         while len(self._pending) > MAX_GROUPS_IN_FLIGHT:
-            await self._await_pending(asyncio.FIRST_COMPLETED)
+            await self._await_pending_submits(asyncio.FIRST_COMPLETED)
 
     async def collect_results(self) -> BulkSubmitResult:
         """Return the outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
         while self._pending:
-            await self._await_pending(asyncio.ALL_COMPLETED)
+            await self._await_pending_submits(asyncio.ALL_COMPLETED)
         accepted = len(self._ids) - self._ids.count(None)
         if self._refused is not None:
             details = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
@@ -94,12 +94,12 @@ class BulkSubmit:
             durability=min(self._achieved, default=0),
         )
 
-    async def finish_pending(self) -> None:
+    async def finish_pending_submits(self) -> None:
         """Let the running submits end. Their tasks stay, and a repeated request finds them."""
         await asyncio.gather(*self._pending, return_exceptions=True)
 
-    async def _await_pending(self, when: str) -> None:
-        done, self._pending = await asyncio.wait(self._pending, return_when=when)
+    async def _await_pending_submits(self, return_when: str) -> None:
+        done, self._pending = await asyncio.wait(self._pending, return_when=return_when)
         for task in done:
             task.result()
 
@@ -159,15 +159,15 @@ class BulkSubmits:
             raise build_refusal(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
         batch = BulkSubmit(self._submits, key, durability=durability, force=force, own=caller.tenant)
         try:
-            async with contextlib.aclosing(read_groups(request)) as groups:
+            async with contextlib.aclosing(read_line_groups(request)) as groups:
                 async for lines in groups:
                     await batch.add_lines(lines)
             return Reply(await batch.collect_results(), {"Idempotency-Key": key})
         finally:
-            await batch.finish_pending()
+            await batch.finish_pending_submits()
 
 
-async def read_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
+async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
     """Yield the body's lines in groups of `GROUP_SIZE`, as they arrive; the last one may be smaller."""
     lines: list[bytes] = []
     rest, size, count = b"", 0, 0
@@ -181,7 +181,7 @@ async def read_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]
             size += len(chunk)
             *whole, rest = (rest + chunk).split(b"\n")
             count += len(whole)
-            _check_size(size, count, rest)
+            _check_bulk_size(size, count, rest)
             reservation.grow_to(size)
             lines += whole
             while len(lines) >= GROUP_SIZE:
@@ -204,9 +204,9 @@ async def _read_chunk(request: web.Request, left: float) -> bytes:
         raise build_refusal(408, "slow-body", f"the body arrives too slowly: {late}") from None
 
 
-def _check_size(size: int, count: int, rest: bytes) -> None:
-    if size > MAX_BATCH_BYTES or count > MAX_LINES:
+def _check_bulk_size(size: int, line_count: int, partial_line: bytes) -> None:
+    if size > MAX_BATCH_BYTES or line_count > MAX_LINES:
         detail = f"a batch is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests"
         raise build_refusal(413, "too-large", detail)
-    if len(rest) > MAX_LINE_BYTES:
+    if len(partial_line) > MAX_LINE_BYTES:
         raise build_refusal(413, "too-large", f"a line is at most {MAX_LINE_BYTES} bytes")

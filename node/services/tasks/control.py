@@ -42,7 +42,7 @@ from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, name_run
-from node.services.tasks.submit import TaskSubmits, refuse_if_invalid
+from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
 from node.spec import credentials
 from node.spec.effective import decode_spec
 from node.spec.model import RequestBody
@@ -161,7 +161,7 @@ class TaskControls:
     @post("/v1/tasks/{id}/{action:retry}", name="retry_task", body=RetryBody, **_CHANGE_WITH_BODY)
     async def control_task(self, change: Change, action: str) -> Reply[Task]:
         """Ask one task to {action}."""
-        return await self._apply_change(change, action, await _read_options(change.request, action))
+        return await self._apply_change(change, action, await _read_control_options(change.request, action))
 
     @post("/v1/tasks:{action:pause|resume|cancel|delete}", name="{action}_tasks", body=Nothing, **_CHANGE_WITH_BODY)
     @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **_CHANGE_WITH_BODY)
@@ -183,7 +183,7 @@ class TaskControls:
             raise build_parameter_error(
                 "all", "no filter is given; all=true means all tasks", allowed=list(TaskSelector._fields)
             )
-        return await self._change_matching(request, action, selection, key)
+        return await self._change_matching_tasks(request, action, selection, key)
 
     @post(
         "/v1/tenants/{tenant}/{action:pause|resume|cancel}", name="{action}_tenant", body=Nothing, **_CHANGE_WITH_BODY
@@ -194,14 +194,14 @@ class TaskControls:
         self, request: web.Request, tenant: str, action: str, key: IdempotencyKey
     ) -> Reply[MatchCount]:
         """Ask all tasks of a tenant to {action}."""
-        return await self._change_matching(request, action, TaskSelector(tenant=tenant), key)
+        return await self._change_matching_tasks(request, action, TaskSelector(tenant=tenant), key)
 
     @put("/v1/tasks/{id}", body=NewTask, media=(JSON, TOML), **_CHANGE_WITH_BODY)
     async def replace_task(self, change: Change, caller: Caller) -> Reply[Task]:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
-        with refuse_if_invalid():
-            spec = self._submits.build_checker(caller.tenant).check_object(task_file)
+        with refuse_invalid_spec():
+            spec = self._submits.build_checker(caller.tenant).check_task_object(task_file)
         await self._submits.run_service_checks([spec])
         reply = await self._apply_change(change, "replace", ControlOptions(spec=spec.data))
         reply.value.warnings += spec.hints
@@ -240,22 +240,22 @@ class TaskControls:
 
     async def _apply_change(self, change: _Change, action: str, options: ControlOptions) -> Reply[Task]:
         """Have a replica change the task, and tell the audit log."""
-        task_id, before = await self._replicas.find_id(change.task), None
+        task_id, before = await self._replicas.find_task_id(change.task), None
         with contextlib.suppress(Refused):  # the change itself says what is wrong
-            before = _select_audited(await self._replicas.read(task_id.slot, ReadTask(str(task_id))))
+            before = _select_audited_fields(await self._replicas.read(task_id.slot, ReadTask(str(task_id))))
         call = ControlTask(str(task_id), action, options, change.key, change.if_match)
         task = await self._replicas.write(task_id.slot, call)
-        record_change(change.request, before, None if action == "delete" else _select_audited(task))
+        record_change(change.request, before, None if action == "delete" else _select_audited_fields(task))
         return Reply(task, {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key})
 
-    async def _change_matching(
+    async def _change_matching_tasks(
         self, request: web.Request, action: str, selection: TaskSelector, key: str
     ) -> Reply[MatchCount]:
         """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
-        options, changed, cursor = await _read_options(request, action), 0, None
+        options, changed, cursor = await _read_control_options(request, action), 0, None
 
         async def change_task(task: Task) -> Task:
-            slot = (await self._replicas.find_id(TaskRef(task.id))).slot
+            slot = (await self._replicas.find_task_id(TaskRef(task.id))).slot
             return await self._replicas.write(slot, ControlTask(task.id, action, options, f"{key}/{task.id}"))
 
         while True:
@@ -271,12 +271,12 @@ class TaskControls:
                 return Reply(MatchCount(told=changed), {"Idempotency-Key": key})
 
 
-async def _read_options(request: web.Request, action: str) -> ControlOptions:
+async def _read_control_options(request: web.Request, action: str) -> ControlOptions:
     body, _ = await read_typed_body(request, _ACTION_BODIES.get(action, Nothing))
     return ControlOptions(**msgspec.structs.asdict(body))
 
 
-def _select_audited(task: Task) -> dict[str, Any]:
+def _select_audited_fields(task: Task) -> dict[str, Any]:
     return {**task.spec, "priority": task.priority, "state": task.state}
 
 
@@ -289,10 +289,10 @@ class TaskChanger:
     @handles
     async def change_task(self, call: ControlTask) -> Task:
         store = self._store
-        store.health.check_intake()
+        store.health.require_disk_room()
         if (task_id := parse_task_id(call.id)) is not None:
             store.driver.compactor.restore_batch(task_id.slot, task_id.batch)
-        reader = store.open_even_if_deleted(call.id)
+        reader = store.open_possibly_deleted_task(call.id)
         for kind in _COMMAND_KINDS.get(call.action, (call.action,)):
             if user_facts.is_duplicate_command(reader.group, kind, call.key, [reader.id.group_index]):
                 return reader.describe_task()
@@ -331,7 +331,7 @@ class TaskChanger:
                 remedy = "`collect retry` runs it again"
                 raise build_refusal(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
             case "resume":  # in any other state too: the pause may not have arrived here yet
-                commands = [Resume(), *_restart_if_corrected(reader, run_key)]
+                commands = [Resume(), *_restart_corrected_run(reader, run_key)]
             case "pause" | "cancel" | "delete":
                 commands = [COMMAND_TYPES[call.action]()]
             case "run":
@@ -347,7 +347,7 @@ class TaskChanger:
             case "state":
                 commands = [_set_cursor(reader, options.cursor, self._registry)]
             case "normal" | "unusual":
-                commands = [_mark_run(reader, call.action, options.run or None)]
+                commands = [_mark_run_verdict(reader, call.action, options.run or None)]
             case _:
                 raise build_refusal(400, "action", f"unknown action {call.action!r}")
         return commands
@@ -359,7 +359,7 @@ def _start_run(reader: TaskReader, options: ControlOptions, run_key: str, regist
     run = name_run("run", reader, run_key)
     if not options.full_refresh:
         return [StartRun(run, accept_sink=options.accept_sink)]
-    refresh = _start_over(reader, registry)
+    refresh = _build_reset_command(reader, registry)
     return [refresh, StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)]
 
 
@@ -420,12 +420,12 @@ def _replace_spec(reader: TaskReader, canonical: bytes, registry: Registry) -> l
         raise build_refusal(409, "identity", "a task keeps its name and tenant; submit another task instead")
     if spec == reader.effective.current:
         return []
-    starts_over = extract_identity(spec, registry) != extract_identity(before, registry)
+    starts_over = extract_spec_identity(spec, registry) != extract_spec_identity(before, registry)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     return [ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)]
 
 
-def _restart_if_corrected(reader: TaskReader, run_key: str) -> list[Command]:
+def _restart_corrected_run(reader: TaskReader, run_key: str) -> list[Command]:
     """Replace the open run of a quarantined task if the task was changed after that run was requested.
 
     A run keeps the spec with which it began, so resuming it would only repeat the fault. A retry continues from the
@@ -439,7 +439,7 @@ def _restart_if_corrected(reader: TaskReader, run_key: str) -> list[Command]:
     return [AbandonRun(request.run), RetryRun(name_run("retry", reader, run_key), origin=request.run)]
 
 
-def _mark_run(reader: TaskReader, verdict: str, run: str | None) -> Command:
+def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Command:
     """Mark a run as normal, or as unusual again. By default the last eligible run."""
     unusual = [name for name, past in reader.live_task.past.recent.items() if past.anomalies]
     runs = unusual if verdict == "normal" else sorted(reader.desired.normal)
@@ -450,7 +450,7 @@ def _mark_run(reader: TaskReader, verdict: str, run: str | None) -> Command:
     raise build_refusal(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
 
 
-def extract_identity(spec: TaskSpec, registry: Registry) -> Any:
+def extract_spec_identity(spec: TaskSpec, registry: Registry) -> Any:
     """Return the parts of a spec that determine its result. Changing any of them starts a new generation."""
     source = _drop_operational_options("collector", spec.source, registry)
     transforms = [_drop_operational_options("transform", table, registry) for table in spec.transform]
@@ -475,7 +475,7 @@ def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Regi
     if (spec.mode == "full" and not compares) or not source.replayable:
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each record only once"
         raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
-    _require_idle(reader)
+    _require_idle_task(reader)
     canonical = msgspec.json.encode(spec, order="deterministic")
     if encoded_cursor is None:
         return ReplaceSpec(canonical, generation=1)
@@ -490,7 +490,7 @@ def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Regi
     return ReplaceSpec(canonical, cursor=cursor)
 
 
-def _start_over(reader: TaskReader, registry: Registry) -> ReplaceSpec:
+def _build_reset_command(reader: TaskReader, registry: Registry) -> ReplaceSpec:
     """Build the command that starts the task over, whatever its sinks hold. Raises Refused 409.
 
     Sinks refuse older generations, so the new one is above any that a stopped run has seen in a sink.
@@ -499,13 +499,13 @@ def _start_over(reader: TaskReader, registry: Registry) -> ReplaceSpec:
     if not (registry.find_source(spec.source["plugin"]) or Source).replayable:
         detail = "the source gives each record only once, so the task cannot collect everything again"
         raise build_refusal(409, "no-state", f"{detail}; --accept-sink continues with the sink as it is")
-    _require_idle(reader)
+    _require_idle_task(reader)
     seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
     step = max([generation, *seen]) + 1 - generation
     return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step)
 
 
-def _require_idle(reader: TaskReader) -> None:
+def _require_idle_task(reader: TaskReader) -> None:
     open_runs = (run for run in reader.list_runs() if run.started_at and run.state not in TERMINAL)
     if reader.live_task.run is not None or any(open_runs):
         raise build_refusal(409, "running", "the task is in the middle of a run; wait until the run has ended")

@@ -14,7 +14,7 @@ from node.service import ServiceHost
 from node.services.tasks.store import TaskStore, require_disks
 from sharding.ids import parse_task_id
 from sharding.ownership import NO_TOKEN, Token
-from state.facts import LetterFact, LetterList, make_key
+from state.facts import LetterFact, LetterList, make_fact_key
 
 REPLICA_TIMEOUT = 10.0
 """Seconds to wait for one replica to answer."""
@@ -65,7 +65,7 @@ class LetterWrites:
 
     async def _write_fact(self, reader: TaskReader, run: str, letters: list[LetterFact]) -> None:
         (slot, batch, index), driver = reader.id, self._host.driver
-        key = make_key("l", batch, index, run, driver.core.writer, uuid.uuid4().hex)
+        key = make_fact_key("l", batch, index, run, driver.core.writer, uuid.uuid4().hex)
         driver.compactor.restore_batch(slot, batch)
         require_disks(await driver.write_facts(slot, [(batch, key, LetterList(letters))]), None)
 

@@ -100,10 +100,10 @@ class NearestRegions:
         ownership, own = self._core.ownership, self._core.config.region
         probes = {own: self._core.me}
         for node in sorted(ownership.get_live_nodes()):
-            if ownership.is_ready(node):
+            if ownership.is_node_ready(node):
                 probes.setdefault(ownership.members[node].meta.region, node)
         answers = await self._rpc.call_all(probes.values(), MeasureLatency(*target))
-        return choose_nearest(own, {region: answers[node] for region, node in probes.items()})
+        return choose_nearest_region(own, {region: answers[node] for region, node in probes.items()})
 
 
 class HomeRegions:
@@ -123,7 +123,7 @@ class HomeRegions:
                 if "." in name:
                     for region in (await self._replicas.find_sink_tasks(name.partition(".")[0], tenant)).values():
                         return region
-                elif (task := await self._replicas.find_named(name, tenant)) is not None:
+                elif (task := await self._replicas.find_named_task(name, tenant)) is not None:
                     return task.region
         target = None if tied else find_common_target(specs)
         nearest_region = own if target is None else self._nearest.get_region(target)
@@ -155,13 +155,13 @@ def _parse_target(url: object) -> HostPort | None:
     return None
 
 
-def choose_nearest(own: str, seconds: Mapping[str, float | None]) -> str:
-    """Return the fastest region, if it is clearly faster than `own`; otherwise `own`."""
+def choose_nearest_region(own_region: str, seconds: Mapping[str, float | None]) -> str:
+    """Return the fastest region, if it is clearly faster than `own_region`; otherwise `own_region`."""
     known = sorted((time, region) for region, time in seconds.items() if time is not None)
     if not known:
-        return own
+        return own_region
     best, region = known[0]
-    own_seconds = seconds.get(own)
+    own_seconds = seconds.get(own_region)
     if own_seconds is None or (best < NEARER_SHARE * own_seconds and own_seconds - best >= MIN_GAIN):
         return region
-    return own
+    return own_region

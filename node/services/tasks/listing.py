@@ -76,7 +76,7 @@ class TaskSelector(NamedTuple):
     last_run: str | None = None
 
 
-def _read_filter(
+def _read_task_filter(
     request: web.Request,
     tenant: TenantFilter,
     *,
@@ -102,7 +102,7 @@ def _read_filter(
     return TaskSelector(states, tenant, name, last_run)
 
 
-QueryFilter = Annotated[TaskSelector, From(_read_filter)]
+QueryFilter = Annotated[TaskSelector, From(_read_task_filter)]
 
 
 def _check_states(parameter: str, states: Iterable[str], known: Sequence[str]) -> None:
@@ -154,7 +154,7 @@ class TaskLists:
         page = await self._fetch_sorted_page(TaskSelector(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
         by_cause: dict[str, list[Task]] = {}
         for task in page.items:
-            by_cause.setdefault(normalize_error(_get_cause(task)), []).append(task)
+            by_cause.setdefault(normalize_error(_get_failure_cause(task)), []).append(task)
         ranked = sorted(by_cause.items(), key=lambda group: len(group[1]), reverse=True)
         groups = [_group_failures(cause, tasks) for cause, tasks in ranked]
         return FailureSummary(groups=groups, more=bool(page.next or page.unsorted))
@@ -163,7 +163,7 @@ class TaskLists:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
         after = parse_task_id(cursor) if cursor else None
         if cursor and after is None:
-            raise _refuse_cursor()
+            raise _build_cursor_error()
         call = ListTasks(slots=[], limit=limit, after=after, **selection._asdict())
         answers, missing = await self._search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
@@ -175,7 +175,7 @@ class TaskLists:
     ) -> TaskPage:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
         if not (cursor.isascii() and cursor.isdigit() and len(cursor) < 10):
-            raise _refuse_cursor()
+            raise _build_cursor_error()
         end = int(cursor) + limit
         call = ListSortedTasks(slots=[], limit=end, sort=sort, **selection._asdict())
         answers, missing = await self._search_mesh(call)
@@ -190,14 +190,14 @@ class TaskLists:
 
     async def _search_mesh(self, search: TaskSearch[R], *, first_slot: int = 0) -> tuple[list[R], list[str]]:
         """Return the nodes' answers for the slots from `first_slot` on, and the slots for which no node answered."""
-        self._replicas.require_caught_up()
+        self._replicas.require_node_caught_up()
         by_node, missing = self._replicas.routes.group_slots_by_node()
 
         async def search_node(node: NodeId, slots: list[int]) -> R:
             call = msgspec.structs.replace(search, slots=[slot for slot in slots if slot >= first_slot])
             with contextlib.suppress(NoAnswer):
                 return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
-            held_here = [slot for slot in slots if self._core.is_holder(slot)]
+            held_here = [slot for slot in slots if self._core.is_slot_holder(slot)]
             missing.extend(set(slots).difference(held_here))
             return await self._rpc.call_local(msgspec.structs.replace(search, slots=held_here))
 
@@ -205,7 +205,7 @@ class TaskLists:
         return answers, [format_slot(slot, self._core.config.region) for slot in sorted(missing)]
 
 
-def _refuse_cursor() -> Refused:
+def _build_cursor_error() -> Refused:
     return build_refusal(400, "cursor", "this cursor was not made by this mesh")
 
 
@@ -217,14 +217,14 @@ def sort_tasks(tasks: list[Task], order: str) -> list[Task]:
     return with_value + [task for task in tasks if value_of(task) is None]
 
 
-def _get_cause(task: Task) -> str:
+def _get_failure_cause(task: Task) -> str:
     return task.last_error or task.reason or "no reason is known"
 
 
 def _group_failures(common: str, tasks: list[Task]) -> FailureGroup:
     times = sorted(task.updated_at for task in tasks)
     return FailureGroup(
-        cause=common if len({_get_cause(task) for task in tasks}) > 1 else _get_cause(tasks[0]),
+        cause=common if len({_get_failure_cause(task) for task in tasks}) > 1 else _get_failure_cause(tasks[0]),
         first_at=times[0],
         last_at=times[-1],
         tasks={task.id: task.name or task.id for task in tasks},
@@ -285,7 +285,7 @@ class SlotSearch:
         self, ledger: Ledger, batch: str, states: frozenset[str], after: tuple[int, str, int], last_run: str | None
     ) -> Iterable[Task | None]:
         slot, entry = ledger.slot, ledger.batches[batch]
-        candidates = self._select_candidates(slot, batch, entry, states)
+        candidates = self._select_candidate_tasks(slot, batch, entry, states)
         if last_run:
             candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
         for index in candidates:
@@ -300,7 +300,7 @@ class SlotSearch:
             wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
             yield reader.describe_task() if wanted else None
 
-    def _select_candidates(self, slot: int, batch: str, entry: TaskGroup, states: frozenset[str]) -> BitMap:
+    def _select_candidate_tasks(self, slot: int, batch: str, entry: TaskGroup, states: frozenset[str]) -> BitMap:
         """Select the tasks that may be in one of the states. Those with only a spec and an end are not read singly."""
         if not states:
             return BitMap(entry.present)

@@ -14,13 +14,13 @@ from node.api.context import Caller, record_change
 from node.api.request import decode_task, read_body
 from node.api.route import post
 from node.calls import Call, handles
-from node.core.scheduling.eligibility import explain_ineligible
+from node.core.scheduling.eligibility import explain_ineligible_node
 from node.core.scheduling.task import derive_requirements
 from node.execution.trial import TRIAL_TIMEOUT, Sample, build_trial_job
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.tasks.control import STARTS_OVER_WARNING, extract_identity
+from node.services.tasks.control import STARTS_OVER_WARNING, extract_spec_identity
 from node.services.tasks.read import ReadCoverage
 from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, build_name_taken_error, needs_no_run, strip_range
@@ -57,14 +57,14 @@ class TaskPreviews:
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         await self._submits.admit_tasks(specs)
-        await self._check_name(specs[0])
+        await self._check_name_conflict(specs[0])
         return [await self._plan_task(checked, force=force) for checked in specs]
 
-    async def _check_name(self, checked: CheckedSpec) -> None:
+    async def _check_name_conflict(self, checked: CheckedSpec) -> None:
         """Raise Refused if a task with `sinks` has the name of a task without, or the reverse."""
         name, several, _ = (checked.name or "").partition(".")
         if name:
-            find = self._replicas.find_named if several else self._replicas.find_sink_tasks
+            find = self._replicas.find_named_task if several else self._replicas.find_sink_tasks
             if await find(name, checked.tenant):
                 raise build_name_taken_error(name, several=bool(several))
 
@@ -77,27 +77,27 @@ class TaskPreviews:
             warnings=[*self._submits.roots.list_warnings(spec), *checked.hints],
         )
         collected = None
-        if checked.name and (task := await self._replicas.find_named(checked.name, checked.tenant)):
+        if checked.name and (task := await self._replicas.find_named_task(checked.name, checked.tenant)):
             existing = await self._replicas.read(task.slot, ReadTask(str(task)))
             if not force:
                 collected = await self._replicas.read_about(TaskRef(existing.id), ReadCoverage)
-            self._compare_with_existing(plan, existing, spec, force=force)
+            self._compare_with_existing_task(plan, existing, spec, force=force)
         elif spec.schedule is not None:
             plan.runs_at = find_first_start(spec, dt.datetime.now(dt.UTC)).isoformat().replace("+00:00", "Z")
         if plan.does in ("create", "run"):
-            _add_extent(plan, spec, collected)
+            _add_run_extent(plan, spec, collected)
         return plan
 
     def _describe_sinks(self, spec: TaskSpec) -> list[str]:
         return describe_destinations(spec, self._submits.build_checker().get_plugin_checker(spec).context.folders)
 
-    def _compare_with_existing(self, plan: SubmitPlan, existing: Task, spec: TaskSpec, *, force: bool) -> None:
+    def _compare_with_existing_task(self, plan: SubmitPlan, existing: Task, spec: TaskSpec, *, force: bool) -> None:
         before = msgspec.convert(existing.spec, TaskSpec)
         plan.task = existing.id
         plan.changes = diff_specs(existing.spec, {**msgspec.to_builtins(spec), "priority": spec.priority})
         if strip_range(before) != strip_range(spec):
             plan.does = "refuse"
-            if extract_identity(before, self._host.registry) != extract_identity(spec, self._host.registry):
+            if extract_spec_identity(before, self._host.registry) != extract_spec_identity(spec, self._host.registry):
                 plan.warnings.append(STARTS_OVER_WARNING)
                 plan.anew = True
         else:
@@ -115,7 +115,7 @@ class TaskPreviews:
         record_change(request, None, {"source": first.spec.source})
         await self._submits.admit_tasks(specs)
         quotas.reserve_tasks(first.tenant, 0)
-        quotas.charge_rate(first.tenant, 1)
+        quotas.charge_submit_rate(first.tenant, 1)
         try:
             sample = await self._host.rpc.call_node(
                 self._choose_node(first), RunTrial(first.data), timeout=2 * KILL_TIMEOUT + 5
@@ -133,7 +133,7 @@ class TaskPreviews:
         needs = derive_requirements(checked.spec, self._submits.roots.find_used_roots([checked]), core.me)
         for node in sorted(core.ownership.get_live_nodes(), key=lambda node: (node != core.me, node)):
             if (facts := core.steward.leasing.node_facts.get(node)) is not None:
-                if not (objections := explain_ineligible(node, facts, needs, core.config.region)):
+                if not (objections := explain_ineligible_node(node, facts, needs, core.config.region)):
                     return node
                 reasons.append(f"{facts.name} {objections[0]}")
         raise build_refusal(409, "no-node", f"no node can run this task now: {'; '.join(reasons[:5])}")
@@ -158,7 +158,7 @@ class TaskPreviews:
         return msgspec.convert(report.notes, Sample)
 
 
-def _add_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None) -> None:
+def _add_run_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None) -> None:
     """Add the ranges or the cursor from which the run would collect."""
     if spec.range is not None:
         covered = [] if collected is None else [(low, high) for low, high in collected.covered]

@@ -206,7 +206,7 @@ class TaskReads:
     @handles
     async def _check_tenant(self, call: CheckTenant) -> None:
         """Refuse a task of another tenant with the same message as a missing task."""
-        if self._store.open_even_if_deleted(call.id).group.tenant != call.tenant:
+        if self._store.open_possibly_deleted_task(call.id).group.tenant != call.tenant:
             raise build_not_found(f"there is no task {call.id}")
 
     @handles
@@ -249,7 +249,7 @@ class TaskReads:
         reader, leasing = self._store.open_task(call.id), self._host.core.steward.leasing
         nodes = [
             NodeEligibility(node, leasing.node_facts[node].name, not reasons, reasons)
-            for node, reasons in leasing.explain_nodes(reader.live_task.needs).items()
+            for node, reasons in leasing.explain_node_eligibility(reader.live_task.needs).items()
         ]
         running = [
             ActiveShard(shard.id, shard.node, shard.state)
@@ -274,7 +274,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
     if not reasons:
         reasons.append("it waits for a free place on a node")
     if task.dead_letters:
-        reasons.append(f"it has {describe_dead_letters(task.dead_letters, _format_ref(task))}")
+        reasons.append(f"it has {describe_dead_letters(task.dead_letters, _format_task_ref(task))}")
     return TaskExplanation(
         task=task.id, state=task.state, reasons=reasons + task.warnings, nodes=msgspec.to_builtins(placement.nodes),
         errors=summarize_errors(errors),
@@ -299,13 +299,13 @@ def _explain_state(task: Task) -> list[str]:
 
 def _suggest_retry(task: Task) -> list[str]:
     """Say how to get the task going again after its last run did not succeed."""
-    ref = _format_ref(task)
+    ref = _format_task_ref(task)
     state = task.run.state if task.run else task.state
     if state == "failed":
         return [f"`collect retry {ref}` continues where it stopped, when you have removed the cause"]
     return [f"`collect retry {ref}` runs it again"] if task.state == "cancelled" else []
 
 
-def _format_ref(task: Task) -> str:
+def _format_task_ref(task: Task) -> str:
     """Return what to call the task in a command."""
     return (task.tenant == "default" and task.name) or task.id

@@ -98,7 +98,7 @@ class Replicas:
                         return await answer
                     except (NoAnswer, Refused) as error:
                         _record_miss(misses, error)
-        raise self._explain_misses(slot, misses)
+        raise self._build_no_replica_error(slot, misses)
 
     async def write(self, slot: int, call: Call[R]) -> R:
         """Ask one replica after the other. This node comes first if it is one."""
@@ -111,11 +111,11 @@ class Replicas:
                 return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
             except (NoAnswer, Refused) as error:
                 _record_miss(misses, error)
-        raise self._explain_misses(slot, misses)
+        raise self._build_no_replica_error(slot, misses)
 
-    def _explain_misses(self, slot: int, misses: list[NoAnswer | Refused]) -> Refused:
+    def _build_no_replica_error(self, slot: int, misses: list[NoAnswer | Refused]) -> Refused:
         """Build the refusal for a call that no replica has carried out."""
-        self.require_caught_up()
+        self.require_node_caught_up()
         not_found = [miss for miss in misses if isinstance(miss, Refused)]
         if not_found and self.routes.is_region_dead(slot):
             detail = f"no node of region {get_region(slot)} can be reached, and its copy has no such task"
@@ -126,7 +126,7 @@ class Replicas:
             detail = f"{which} live replica of slot {format_slot(slot, self._core.config.region)} answered"
         return build_refusal(503, "no-replica", detail, retry_after=1.0)
 
-    def require_caught_up(self) -> None:
+    def require_node_caught_up(self) -> None:
         """Raise Refused 503 if this node has just started: a task that it does not know may still exist."""
         if not self._health.is_authoritative:
             detail = "this node is comparing its state with its peers; ask another one"
@@ -134,24 +134,24 @@ class Replicas:
 
     async def read_about(self, ref: TaskRef, build_call: Callable[[str], Call[R]], *, home_only: bool = False) -> R:
         """Find the task, and ask a replica about it. `build_call` gets the task's id."""
-        task = await self.find_id(ref)
+        task = await self.find_task_id(ref)
         return await self.read(task.slot, build_call(str(task)), home_only=home_only)
 
-    async def find_id(self, ref: TaskRef) -> TaskId:
+    async def find_task_id(self, ref: TaskRef) -> TaskId:
         """Find the id of a task. Raises Refused 404, or 409 if `ref` stands for several tasks."""
         if (task := parse_task_id(ref.text)) is not None:
             if ref.tenant:
                 await self.read(task.slot, CheckTenant(str(task), ref.tenant))
             return task
-        if (task := await self.find_named(ref.text, ref.tenant or "default")) is not None:
+        if (task := await self.find_named_task(ref.text, ref.tenant or "default")) is not None:
             return task
         if sinks := await self.find_sink_tasks(ref.text, ref.tenant or "default"):
             message = f"task {ref.text} has several sinks; name one of its tasks"
             errors = [ProblemItem(pointer="", message=message, allowed=list(sinks))]
             raise build_refusal(409, "several-sinks", message, errors=errors)
-        return await self._find_by_prefix(*ref)
+        return await self._find_task_by_prefix(*ref)
 
-    async def find_named(self, name: str, tenant: str) -> TaskId | None:
+    async def find_named_task(self, name: str, tenant: str) -> TaskId | None:
         """Find the task with this name. All regions are asked at once, because each is far away. This node's region
         takes precedence. Raises Refused if no region has the task and at least one could not answer.
         """
@@ -185,7 +185,7 @@ class Replicas:
         slot = digest_to_slot(digest, self._core.config.slots)
         return [make_slot(region, slot) for region in (self._core.config.region, *self.routes.list_other_regions())]
 
-    async def _find_by_prefix(self, prefix: str, tenant: str | None) -> TaskId:
+    async def _find_task_by_prefix(self, prefix: str, tenant: str | None) -> TaskId:
         if not any(prefix.startswith(f"{region}-") for region in self.routes.list_regions()):
             raise build_not_found(f"there is no task {prefix!r}; give an id, the beginning of one, or a name")
         by_node, _ = self.routes.group_slots_by_node()

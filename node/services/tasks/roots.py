@@ -35,7 +35,7 @@ class TaskRoots:
             f"root {name} is not shared: the task runs only on machines that see the same folder as this node; set "
             f"shared = true in [roots.{name}] if all nodes see the same files there"
             for name in sorted(self._list_root_names(spec))
-            if self._is_missing_elsewhere(name)
+            if self._is_root_missing_on_peer(name)
         ]
         for sink in spec.sink:
             plugin = self._registry.find_plugin("sink", str(sink["plugin"]))
@@ -45,7 +45,7 @@ class TaskRoots:
                 )
         return messages
 
-    def _is_missing_elsewhere(self, name: str) -> bool:
+    def _is_root_missing_on_peer(self, name: str) -> bool:
         """Check whether a live node lacks this folder of this node."""
         shared, fingerprint = self._health.roots.get(name, (True, ""))
         facts, live = self._core.steward.leasing.node_facts, self._core.ownership.get_live_nodes()

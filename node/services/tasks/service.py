@@ -60,13 +60,13 @@ class TaskService(Service):
             LetterWrites(host, store),
             LatencyProbe(host.rules),
         )
-        self.checks = (self._check_accepting,)
-        host.settings.add_listener(RETRY.key, self._apply_retry)
+        self.checks = (self._check_accepting_tasks,)
+        host.settings.add_listener(RETRY.key, self._apply_default_retry)
 
-    def _apply_retry(self) -> None:
+    def _apply_default_retry(self) -> None:
         self.host.core.scheduler.default_retry = self.host.settings.get(RETRY)
 
-    async def _check_accepting(self, _tenant: str, _specs: Sequence[bytes]) -> None:
+    async def _check_accepting_tasks(self, _tenant: str, _specs: Sequence[bytes]) -> None:
         if reason := self.host.settings.get(REFUSE):
             remedy = f"an admin ends that with `collect config unset {REFUSE.key}`"
             raise build_refusal(409, "closed", f"the mesh takes no new tasks: {reason}; {remedy}", retry_after=10)
@@ -76,7 +76,7 @@ class TaskService(Service):
 
     async def collect_metrics(self) -> Iterable[Metric]:
         """Report the tasks that this node schedules, so the sum over all nodes is the total for the mesh."""
-        return collect_run_metrics(await self.host.counts.read_for_users(), self.host.run_counters)
+        return collect_run_metrics(await self.host.counts.read_user_counts(), self.host.run_counters)
 
 
 def collect_run_metrics(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:

@@ -16,12 +16,12 @@ class TaskStore:
 
     def open_task(self, task_id: str) -> TaskReader:
         """Open a task for reading. Raises Refused 404 if it is not here, or was deleted."""
-        reader = self.open_even_if_deleted(task_id)
+        reader = self.open_possibly_deleted_task(task_id)
         if reader.desired.deleted:
             raise build_not_found(f"task {task_id} was deleted")
         return reader
 
-    def open_even_if_deleted(self, task_id: str) -> TaskReader:
+    def open_possibly_deleted_task(self, task_id: str) -> TaskReader:
         """Open a task for reading. Raises Refused 404 if it is not here."""
         task = parse_task_id(task_id)
         if task is None:

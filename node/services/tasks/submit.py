@@ -89,7 +89,7 @@ class Submitted(msgspec.Struct, kw_only=True):
 
 
 @contextlib.contextmanager
-def refuse_if_invalid() -> Iterator[None]:
+def refuse_invalid_spec() -> Iterator[None]:
     """Turn an InvalidSpec into a refusal that names all errors of the task."""
     try:
         yield
@@ -126,7 +126,7 @@ class TaskSubmits:
         201 with the task; 200 if it already exists under the same key or name. With `sinks`, the answer is a list with
         one task per sink. Either all of them are created, or none.
         """
-        specs, has_sinks = await self._check_body(request, await read_body(request), caller.tenant)
+        specs, has_sinks = await self._check_submit_body(request, await read_body(request), caller.tenant)
         submitted = await self.submit_tasks(specs, key=key, durability=durability, force=force)
         status = 201 if submitted.created else 200
         headers = {"Idempotency-Key": submitted.key, "X-Collect-Durability": str(submitted.durability)}
@@ -147,18 +147,18 @@ class TaskSubmits:
 
     async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[CheckedSpec]:
         """Check a decoded task file, and return its tasks. Raises Refused 422."""
-        with refuse_if_invalid():
+        with refuse_invalid_spec():
             return await self.build_checker(own_tenant).check_file_async(task_file)
 
-    async def _check_body(
+    async def _check_submit_body(
         self, request: web.Request, body: bytes, own_tenant: str | None
     ) -> tuple[list[CheckedSpec], bool]:
         """Return the tasks of a submit, and whether it has `sinks`."""
         checker, is_json = self.build_checker(own_tenant), request.content_type != TOML
-        if is_json and self._spec_cache and (checked := checker.check_cached(self._spec_cache, body)):
+        if is_json and self._spec_cache and (checked := checker.check_against_cache(self._spec_cache, body)):
             return [checked], False
         task_file = decode_task(request, body)
-        with refuse_if_invalid():
+        with refuse_invalid_spec():
             specs = await checker.check_file_async(task_file)
         if is_json:
             self._spec_cache = checker.build_lasting_cache(body, specs[0]) or self._spec_cache
@@ -166,7 +166,7 @@ class TaskSubmits:
 
     async def admit_tasks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
         """Return the canonical specs of one tenant. Raises Refused if a quota or a service does not admit them."""
-        if (exhausted := self._host.quotas.find_exhausted(specs[0].tenant)) is not None:
+        if (exhausted := self._host.quotas.find_exhausted_quota(specs[0].tenant)) is not None:
             raise build_quota_error(exhausted)
         return await self.run_service_checks(specs)
 
@@ -195,16 +195,18 @@ class TaskSubmits:
         if key is None and len(specs) == 1 and can_join_group(specs[0]):
             self._host.quotas.reserve_tasks(tenant, 1)
             key, answer = await self._groups.join_group(terms, canonical[0])
-            return self._build_result(key, answer, specs)
+            return self._build_submit_result(key, answer, specs)
         key = key or uuid.uuid4().hex
         if specs[0].name is not None:
             groups = [group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)]
-        elif (member := parse_member_key(key)) and (known := await self._find_member(terms, *member, canonical[0])):
-            return self._build_result(key, known, specs)
+        elif (member := parse_member_key(key)) and (
+            known := await self._find_resent_member(terms, *member, canonical[0])
+        ):
+            return self._build_submit_result(key, known, specs)
         else:
             groups = self._place_groups(terms, key, canonical)
         answer = await self._write_groups(terms, key, groups, reserved=await self._reserve_quota(tenant, groups))
-        return self._build_result(key, answer, specs, [task for group in groups for task in group.ids])
+        return self._build_submit_result(key, answer, specs, [task for group in groups for task in group.ids])
 
     def _place_groups(
         self, terms: SubmitTerms, key: str, specs: list[bytes], name: str | None = None
@@ -233,7 +235,7 @@ class TaskSubmits:
         groups = self._place_groups(terms, key, specs)
         return await self._write_groups(terms, key, groups, reserved=len(specs), each=True)
 
-    async def _find_member(self, terms: SubmitTerms, key: str, index: int, spec: bytes) -> StoredTasks | None:
+    async def _find_resent_member(self, terms: SubmitTerms, key: str, index: int, spec: bytes) -> StoredTasks | None:
         """Find a resent member of the group with this key. Return None if no replica knows it."""
         (group,) = self._place_groups(terms, key, [spec])
         task = TaskId(group.slot, group.batch, index)
@@ -244,7 +246,7 @@ class TaskSubmits:
                 raise
         return None
 
-    def _build_result(
+    def _build_submit_result(
         self, key: str, answer: StoredTasks, specs: Sequence[CheckedSpec], ids: list[str] | None = None
     ) -> Submitted:
         tasks = answer.tasks
@@ -276,7 +278,7 @@ class TaskCreator:
 
     @handles
     async def create_tasks(self, call: CreateTasks) -> StoredTasks:
-        self._store.health.check_intake()
+        self._store.health.require_disk_room()
         slot, facts, new, revived = call.submissions[0].slot, list[FactWrite](), list[Submission](), False
         for submission in call.submissions:
             self._store.driver.compactor.restore_batch(slot, submission.batch)
@@ -288,7 +290,7 @@ class TaskCreator:
                 facts += self._store.build_facts(TaskId(slot, submission.batch, 0), commands, call.key)
             else:
                 new.append(submission)
-                self._check_name(submission, call.tenant)
+                self._check_name_conflict(submission, call.tenant)
                 origin = SubmitOrigin(
                     node=call.origin,
                     writer=self._core.writer,
@@ -307,12 +309,12 @@ class TaskCreator:
             if entry is not None and entry.content != submission.content:
                 raise _refuse_conflict(submission)
         ids = [task for group in call.submissions if len(group.ids) == 1 or call.each for task in group.ids]
-        tasks = [self._store.open_even_if_deleted(task).describe_task() for task in ids]
+        tasks = [self._store.open_possibly_deleted_task(task).describe_task() for task in ids]
         return StoredTasks(revived or bool(new), level, tasks)
 
     @handles
     async def _find_group_member(self, call: FindGroupMember) -> StoredTasks:
-        reader = self._store.open_even_if_deleted(call.id)
+        reader = self._store.open_possibly_deleted_task(call.id)
         if reader.raw_spec != call.spec:
             raise _build_key_reused_error()
         task = reader.describe_task()
@@ -322,7 +324,7 @@ class TaskCreator:
     @handles
     async def _confirm_stored(self, call: ConfirmStored) -> bool:
         for task in call.ids:
-            self._store.open_even_if_deleted(task)
+            self._store.open_possibly_deleted_task(task)
         await self._store.write_facts(call.slot, [])  # it is durable only after all earlier writes
         return True
 
@@ -333,7 +335,7 @@ class TaskCreator:
         answers = await self._store.driver.rpc.call_all(peers, ConfirmStored(slot, ids))
         return require_disks(1 + any(answers.values()), durability)
 
-    def _check_name(self, submission: Submission, tenant: str) -> None:
+    def _check_name_conflict(self, submission: Submission, tenant: str) -> None:
         """Raise Refused if the name would stand both for one task and for the tasks of its `sinks`."""
         if submission.name is None:
             return
@@ -371,7 +373,7 @@ class TaskCreator:
             return []
         commands: list[Command] = []
         if deleted:
-            self._check_name(submission, call.tenant)
+            self._check_name_conflict(submission, call.tenant)
             commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1)]
         elif anew or spec.range != submitted.range:
             commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))

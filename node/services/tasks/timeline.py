@@ -8,7 +8,7 @@ import msgspec
 from collect_node.schema.tasks import LogEntry
 from gossip.identity import NodeId
 from node.core.task_view import TaskReader, format_timestamp
-from node.spec.effective import apply_changes
+from node.spec.effective import apply_spec_changes
 from node.spec.problems import diff_specs
 from state import merge
 
@@ -40,7 +40,7 @@ def _list_changes(reader: TaskReader) -> Iterator[LogEntry]:
     commands = sorted(reader.facts.commands, key=lambda command: (command.revision, command.at_ms))
 
     def get_spec_after(count: int) -> Any:
-        return msgspec.to_builtins(apply_changes(reader.raw_spec, merge.merge_commands(commands[:count])).current)
+        return msgspec.to_builtins(apply_spec_changes(reader.raw_spec, merge.merge_commands(commands[:count])).current)
 
     for index, command in list(enumerate(commands))[-MAX_ENTRIES:]:
         text = (

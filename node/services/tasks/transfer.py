@@ -59,7 +59,7 @@ class HistoryTransfer:
     @get("/v1/tasks/{id}/history", role="admin", problems=(404, 409, 503))
     async def read_task_history(self, task: PathTask) -> TaskHistory:
         """Export a task with its runs, cursor, coverage and dead letters, for another mesh."""
-        task_id = await self._replicas.find_id(task)
+        task_id = await self._replicas.find_task_id(task)
         await self._replicas.read(task_id.slot, ReadTask(str(task_id)))  # refuses a deleted task
         facts = await self._replicas.read(task_id.slot, ReadTaskHistory(task_id.slot, task_id.batch), home_only=True)
         return TaskHistory.from_bytes(str(task_id), facts)
@@ -68,9 +68,9 @@ class HistoryTransfer:
     async def import_tasks(self, request: web.Request) -> list[ImportResult]:
         """Create tasks from their histories. The answer says what became of each. An existing task is never changed."""
         body, _ = await read_typed_body(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)
-        return await asyncio.gather(*(self._try_import(history, body) for history in body.histories))
+        return await asyncio.gather(*(self._try_import_history(history, body) for history in body.histories))
 
-    async def _try_import(self, given: TaskHistory, request: ImportRequest) -> ImportResult:
+    async def _try_import_history(self, given: TaskHistory, request: ImportRequest) -> ImportResult:
         try:
             return ImportResult(given.task, await self._import_history(given, request))
         except InvalidSpec as error:
@@ -86,18 +86,18 @@ class HistoryTransfer:
         entry, roots = history.group, self._host.health.roots
         if missing := sorted(entry.roots.keys() - roots.keys()):
             raise ValueError(f"this node has no root {missing[0]}; declare [roots.{missing[0]}] in node.toml")
-        named = entry.name and await self._replicas.find_named(entry.name, entry.tenant)
+        named = entry.name and await self._replicas.find_named_task(entry.name, entry.tenant)
         if named and named != history.id:
             return "differs"
         if request.check and not named:
-            await self._check_runnable(history)
+            await self._check_task_runnable(history)
         call = ImportTask(
             slot=task.slot, batch=task.batch, facts=data, plan=request.plan, pause=not request.resume,
             origin=self._core.me, roots={name: roots[name][1] for name in entry.roots},
         )  # fmt: skip
         return await self._replicas.write(task.slot, call)
 
-    async def _check_runnable(self, history: TaskGroupHistory) -> None:
+    async def _check_task_runnable(self, history: TaskGroupHistory) -> None:
         task = history.build_task().effective
         if task.spec.isolated and task.spec.tenant not in self._host.quotas.tenants:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
@@ -129,7 +129,7 @@ class HistoryTransfer:
 
     @handles
     async def _write_history(self, call: ImportTask) -> ImportOutcome:
-        self._host.health.check_intake()
+        self._host.health.require_disk_room()
         slot, batch = call.slot, call.batch
         history, known = TaskGroupHistory(slot, batch, decompress_facts(call.facts)), self._load_history(slot, batch)
         if known is not None and (known.count_tasks() or known.group.count > 1 or not known.has_same_submit(history)):
@@ -144,7 +144,7 @@ class HistoryTransfer:
     ) -> list[FactWrite]:
         """Build the facts of an import. `deleted`: what this mesh remembers of the task; those runs come back too."""
         history.generalize_summaries()
-        paused = [task.id.group_index for task in history.list_unfinished() if call.pause or task.desired.paused]
+        paused = [task.id.group_index for task in history.list_unfinished_tasks() if call.pause or task.desired.paused]
         existing_keys = (
             {fact.key for fact in deleted.ledger.iter_facts() if fact.key[0] not in "rpq"} if deleted else set()
         )

@@ -69,7 +69,7 @@ class TenantService(Service):
         host.settings.add_listener(TENANTS.prefix, self._apply_settings)
 
     def _apply_settings(self) -> None:
-        host, known = self.host, self.host.settings.get_all(TENANTS)
+        host, known = self.host, self.host.settings.get_all_values(TENANTS)
         tenants = {name: policy for name, policy in known.items() if re.match(str(NAME.pattern), name)}
         host.quotas.set_policies(tenants)
         host.core.scheduler.backlog.weights = {name: policy.weight for name, policy in tenants.items()}
@@ -105,19 +105,19 @@ class TenantService(Service):
 
     async def run(self) -> None:
         try:
-            await asyncio.gather(self._count_forever(), self._measure_and_save())
+            await asyncio.gather(self._count_usage_forever(), self._measure_storage_forever())
         finally:
-            self._usage.count_today()
+            self._usage.count_daily_usage()
             await self._usage.daily.save()
 
-    async def _count_forever(self) -> None:
+    async def _count_usage_forever(self) -> None:
         while True:
-            self._usage.count_today()
+            self._usage.count_daily_usage()
             if any(self._list_limits()):
                 await self._usage.refresh_usage()
             await asyncio.sleep(max(COUNT_INTERVAL, len(self._usage.answers) / MAX_CALLS_PER_SECOND))
 
-    async def _measure_and_save(self) -> None:
+    async def _measure_storage_forever(self) -> None:
         due = 0.0
         while True:
             if (began := read_boottime()) >= due:
@@ -149,7 +149,7 @@ class TenantService(Service):
         return self._describe_tenant(tenant, self.get_policy(tenant))
 
     def _describe_tenant(self, name: str, policy: TenantPolicy) -> Tenant:
-        exhausted = self.host.quotas.find_exhausted(name)
+        exhausted = self.host.quotas.find_exhausted_quota(name)
         used = dict(self._usage.sum_usage(name)) if name in self.host.quotas.tenants else {}
         if policy.storage is None:
             used.pop("storage", None)  # it is not measured then

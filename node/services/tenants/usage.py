@@ -48,7 +48,7 @@ class DailyCounts:
         """Return the count of each node."""
         return self._counts.setdefault(tenant, {}).setdefault(quota, {})
 
-    def raise_to(self, tenant: str, quota: str, node: str, count: int) -> None:
+    def raise_count(self, tenant: str, quota: str, node: str, count: int) -> None:
         if count > self.get_counts(tenant, quota).get(node, 0):
             self.get_counts(tenant, quota)[node], self._changed = count, True
 
@@ -108,13 +108,13 @@ class UsageTracker:
     @handles
     async def _report_use(self, _: ReadTenantUse) -> NodeUse:
         counts = await self._host.counts.read()
-        self.count_today()
+        self.count_daily_usage()
         uses = {tenant: self._measure_use(tenant) for tenant in self._quotas.tenants}
         for (tenant, state), number in counts.items():
             if tenant in uses:
                 uses[tenant].kept += number
                 uses[tenant].tasks += 0 if state in TERMINAL else number
-        for item in self._scheduler.iter_items():
+        for item in self._scheduler.iter_backlog_items():
             if item.tenant in uses:
                 uses[item.tenant].running += item.leased_count
         folder = self._host.health.roots.get(DEFAULT, (False, ""))[1]
@@ -129,7 +129,7 @@ class UsageTracker:
             daily={quota: self.daily.get_counts(tenant, quota).get(self._scheduler.me, 0) for quota in DAILY_QUOTAS},
         )
 
-    def count_today(self) -> None:
+    def count_daily_usage(self) -> None:
         """Add what was read since the last call."""
         self.daily.roll_day()
         counters, me = self._host.run_counters, self._scheduler.me
@@ -137,7 +137,7 @@ class UsageTracker:
             for tenant, total in totals.items():
                 more, self._counted[tenant, quota] = total - self._counted[tenant, quota], total
                 if tenant in self._quotas.tenants:
-                    self.daily.raise_to(tenant, quota, me, self.daily.get_counts(tenant, quota).get(me, 0) + more)
+                    self.daily.raise_count(tenant, quota, me, self.daily.get_counts(tenant, quota).get(me, 0) + more)
 
     async def measure_storage(self) -> None:
         if (root := self._host.roots.folders.get(DEFAULT)) is not None:
@@ -167,9 +167,9 @@ class UsageTracker:
         before, self.answers[node] = self.answers.get(node, answer), answer
         for tenant, use in answer.tenants.items():
             if node != self._scheduler.me:
-                self._quotas.charge_rate(tenant, max(0, use.submitted - before.get_use(tenant).submitted))
+                self._quotas.charge_submit_rate(tenant, max(0, use.submitted - before.get_use(tenant).submitted))
             for quota, count in use.daily.items() if answer.day == self.daily.roll_day() else ():
-                self.daily.raise_to(tenant, quota, node, count)
+                self.daily.raise_count(tenant, quota, node, count)
 
     def sum_usage(self, tenant: str) -> Counter[str]:
         """Map each quota to its use on all nodes."""
@@ -195,11 +195,11 @@ class UsageTracker:
         """Tell the scheduler how many jobs of each tenant it may lease."""
         limits = {}
         for tenant, policy in self._quotas.tenants.items():
-            if self._quotas.find_exhausted(tenant):
+            if self._quotas.find_exhausted_quota(tenant):
                 limits[tenant] = 0
             elif policy.running is not None:
                 limits[tenant] = min(policy.running, self._allowed.get(tenant, 0))
-        self._scheduler.backlog.set_limits(limits, self._scheduler.iter_items())
+        self._scheduler.backlog.set_limits(limits, self._scheduler.iter_backlog_items())
 
 
 def divide_quota(quota: int, running: Sequence[int], waits: Sequence[bool], *, turn: int) -> list[int]:

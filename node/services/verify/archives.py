@@ -116,7 +116,7 @@ class ArchiveCheck:
     async def read_row(self, call: ReadArchivedRow) -> bytes | None:
         slot, batch = call.slot, call.batch
         ledger = self._core.replicator.ledgers.get(slot)
-        folded = ledger is not None and batch in ledger.batches and self._try_compact(slot)
+        folded = ledger is not None and batch in ledger.batches and self._try_compact_slot(slot)
         try:
             row = self._driver.storage.batches.archive.get(slot, batch)
         except CorruptData:
@@ -130,10 +130,12 @@ class ArchiveCheck:
     async def repair_row(self, call: RepairRow) -> RowRepair:
         slot, batch = call.slot, call.batch
         mended = slot >= 0 and (
-            self._try_compact(slot) if batch == SNAPSHOT_NAME else await self._restore_from_replicas(slot, batch)
+            self._try_compact_slot(slot)
+            if batch == SNAPSHOT_NAME
+            else await self._restore_row_from_replicas(slot, batch)
         )
         if mended:
-            self._driver.compactor.commit_staged()
+            self._driver.compactor.commit_staged_rows()
             await run_on_log_thread(self._driver, lambda: None)  # it is durable then
         log.warning("a damaged part of the archive was looked for", slot=slot, batch=batch, mended=mended)
         return {"mended": mended}
@@ -142,23 +144,23 @@ class ArchiveCheck:
         """Repair a row automatically, in the background."""
         if (slot, batch) not in self._repairing:
             self._repairing.add((slot, batch))
-            self._driver.spawn_task(self._repair_in_background(slot, batch))
+            self._driver.spawn_task(self._repair_row_in_background(slot, batch))
 
-    async def _repair_in_background(self, slot: int, batch: str) -> None:
+    async def _repair_row_in_background(self, slot: int, batch: str) -> None:
         try:
             if not (await self.repair_row(RepairRow(slot, batch)))["mended"]:
                 await asyncio.sleep(REPAIR_RETRY_DELAY)
         finally:
             self._repairing.discard((slot, batch))
 
-    def _try_compact(self, slot: int) -> bool:
+    def _try_compact_slot(self, slot: int) -> bool:
         compactor, ledger = self._driver.compactor, self._core.replicator.ledgers.get(slot)
         if ledger is None or ledger.unresolved:
             return False
         compactor.compact_slot(slot)
         return True
 
-    async def _restore_from_replicas(self, slot: int, batch: str) -> bool:
+    async def _restore_row_from_replicas(self, slot: int, batch: str) -> bool:
         """Merge the copies of all other replicas, as any one may be stale. Add ours, which may have been refolded."""
         copies = list[ArchiveRow]()
         for node in self._core.ownership.placement.get_replicas(slot):

@@ -55,7 +55,7 @@ def _suggest_repair(otherwise: str, *, mended: bool | None) -> str:
     return "" if mended else otherwise
 
 
-def report_unchecked(node: str, error: Exception) -> Finding:
+def report_unchecked_node(node: str, error: Exception) -> Finding:
     return Finding(kind="unchecked", node=node, what=f"could not be asked: {error}")
 
 

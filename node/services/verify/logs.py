@@ -84,7 +84,7 @@ class LogCheck:
 
     @handles
     async def check_envelopes(self, call: CheckEnvelopes) -> EnvelopePage:
-        entries = self._driver.storage.log_index.list_after(call.at, ENVELOPES_PER_PAGE)
+        entries = self._driver.storage.log_index.list_envelopes_after(call.at, ENVELOPES_PER_PAGE)
         size, damaged = await asyncio.to_thread(self._check_envelopes, entries)
         following = entries[-1][:3] if len(entries) == ENVELOPES_PER_PAGE else None
         return {"next": following, "envelopes": len(entries), "bytes": size, "damaged": damaged}
@@ -163,13 +163,13 @@ class Mender:
     async def _evacuate_file(self, number: int) -> int:
         """Stop appending to the file, and fold the slots that need it. Returns how many were folded."""
         driver = self._driver
-        await run_on_log_thread(driver, lambda: driver.storage.log.rotate_if_active(number))
+        await run_on_log_thread(driver, lambda: driver.storage.log.rotate_file_if_active(number))
         slots = await asyncio.to_thread(driver.storage.log_index.list_slots_in_file, number)
         slots = [slot for slot in slots if not driver.core.replicator.ensure_ledger(slot).unresolved]
         for slot in slots:
             driver.compactor.compact_slot(slot)
             await asyncio.sleep(0)
-        driver.compactor.commit_staged()
+        driver.compactor.commit_staged_rows()
         return len(slots)
 
     async def _retire_file(self, number: int) -> bool:

@@ -22,7 +22,7 @@ from node.runtime.driver import CoreDriver
 from node.service import Service, ServiceHost
 from node.services.verify import findings
 from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, RepairRow
-from node.services.verify.findings import DamagedEnvelope, DamagedRange, TaskOutputs, report_unchecked
+from node.services.verify.findings import DamagedEnvelope, DamagedRange, TaskOutputs, report_unchecked_node
 from node.services.verify.logs import CheckEnvelopes, CheckLogFile, ListUnapplied, LogCheck, Mender, RepairLogFile
 from node.services.verify.outputs import (
     FILE_SINK,
@@ -143,7 +143,7 @@ class _Verification:
     def _list_nodes(self) -> list[NodeId]:
         return sorted(self._core.ownership.get_live_nodes() - self._skipped)
 
-    def _list_unreachable(self) -> list[NodeId]:
+    def _list_unreachable_nodes(self) -> list[NodeId]:
         """List the members that are dead, and those that have stopped without being drained or forgotten."""
         ownership, voters = self._core.ownership, self._core.leases.electorates
         dead = {node for node, member in ownership.members.items() if member.state is MemberState.DEAD}
@@ -154,7 +154,7 @@ class _Verification:
     async def _check_logs(self) -> Lines:
         nodes = self._list_nodes()
         self._summary.nodes = len(nodes)
-        for node in self._list_unreachable():
+        for node in self._list_unreachable_nodes():
             member = self._core.ownership.members.get(node)
             name = member.meta.name if member else node
             what = f"node {name} is down or cannot be reached, so its log, archive and replicas were not checked"
@@ -166,7 +166,7 @@ class _Verification:
             except (NoAnswer, Refused) as error:
                 self._skipped.add(node)
                 self._summary.nodes -= 1
-                yield report_unchecked(node, error)
+                yield report_unchecked_node(node, error)
 
     async def _check_node_log(self, node: NodeId, done: int, total: int) -> Lines:
         bad_ranges: list[DamagedRange] = []
@@ -210,7 +210,7 @@ class _Verification:
                 async for line in self._check_node_archive(node, done, len(nodes)):
                     yield line
             except (NoAnswer, Refused) as error:
-                yield report_unchecked(node, error)
+                yield report_unchecked_node(node, error)
 
     async def _check_node_archive(self, node: NodeId, done: int, total: int) -> Lines:
         position: tuple[int, str] | None = (-1, "")
@@ -315,7 +315,7 @@ class _Verification:
                 try:
                     page = await self._call_node(node, VerifyMirror(store, after, self._repair))
                 except (NoAnswer, Refused) as error:
-                    yield report_unchecked(node, error)
+                    yield report_unchecked_node(node, error)
                     break
                 after = page.next
                 for finding in page.findings:
@@ -336,7 +336,7 @@ class _Verification:
                 try:
                     page = await self._call_node(node, ListOutputs(slots, after))
                 except (NoAnswer, Refused) as error:
-                    yield report_unchecked(node, error)
+                    yield report_unchecked_node(node, error)
                     break
                 after = page["next"]
                 skipped.add_page(page.get("skipped", {}))
@@ -366,7 +366,7 @@ class _Verification:
                 await asyncio.sleep(RECHECK_DELAY)
                 answer = await self._call_node(node, msgspec.structs.replace(call, repair=self._repair))
         except (NoAnswer, Refused) as error:
-            return [msgspec.structs.replace(report_unchecked(node, error), task=task["id"])]
+            return [msgspec.structs.replace(report_unchecked_node(node, error), task=task["id"])]
         self._summary.parts += answer["parts"]
         self._summary.bytes += answer["bytes"] if self._deep else 0
         return findings.report_folder_problems(task, node, answer)

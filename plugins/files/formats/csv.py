@@ -64,7 +64,7 @@ class CsvSource(FileSource[CsvOptions]):
             if wanted == 1 or first >= last:
                 return build_boundaries(first, (), last)
             targets = split_evenly(first, last, wanted)
-            if _contains_any(input_file, [char.encode() for char in self.options.quotechar + self.options.escape]):
+            if _contains_any_char(input_file, [char.encode() for char in self.options.quotechar + self.options.escape]):
                 return build_boundaries(first, _find_record_starts(reader, targets), last)
             return build_boundaries(first, find_line_starts(input_file, targets, reader.line_end), last)
 
@@ -84,7 +84,7 @@ def _find_record_starts(reader: CsvReader, targets: Sequence[int]) -> Iterator[i
         yield reader.position
 
 
-def _contains_any(input_file: InputFile, chars: Sequence[bytes]) -> bool:
+def _contains_any_char(input_file: InputFile, chars: Sequence[bytes]) -> bool:
     with input_file.open() as stream:
         return any(char in block for block in read_blocks(stream, input_file.name) for char in chars)
 
@@ -133,7 +133,7 @@ class CsvSink(FileSink[CsvSinkOptions]):
             rows = [[_format_cell(value, null) for value in row] for row in rows]
         return self._encode_rows(rows)
 
-    def _new_part(self, visible: str) -> PartWriter:
+    def _create_part_writer(self, visible: str) -> PartWriter:
         return PartWriter(self._store, visible, self._encode_rows([self.columns]))
 
     def _join_parts(self, parts: Sequence[str], file: NewFile) -> None:
@@ -156,7 +156,7 @@ class CsvSink(FileSink[CsvSinkOptions]):
                 ]:
                     file.write(self._encode_rows(chunk))
 
-    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
+    def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         matched = 0
         csv.field_size_limit(MAX_FIELD_CHARS)
         with self._store.open_file(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:

@@ -28,14 +28,14 @@ from plugins.files.reading.lines import (
     drop_last_lines,
     find_tail_offset,
     open_text,
-    read_between,
     read_blocks,
+    read_blocks_between,
 )
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import SAMPLE_RECORDS, FilterFactory, ReadResult, SegmentReader
-from plugins.files.stores.inputs import build_changed_error
+from plugins.files.stores.inputs import build_file_changed_error
 from plugins.files.writing.partitions import parse_partition_path
-from plugins.selection import check_field, choose_layout
+from plugins.selection import check_field_exists, choose_layout
 
 MAX_FIELD_CHARS = 1 << 24
 """The most characters in one field. A longer one means that a quote was never closed."""
@@ -81,7 +81,7 @@ class CsvReader(SegmentReader):
         else:
             self._skip_to_record(segment.start or 0)
 
-    def _read_into(self, count: int, chunk: ReadResult) -> None:
+    def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         before = self._text.get_offset()
         rows, error = self._parse_rows(count)
         chunk.size += self._text.get_offset() - before
@@ -110,13 +110,13 @@ class CsvReader(SegmentReader):
         head_text = first[bom_length:HEAD_BYTES].replace(self.line_end, b"\n").decode(self._encoding, "replace")
         lines = io.StringIO(head_text, newline="\n").readlines()  # `splitlines` also cuts at other characters
         self._dialect = csv_dialect.sniff_dialect(lines, self.options)
-        self._parse_from(itertools.chain([first[bom_length:]], source), bom_length)
+        self._start_parsing_at_offset(itertools.chain([first[bom_length:]], source), bom_length)
         self._text.skip_lines(self._dialect.skip, ())
         self._reset_parser()
 
-    def _parse_from(self, source: Iterator[bytes], start: int) -> None:
+    def _start_parsing_at_offset(self, blocks: Iterator[bytes], start: int) -> None:
         preprocess = None if self._dialect.is_plain else self._dialect.insert_sentinels
-        self._text = LineDecoder(source, self._encoding, start, self.line_end, preprocess)
+        self._text = LineDecoder(blocks, self._encoding, start, self.line_end, preprocess)
         self._reset_parser()
 
     def _reset_parser(self) -> None:
@@ -176,7 +176,7 @@ class CsvReader(SegmentReader):
 
     def _get_column_values(self, field: str, sample: Sequence[Sequence[str]]) -> list[str]:
         """Return the values of a column in the sample. Raises Permanent if there is no such column."""
-        check_field(field, self.columns, self._name)
+        check_field_exists(field, self.columns, self._name)
         index = self.columns.index(field)
         return [row[index] for row in sample if len(row) > index and row[index] not in self.options.null]
 
@@ -193,7 +193,9 @@ class CsvReader(SegmentReader):
         self.position = start = first if segment.start is None else segment.start
         self.data_end = find_tail_offset(self._stream, self._input_file.size, self.options.skip_footer, self.line_end)
         end = self.data_end if segment.end is None else segment.end
-        self._parse_from(read_between(self._stream, self._name, start, end, self.line_end, first), start)
+        self._start_parsing_at_offset(
+            read_blocks_between(self._stream, self._name, start, end, self.line_end, first), start
+        )
 
     def _skip_to_record(self, count: int) -> None:
         """Go to a record of a compressed file: count lines as long as there are no quotes, then parse."""
@@ -202,7 +204,7 @@ class CsvReader(SegmentReader):
         self._reset_parser()
         while left > 0:
             if not (skipped := self.skip_rows(min(left, 10_000))):
-                raise build_changed_error(self._name, "has fewer records than before")
+                raise build_file_changed_error(self._name, "has fewer records than before")
             left -= skipped
         self.position = count
 
@@ -249,9 +251,9 @@ class CsvReader(SegmentReader):
     def _reject_line(self, error: str, chunk: ReadResult) -> None:
         line = self._dialect.restore_row([self._bad_line.rstrip("\r\n")])[0]
         if self._is_comment(line):
-            chunk.count_ignored("a comment")
+            chunk.count_ignored_records("a comment")
         elif self._reports_rejects:
-            self._add_rejected(_replace_undecoded(line), error, "malformed", chunk)
+            self._add_rejected_row(_replace_undecoded_bytes(line), error, "malformed", chunk)
 
     def _clean_rows(self, rows: list[list[str]]) -> list[list[str]]:
         if not self._dialect.is_plain:
@@ -264,18 +266,18 @@ class CsvReader(SegmentReader):
         columns, width = self.columns, len(self.columns)
         rows = self._clean_rows(rows)
         if self._undecoded:
-            rows = [row for row in rows if self._check_decoded(row, chunk)]
+            rows = [row for row in rows if self._check_row_encoding(row, chunk)]
         good: list[list[Any]] = [row for row in rows if len(row) == width]
         if len(good) < len(rows) or self.options.comment:
             good = [row for row in map(self._fit_row, rows, itertools.repeat(chunk)) if row]
         if len(self._header) > 1 and self._header in good:  # one column may well hold its own name
-            chunk.count_ignored("the header again", good.count(self._header))
+            chunk.count_ignored_records("the header again", good.count(self._header))
             good = [row for row in good if row != self._header]
         if (selection := self.selection) is not None and (keep := selection.keep) is not None:
             index, before = self._index, good
             good = [row for row in before if keep(row[index])]
             if len(good) < len(before):
-                chunk.dropped += selection.count_dropped([row[index] for row in before if not keep(row[index])])
+                chunk.dropped += selection.count_dropped_records([row[index] for row in before if not keep(row[index])])
         if nulls := self._dialect.nulls:
 
             def replace_nulls(row: list[Any]) -> list[Any]:
@@ -290,7 +292,7 @@ class CsvReader(SegmentReader):
         """Pad or trim a row to the number of columns. Returns None if it is not a record."""
         width = len(self.columns)
         if row and self._is_comment(row[0]):
-            chunk.count_ignored("a comment")
+            chunk.count_ignored_records("a comment")
             return None
         if len(row) == width or not row:
             return row
@@ -302,16 +304,16 @@ class CsvReader(SegmentReader):
             raw: Record = dict(zip(self.columns, row, strict=False))
             if len(row) > width:
                 raw[EXTRA_FIELD] = row[width:]
-            self._add_rejected(raw, f"{len(row)} fields, but there are {width} columns", "ragged", chunk)
+            self._add_rejected_row(raw, f"{len(row)} fields, but there are {width} columns", "ragged", chunk)
         return None
 
-    def _check_decoded(self, row: list[str], chunk: ReadResult) -> bool:
+    def _check_row_encoding(self, row: list[str], chunk: ReadResult) -> bool:
         if _UNDECODED.search("".join(row)) is None:
             return True
         if self._reports_rejects:
-            raw = dict(zip(self.columns, map(_replace_undecoded, row), strict=False))
+            raw = dict(zip(self.columns, map(_replace_undecoded_bytes, row), strict=False))
             reason = f"not {self._encoding} text; if the file comes from Windows, set encoding"
-            self._add_rejected(raw, reason, "encoding", chunk)
+            self._add_rejected_row(raw, reason, "encoding", chunk)
         return False
 
     def _cast_rows(self, rows: list[list[Any]], chunk: ReadResult) -> list[list[Any]]:
@@ -325,18 +327,18 @@ class CsvReader(SegmentReader):
             if isinstance(value, ValueError)
         }
         for number, reason in failed.items():
-            self._add_rejected(dict(zip(self.columns, rows[number], strict=True)), reason, "type", chunk)
+            self._add_rejected_row(dict(zip(self.columns, rows[number], strict=True)), reason, "type", chunk)
         for index, values, _ in results:
             for row, value in zip(rows, values, strict=True):
                 row[index] = value
         return [row for number, row in enumerate(rows) if number not in failed] if failed else rows
 
-    def _add_rejected(self, raw: Any, reason: str, code: str, chunk: ReadResult) -> None:
+    def _add_rejected_row(self, raw: Any, reason: str, code: str, chunk: ReadResult) -> None:
         unit = "byte" if self._input_file.is_plain else "record"
         chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}", code))
 
 
-def _replace_undecoded(text: str) -> str:
+def _replace_undecoded_bytes(text: str) -> str:
     """Return the text with a replacement character for bytes that did not decode."""
     return _UNDECODED.sub("\ufffd", text)
 

@@ -105,9 +105,9 @@ class JsonScanner:
 
     def read_elements(self, limit: int) -> list[Any]:
         """Read the next elements of an array that are already in memory, but never its last element."""
-        return self._decode_in_bulk() or self._decode_one_by_one(limit)
+        return self._decode_elements_in_bulk() or self._decode_elements_singly(limit)
 
-    def _decode_in_bulk(self) -> list[Any]:
+    def _decode_elements_in_bulk(self) -> list[Any]:
         """Decode all objects up to the last `},` at once. That fails if the comma is inside an object."""
         end = self._text.rfind("},") + 1 if self._flat else 0
         if end <= self._index:
@@ -121,7 +121,7 @@ class JsonScanner:
         self._index = end + 1
         return objects
 
-    def _decode_one_by_one(self, limit: int) -> list[Any]:
+    def _decode_elements_singly(self, limit: int) -> list[Any]:
         values: list[Any] = []
         text, at, decode, comma = self._text, self._index, self._decode, _COMMA.match
         with contextlib.suppress(ValueError, RecursionError):
@@ -159,7 +159,7 @@ class JsonScanner:
         return Permanent(f"{self._name}, character {offset}: this is not JSON: {reason}", code="source-damaged")
 
 
-def read_at_path(document: JsonScanner, path: Sequence[str], name: str) -> Iterator[list[Any]]:
+def read_records_at_path(document: JsonScanner, path: Sequence[str], file_name: str) -> Iterator[list[Any]]:
     """Yield the records at a path of a document, a list at a time: the elements of an array, or one value."""
     char = document.peek_char()
     if char == "[":
@@ -169,7 +169,7 @@ def read_at_path(document: JsonScanner, path: Sequence[str], name: str) -> Itera
                 yield values
                 continue
             if path:
-                yield from read_at_path(document, path, name)
+                yield from read_records_at_path(document, path, file_name)
             else:
                 yield [document.read_value()]
             if document.peek_char() != "]":
@@ -178,22 +178,22 @@ def read_at_path(document: JsonScanner, path: Sequence[str], name: str) -> Itera
     elif not path:
         yield [document.read_value()]
     elif char == "{":
-        yield from _read_member(document, path, name)
+        yield from _read_member_records(document, path, file_name)
     else:
         raise Permanent(
-            f"{name}: there is no {path[0]!r} in {document.read_value()!r}; correct the option records",
+            f"{file_name}: there is no {path[0]!r} in {document.read_value()!r}; correct the option records",
             code="records",
         )
 
 
-def _read_member(document: JsonScanner, path: Sequence[str], name: str) -> Iterator[list[Any]]:
+def _read_member_records(document: JsonScanner, path: Sequence[str], file_name: str) -> Iterator[list[Any]]:
     names: list[str] = []
     document.expect_char("{")
     while document.peek_char() != "}":
         names.append(str(document.read_value()))
         document.expect_char(":")
         if names[-1] == path[0]:
-            yield from read_at_path(document, path[1:], name)
+            yield from read_records_at_path(document, path[1:], file_name)
         else:
             document.read_value()
         if document.peek_char() != "}":
@@ -201,7 +201,7 @@ def _read_member(document: JsonScanner, path: Sequence[str], name: str) -> Itera
     document.expect_char("}")
     if path[0] not in names:
         raise Permanent(
-            f"{name}: there is no {path[0]!r}; correct the option records; there is: {', '.join(names[:20])}",
+            f"{file_name}: there is no {path[0]!r}; correct the option records; there is: {', '.join(names[:20])}",
             code="records",
         )
 
@@ -219,7 +219,7 @@ class JsonReader(SegmentReader):
         while (left := (segment.start or 0) - self.position) > 0 and (skipped := self._take_elements(left)):
             self.position += len(skipped)
 
-    def _read_into(self, count: int, chunk: ReadResult) -> None:
+    def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         before = self._document.offset
         values = self._take_elements(count)
         chunk.size += self._document.offset - before
@@ -228,7 +228,7 @@ class JsonReader(SegmentReader):
         records = [value for value in values if isinstance(value, dict)]
         if len(records) < len(values) and self._reports_rejects:
             self._reject_non_objects(values, chunk)
-        self._add_selected(records, chunk)
+        self._add_selected_records(records, chunk)
 
     def _take_elements(self, limit: int) -> list[Any]:
         """Return the next elements, or an empty list at the end."""
@@ -259,7 +259,7 @@ class JsonReader(SegmentReader):
 
 def _read_documents(document: JsonScanner, path: Sequence[str], name: str) -> Iterator[list[Any]]:
     while document.peek_char():
-        yield from read_at_path(document, path, name)
+        yield from read_records_at_path(document, path, name)
 
 
 class JsonSource(FileSource[JsonOptions]):

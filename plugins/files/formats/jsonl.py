@@ -101,7 +101,7 @@ class JsonlSink(FileSink[JsonlSinkOptions]):
                     raise RecordError(record, f"cannot be written as JSON: {error}", code="json") from None
             raise
 
-    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
+    def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         matched = 0
         with io.BufferedReader(cast("io.RawIOBase", self._store.open_file(name)), COPY_BYTES) as file:
             for line in file:

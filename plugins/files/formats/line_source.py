@@ -13,8 +13,8 @@ from plugins.files.reading.lines import (
     detect_line_end,
     find_line_starts,
     open_text,
-    read_between,
     read_blocks,
+    read_blocks_between,
     split_evenly,
 )
 from plugins.files.reading.shards import Segment
@@ -27,7 +27,7 @@ from plugins.files.reading.source import (
     ReadResult,
     SegmentReader,
 )
-from plugins.files.stores.inputs import InputFile, build_changed_error
+from plugins.files.stores.inputs import InputFile, build_file_changed_error
 
 MAX_RAW_CHARS = 4096
 """Characters of a line that a dead letter keeps."""
@@ -52,19 +52,19 @@ class LineReader(SegmentReader):
             self.selection = make_filter(lambda field: self._sample_field(head, field))
         if input_file.is_plain:
             end = input_file.size if segment.end is None else segment.end
-            self._source, self.position = read_between(stream, self._name, start, end, self.line_end), start
+            self._source, self.position = read_blocks_between(stream, self._name, start, end, self.line_end), start
         else:
             self._source = read_blocks(stream, self._name, end=self.line_end, first=head)
         while self.position < start:
             if not self._take_lines(min(start - self.position, 10_000))[1]:
-                raise build_changed_error(self._name, "has fewer lines than before")
+                raise build_file_changed_error(self._name, "has fewer lines than before")
 
-    def _read_into(self, count: int, chunk: ReadResult) -> None:
+    def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         text, lines = self._take_lines(count)
         if lines:
             chunk.size += len(text)
             chunk.scanned += lines
-            self._add_selected(self._parse_lines(text.removeprefix(BOM), lines, chunk), chunk)
+            self._add_selected_records(self._parse_lines(text.removeprefix(BOM), lines, chunk), chunk)
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         """Parse whole lines into records; bad ones go to `chunk.rejected`. `lines`: how many there are."""

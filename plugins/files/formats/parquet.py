@@ -46,7 +46,7 @@ from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import FileSink, FileSinkOptions
-from plugins.selection import check_field
+from plugins.selection import check_field_exists
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -91,7 +91,7 @@ class ParquetReader(SegmentReader):
     def _open_file(self, stream: "pa.PythonFile") -> None:
         import pyarrow.parquet as pq
 
-        from plugins.files.formats.parquet_values import check_names
+        from plugins.files.formats.parquet_values import check_unique_names
 
         open_file = functools.partial(
             pq.ParquetFile, stream, buffer_size=READ_BUFFER_BYTES, pre_buffer=False, page_checksum_verification=True
@@ -99,13 +99,13 @@ class ParquetReader(SegmentReader):
         self._file = self._exit_stack.enter_context(open_file(coerce_int96_timestamp_unit="ms"))
         self.groups = [self._file.metadata.row_group(n) for n in range(self._file.num_row_groups)]
         self._names: list[str] = self._file.schema_arrow.names
-        check_names(self._names)
+        check_unique_names(self._names)
         self._wrapped = open_file(metadata=self._file.metadata, coerce_int96_timestamp_unit="ns")
         pairs = zip(self._file.schema_arrow, self._wrapped.schema_arrow, strict=True)
         self._int96 = [field.name for field, wrapped in pairs if field.type != wrapped.type]
         """The columns that contain INT96 values. They are read a second time, from `_wrapped`."""
 
-    def _read_into(self, count: int, chunk: ReadResult) -> None:
+    def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         with self._translate_errors():
             batch = self._rest or next(self._batches, None)
         if batch is None:
@@ -115,7 +115,7 @@ class ParquetReader(SegmentReader):
         chunk.scanned += batch.num_rows
         chunk.size += batch.nbytes
         self.position += batch.num_rows
-        self._add_selected(self._convert_batch(batch, chunk), chunk)
+        self._add_selected_records(self._convert_batch(batch, chunk), chunk)
 
     def _read_from_row(self, start: int) -> "Iterator[pa.RecordBatch]":
         first = 0
@@ -166,7 +166,7 @@ class ParquetReader(SegmentReader):
 
     def _sample_field(self, field: str) -> list[Any]:
         """Return the first values of a field. Raises Permanent if there is no such field."""
-        check_field(field, self._names, self._name)
+        check_field_exists(field, self._names, self._name)
         with self._translate_errors():
             first = next(self._read_from_row(0), None)
         records = [] if first is None else self._convert_batch(first.slice(0, SAMPLE_RECORDS), ReadResult())
@@ -487,7 +487,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             self._finish_part(folder)
         return super()._ensure_part(folder)
 
-    def _new_part(self, visible: str) -> PartWriter:
+    def _create_part_writer(self, visible: str) -> PartWriter:
         return ParquetPart(self._store, visible, self._schema)
 
     def _open_part(self, name: str, exit_stack: contextlib.ExitStack) -> "pq.ParquetFile":
@@ -497,7 +497,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         stream = exit_stack.enter_context(pa.PythonFile(self._store.open_file(name), "r"))
         return exit_stack.enter_context(pq.ParquetFile(stream, buffer_size=READ_BUFFER_BYTES, pre_buffer=False))
 
-    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
+    def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         matched = 0
         with contextlib.ExitStack() as exit_stack:
             file = self._open_part(name, exit_stack)

@@ -68,7 +68,7 @@ class ColumnConverter:
 
     def _convert_struct(self, column: pa.Array, wrapped: pa.Array | None) -> list[Any]:
         names = [field.name for field in column.type]
-        check_names(names)
+        check_unique_names(names)
         twins = wrapped.flatten() if wrapped else itertools.repeat(None)
         rows = zip(*map(self.convert_column, column.flatten(), twins), strict=True)
         return [
@@ -82,7 +82,7 @@ class ColumnConverter:
         return list(finite.to_pylist())
 
 
-def check_names(names: Sequence[str]) -> None:
+def check_unique_names(names: Sequence[str]) -> None:
     """Raise ValueError if a name occurs twice: a record could hold only one of the values."""
     if len(set(names)) < len(names):
         repeated = next(name for name in names if names.count(name) > 1)

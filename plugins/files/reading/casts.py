@@ -45,10 +45,10 @@ class Cast(NamedTuple):
         if self.parse_all is not None:
             with contextlib.suppress(ValueError, TypeError):
                 return self.parse_all(texts), True  # type: ignore[arg-type]  # a null raises TypeError
-        values = [None if text is None or not text.strip() else self._try_parse(text) for text in texts]
+        values = [None if text is None or not text.strip() else self._parse_or_return_error(text) for text in texts]
         return values, not any(isinstance(value, ValueError) for value in values)
 
-    def _try_parse(self, text: str) -> Any:
+    def _parse_or_return_error(self, text: str) -> Any:
         try:
             return self.parse(text)
         except ValueError:

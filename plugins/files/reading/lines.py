@@ -3,7 +3,7 @@
 Lines end with LF; a CR before it belongs to the line. In old files from a Mac they end with CR alone. Only the last
 line of a stream may lack its end. Memory is bounded by one block and the longest line.
 
-`check_format` recognises a file of another format by its first bytes, so that it is refused and not read as text.
+`check_file_format` recognises a file of another format by its first bytes, so that it is refused and not read as text.
 """
 
 import codecs
@@ -16,8 +16,8 @@ from contextlib import ExitStack
 from typing import IO
 
 from collect_node.plugin import Permanent
-from plugins.files.stores.charset import transcode_if_needed
-from plugins.files.stores.inputs import InputFile, build_changed_error, translate_read_errors
+from plugins.files.stores.charset import ensure_utf8_stream
+from plugins.files.stores.inputs import InputFile, build_file_changed_error, translate_read_errors
 
 BLOCK_BYTES = 1 << 18
 """Bytes that are read at once. Blocks of 1 MiB are slower."""
@@ -50,15 +50,15 @@ def open_text(
     """Open a text file, and check its format. Returns the stream, its encoding, and the head that was read from it."""
     stream = exit_stack.enter_context(input_file.open())
     if not input_file.is_plain:
-        stream, encoding = transcode_if_needed(stream, encoding)
+        stream, encoding = ensure_utf8_stream(stream, encoding)
         exit_stack.callback(stream.close)
     head = read_bytes(stream, input_file.name, size=head_bytes)
-    check_format(head.removeprefix(BOM), input_file.name, format_name)
+    check_file_format(head.removeprefix(BOM), input_file.name, format_name)
     return stream, encoding, head
 
 
-def read_between(
-    stream: IO[bytes], name: str, start: int, end: int, line_end: bytes, first: int = 0
+def read_blocks_between(
+    stream: IO[bytes], file_name: str, start: int, end: int, line_end: bytes, first: int = 0
 ) -> Iterator[bytes]:
     """Return the blocks between two offsets. Raises Permanent if the file has changed since the run was planned.
 
@@ -67,9 +67,9 @@ def read_between(
     size = stream.seek(0, io.SEEK_END)
     stream.seek(max(start - 1, 0))
     if not (start in (first, size) or line_end in stream.read(2)) or size < max(start, end):
-        raise build_changed_error(name, "the file has changed since the run was planned")
+        raise build_file_changed_error(file_name, "the file has changed since the run was planned")
     stream.seek(start)
-    return read_blocks(stream, name, max(end - start, 0), end=line_end)
+    return read_blocks(stream, file_name, max(end - start, 0), end=line_end)
 
 
 def detect_line_end(head: bytes) -> bytes:
@@ -190,7 +190,7 @@ def read_bytes(stream: IO[bytes], name: str, limit: int | None = None, size: int
     with translate_read_errors(name):
         chunk = stream.read(size if limit is None else min(size, limit))
     if not chunk and limit is not None:
-        raise build_changed_error(name, "the file became shorter while it was read")
+        raise build_file_changed_error(name, "the file became shorter while it was read")
     return chunk
 
 
@@ -329,18 +329,18 @@ def _preserves_length(encoding: str) -> bool:
     return is_utf8 or len(bytes(range(256)).decode(encoding, "surrogateescape")) == 256
 
 
-def check_format(head: bytes, name: str, wanted: str) -> None:
-    """Raise Permanent if a file that begins with these bytes is clearly not in the format `wanted`."""
+def check_file_format(head: bytes, file_name: str, wanted_format: str) -> None:
+    """Raise Permanent if a file that begins with these bytes is clearly not in the format `wanted_format`."""
     actual = next((what for mark, what in _MAGIC_BYTES.items() if head.startswith(mark)), None)
     if actual is None and _HTML_START.match(head):
         actual = "a web page or XML; perhaps the address asks for a login now"
-    if actual is None and wanted != "JSON" and _JSON_ARRAY_START.match(head):
+    if actual is None and wanted_format != "JSON" and _JSON_ARRAY_START.match(head):
         actual = 'a JSON array; use plugin = "json"'
-    if actual is None and wanted == "CSV" and _JSON_OBJECT_START.match(head):
+    if actual is None and wanted_format == "CSV" and _JSON_OBJECT_START.match(head):
         actual = 'JSON; use plugin = "jsonl", or plugin = "json" if an object has several lines'
-    if actual is None and wanted == "JSON Lines" and re.match(rb"\s*\{\s*[\r\n]", head):
+    if actual is None and wanted_format == "JSON Lines" and re.match(rb"\s*\{\s*[\r\n]", head):
         actual = 'a JSON object of several lines; use plugin = "json"'
     if actual is None and len(head) > 8 and 3 * max(head[1::2].count(0), head[::2].count(0)) > len(head):
         actual = 'UTF-16 text or a binary file; for UTF-16, set encoding = "utf-16-le" or "utf-16-be"'
     if actual is not None:
-        raise Permanent(f"{name}: this is not {wanted}, but {actual}", code="format")
+        raise Permanent(f"{file_name}: this is not {wanted_format}, but {actual}", code="format")

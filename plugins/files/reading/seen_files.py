@@ -29,7 +29,7 @@ class UnreadSegments(NamedTuple):
     seen_files: dict[str, Any]
 
 
-def find_unread(
+def find_unread_segments(
     inputs: Sequence[InputFile],
     seen_files: Mapping[str, Any],
     find_end: Callable[[InputFile], int],
@@ -37,7 +37,7 @@ def find_unread(
 ) -> UnreadSegments:
     """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file."""
     result = UnreadSegments([], [], {})
-    entry_ids = {input_file.id: name for input_file in inputs if (name := _find_entry_id(input_file, seen_files))}
+    entry_ids = {input_file.id: name for input_file in inputs if (name := _find_seen_entry_id(input_file, seen_files))}
     moved = {entry_id for file_id, entry_id in entry_ids.items() if file_id != entry_id}
     for input_file in inputs:
         end = find_end(input_file) if input_file.is_plain else None
@@ -47,16 +47,16 @@ def find_unread(
             read = seen_files[old][0]
             if read is None or (end is not None and end <= read):
                 if old != input_file.id:
-                    result.seen_files[input_file.id] = _make_entry(input_file, end)
+                    result.seen_files[input_file.id] = _make_seen_entry(input_file, end)
                 continue
             start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
             is_new = start is not None
         (result.new if is_new else result.replaced).append(pin_segment(input_file, start, end))
-        result.seen_files[input_file.id] = _make_entry(input_file, end)
+        result.seen_files[input_file.id] = _make_seen_entry(input_file, end)
     return result
 
 
-def _make_entry(input_file: InputFile, end: int | None) -> list[Any]:
+def _make_seen_entry(input_file: InputFile, end: int | None) -> list[Any]:
     return [end, _identify_read_part(input_file, end), input_file.file.inode]
 
 
@@ -69,7 +69,7 @@ def _identify_read_part(input_file: InputFile, end: int | None) -> str:
     return hash_text(input_file.file.version) if input_file.file.version else hash_content(input_file)
 
 
-def _find_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) -> str:
+def _find_seen_entry_id(input_file: InputFile, seen_files: Mapping[str, Any]) -> str:
     """Return the id of the entry that matches the file, or "" if there is none."""
     for name, renamed in _list_earlier_names(input_file.name):
         entry = seen_files.get(hash_text(name))

@@ -75,7 +75,7 @@ def build_shard_plan(
     return ShardPlan(key=f"{index:04d}{flags}-{key}", start=start, end=end, covers=covers, weight=weight)
 
 
-def parse_flags(plan: ShardPlan) -> str:
+def parse_shard_flags(plan: ShardPlan) -> str:
     match = _SHARD_KEY.fullmatch(plan.key)
     return match["flags"] if match else ""
 

@@ -44,15 +44,15 @@ from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage,
 from collect_node.plugin.tree import is_pattern
 from plugins.files.reading.casts import infer_type
 from plugins.files.reading.lines import find_complete_end
-from plugins.files.reading.seen_files import find_unread
+from plugins.files.reading.seen_files import find_unread_segments
 from plugins.files.reading.shards import (
     Segment,
     build_shard_plan,
     bundle_segments,
     identify_content,
     make_empty_segment,
-    parse_flags,
     parse_segments,
+    parse_shard_flags,
     pin_segment,
 )
 from plugins.files.stores.address import check_address, is_url, list_hosts, list_paths, open_location
@@ -61,7 +61,7 @@ from plugins.files.stores.compression import Compression, detect_codec, detect_c
 from plugins.files.stores.inputs import (
     InputFile,
     InputOptions,
-    build_changed_error,
+    build_file_changed_error,
     find_input,
     has_partial_line,
     list_inputs,
@@ -182,7 +182,7 @@ class ReadResult(msgspec.Struct):
     scanned: int = 0
     size: int = 0
 
-    def count_ignored(self, reason: str, count: int = 1) -> None:
+    def count_ignored_records(self, reason: str, count: int = 1) -> None:
         self.ignored[reason] = self.ignored.get(reason, 0) + count
 
 
@@ -225,7 +225,7 @@ class SegmentReader:
                 count = min(count, self._end - self.position)
             scanned, size_before = chunk.scanned, chunk.size
             if count > 0:
-                self._read_into(count, chunk)
+                self._read_into_chunk(count, chunk)
             if chunk.scanned == scanned:
                 break
             self._mean_record_bytes = max(
@@ -237,11 +237,11 @@ class SegmentReader:
         """Open the file with `_exit_stack`, set `selection`, and go to the start of the segment."""
         raise NotImplementedError
 
-    def _read_into(self, count: int, chunk: ReadResult) -> None:
+    def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         """Add up to `count` records to the chunk, and move the position. Adds nothing at the end."""
         raise NotImplementedError
 
-    def _add_selected(self, records: list[Record], chunk: ReadResult) -> None:
+    def _add_selected_records(self, records: list[Record], chunk: ReadResult) -> None:
         """Add the records that the segment selects."""
         if self.selection is not None:
             records, dropped = self.selection.filter_records(records)
@@ -288,7 +288,7 @@ class PartitionReader(SegmentReader):
         chunk.dropped += add_partition_values(chunk.records, self._values)
         if self._selects:
             records, chunk.records = chunk.records, []
-            self._add_selected(records, chunk)
+            self._add_selected_records(records, chunk)
         return chunk
 
     def _sample_field(self, field: str) -> list[Any]:
@@ -351,7 +351,7 @@ class FileSource(Source[FileOptionsT]):
     def _sample_records(self) -> list[Record]:
         """Return the first records of the first file that has any."""
         inputs = list_inputs(self._location, self._input_options)
-        flags = self._flag_columns(inputs)
+        flags = self._flag_partition_columns(inputs)
         for input_file in inputs:
             with contextlib.closing(self._open_segment(Segment(input_file), None, "", flags)) as reader:
                 if records := reader.read_chunk(SAMPLE_RECORDS, 1 << 20).records:
@@ -365,7 +365,7 @@ class FileSource(Source[FileOptionsT]):
         """Yield the batches of the shard. If it selects rows, a batch may hold none and only move the position."""
         position = context.resume
         is_bundle, max_records = isinstance(context.shard.end, list), context.batch_records
-        segments, flags = self._list_remaining_segments(context), parse_flags(context.shard)
+        segments, flags = self._list_remaining_segments(context), parse_shard_flags(context.shard)
         bound = context.request.range or context.request.since
         field = bound.field if bound else ""
         make_filter = self._build_filter_factory(context, flags) if bound else None
@@ -380,7 +380,7 @@ class FileSource(Source[FileOptionsT]):
                     position = end
                     del chunk  # the next one takes its place in the cache
                     await asyncio.sleep(0)
-            await self._call_blocking(self._check_unchanged, segment)
+            await self._call_blocking(self._check_file_unchanged, segment)
             if (
                 context.request.mode == "incremental"
                 and segment.input_file.is_plain
@@ -407,7 +407,7 @@ class FileSource(Source[FileOptionsT]):
     def _parse_partition_values(self, input_file: InputFile, flags: str) -> Record:
         return convert_integer_columns(parse_partition_path(input_file), flags)
 
-    def _flag_columns(self, inputs: Sequence[InputFile]) -> str:
+    def _flag_partition_columns(self, inputs: Sequence[InputFile]) -> str:
         return flag_integer_columns(inputs) if self.has_types and self.options.hive_partitioning else ""
 
     def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
@@ -445,13 +445,13 @@ class FileSource(Source[FileOptionsT]):
 
     def _plan_run(self, request: CollectRequest) -> list[ShardPlan]:
         inputs = list_inputs(self._location, self._input_options)
-        self._column_flags = self._flag_columns(inputs)
+        self._column_flags = self._flag_partition_columns(inputs)
         wanted = request.hints.get("shards")
         size = sum(input_file.size for input_file in inputs) / wanted if wanted else DEFAULT_SHARD_BYTES
         if request.mode == "full":
             return self._plan_shards([self._pin_whole_file(input_file) for input_file in inputs], size)
         seen_files = request.source_state
-        new, replaced, self.source_state = find_unread(
+        new, replaced, self.source_state = find_unread_segments(
             inputs, seen_files, self._find_complete_end, self._offset_to_position
         )
         if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
@@ -563,7 +563,7 @@ class FileSource(Source[FileOptionsT]):
                 resumed = position is not None and number == at
                 segment = self._find_segment(content, position if resumed else start, end)
                 if resumed and segment.input_file.file.unsplittable:
-                    raise self._build_changed_error()
+                    raise self._build_file_changed_error()
                 yield number, segment
 
     def _find_segment(self, content: str, start: int | None, end: int | None) -> Segment:
@@ -574,19 +574,19 @@ class FileSource(Source[FileOptionsT]):
                 raise
             raise Retryable(f"path {self.options.path!r}: the file is gone", code=error.code) from None
         if input_file is None:
-            raise self._build_changed_error()
+            raise self._build_file_changed_error()
         segment = Segment(input_file, start, end, content)
-        self._check_unchanged(segment)
+        self._check_file_unchanged(segment)
         return segment
 
-    def _check_unchanged(self, segment: Segment) -> None:
+    def _check_file_unchanged(self, segment: Segment) -> None:
         """Raise Permanent if a plain file was replaced after the plan. It may have grown."""
         if segment.content != identify_content(segment.input_file, segment.end):
-            raise self._build_changed_error()
+            raise self._build_file_changed_error()
 
-    def _build_changed_error(self) -> Permanent:
+    def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"
-        return build_changed_error(f"path {self.options.path!r}", change)
+        return build_file_changed_error(f"path {self.options.path!r}", change)
 
 
 class SliceFinder:

@@ -13,8 +13,8 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, Retryabl
 from collect_node.plugin.hosts import parse_hosts
 from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
-from plugins.files.stores.inputs import FileLocation, StoredFile, build_changed_error, suggest_similar
-from plugins.files.stores.ranged import open_ranged
+from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error, suggest_similar_name
+from plugins.files.stores.ranged import open_range_reader
 from plugins.net import explain_certificate_error, resolve_host
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ class Bucket:
                 response = self.store.get(meta["path"], options={"range": (start, end), "if_match": meta["e_tag"]})
                 return bytes(response.bytes())
 
-        return open_ranged(meta["size"], read_range)
+        return open_range_reader(meta["size"], read_range)
 
     @contextlib.contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -159,7 +159,7 @@ class Bucket:
             region = f"the bucket is not in the region {self._region!r}"
             return Permanent(f"{self._where}: {region}; set the region in the table s3", code="bucket")
         if status == "412":
-            return build_changed_error(self._where, "a file has changed")
+            return build_file_changed_error(self._where, "a file has changed")
         if status in ("401", "403"):
             remedy = "check access_key and secret_key in the table s3, and what that key may do"
             detail = f" ({message})" if message else ""
@@ -181,16 +181,16 @@ class BucketFiles(FileLocation):
 
     def list_files(self) -> list[StoredFile]:
         if is_pattern(self._pattern):
-            if files := self._list_matching():
+            if files := self._list_matching_objects():
                 return files
         elif self._pattern and (file := self.find_file(self._path)):
             return [file]
         with self._bucket.translate_errors():
             siblings = next(iter(self._bucket.store.list(self._prefix, chunk_size=1000)), [])
-        hint = suggest_similar(self._pattern, (meta["path"] for meta in siblings))
+        hint = suggest_similar_name(self._pattern, (meta["path"] for meta in siblings))
         raise Permanent(f"path {self._path!r}: no such file{hint}", code="source-missing")
 
-    def _list_matching(self) -> list[StoredFile]:
+    def _list_matching_objects(self) -> list[StoredFile]:
         with self._bucket.translate_errors():
             metas = [meta for page in self._bucket.store.list(self._prefix, chunk_size=1000) for meta in page]
         exact = [meta for meta in metas if meta["path"] == self._pattern]

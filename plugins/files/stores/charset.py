@@ -56,7 +56,7 @@ def _is_ascii_compatible(encoding: str) -> bool:
         return False
 
 
-def transcode_if_needed(stream: IO[bytes], encoding: str) -> tuple[IO[bytes], str]:
+def ensure_utf8_stream(stream: IO[bytes], encoding: str) -> tuple[IO[bytes], str]:
     """Return the stream, transcoded to UTF-8 if necessary, and its resulting encoding."""
     wide_encoding = detect_wide_encoding(encoding, stream.read(4))
     stream.seek(0)

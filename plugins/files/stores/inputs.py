@@ -71,7 +71,7 @@ class FileLocation(Protocol):
         return
 
 
-def suggest_similar(name: str, others: Iterable[str]) -> str:
+def suggest_similar_name(name: str, others: Iterable[str]) -> str:
     """Return the end of a message about a missing file: what the user may have meant."""
     by_lowercase = {other.lower(): other for other in others}
     matches = difflib.get_close_matches(name.lower(), sorted(by_lowercase), n=1, cutoff=0.7)
@@ -128,7 +128,7 @@ class LocalFiles(FileLocation):
     def _suggest_path(self) -> str:
         folder, _, name = self._pattern.rpartition("/")
         with contextlib.suppress(OSError):
-            return suggest_similar(name, (entry.name for entry in self._tree.open_folder(folder).list_entries()))
+            return suggest_similar_name(name, (entry.name for entry in self._tree.open_folder(folder).list_entries()))
         return "; check the path and the root"
 
 
@@ -186,7 +186,7 @@ class InputFile(msgspec.Struct, frozen=True):
         try:
             return archive.open(self.member or "")
         except KeyError:
-            raise build_changed_error(self.name, "the archive no longer has this member") from None
+            raise build_file_changed_error(self.name, "the archive no longer has this member") from None
         except RuntimeError as error:  # it is encrypted
             raise translate_read_error(self.name, error) from error
 
@@ -229,7 +229,7 @@ def inspect_file(file: StoredFile, options: InputOptions) -> list[InputFile]:
             raise Permanent(f"{file.name}: {error.message}; {error.remedy}", code="compression") from None
         if codec == "zip":
             with file.open() as stream, zipfile.ZipFile(stream) as archive:
-                members = _choose_members(archive.infolist(), options, file.name)
+                members = _choose_zip_members(archive.infolist(), options, file.name)
             return [InputFile(file, codec, member.file_size, member.filename, member.CRC) for member in members]
         plain = codec == "none" and not (
             options.counts_records or file.unsplittable or detect_wide_encoding(options.encoding, first)
@@ -245,7 +245,7 @@ def _read_range(file: StoredFile, start: int, count: int) -> bytes:
         return stream.read(count)
 
 
-def _choose_members(members: Sequence[zipfile.ZipInfo], options: InputOptions, name: str) -> list[zipfile.ZipInfo]:
+def _choose_zip_members(members: Sequence[zipfile.ZipInfo], options: InputOptions, name: str) -> list[zipfile.ZipInfo]:
     """Choose the members to read. Raises Permanent if it is not clear which."""
     candidates = [
         member
@@ -321,7 +321,7 @@ def hash_content(input_file: InputFile) -> str:
     return hasher.hexdigest()
 
 
-def build_changed_error(name: str, change: str) -> Permanent:
+def build_file_changed_error(name: str, change: str) -> Permanent:
     return Permanent(f"{name}: {change}; submit the task again", code="source-changed")
 
 

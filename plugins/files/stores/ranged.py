@@ -12,7 +12,7 @@ FetchRange = Callable[[int, int], bytes]
 """Gives the bytes of the file between two offsets."""
 
 
-def open_ranged(size: int, fetch: FetchRange) -> IO[bytes]:
+def open_range_reader(size: int, fetch: FetchRange) -> IO[bytes]:
     return cast("IO[bytes]", RangeReader(size, fetch))
 
 

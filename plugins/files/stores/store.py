@@ -117,7 +117,7 @@ class FolderStore(FileStore):
 
     def create_exclusive(self, name: str, data: bytes) -> bool:
         folder, base_name = self._open_parent(name)
-        temp_name = _write_temp(folder, data, self._mode)
+        temp_name = _write_temp_file(folder, data, self._mode)
         try:
             os.link(
                 temp_name, base_name, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor, follow_symlinks=False
@@ -133,12 +133,12 @@ class FolderStore(FileStore):
 
     def replace_file(self, name: str, data: bytes) -> None:
         folder, base_name = self._open_parent(name)
-        temp_name = _write_temp(folder, data, self._mode)
+        temp_name = _write_temp_file(folder, data, self._mode)
         os.rename(temp_name, base_name, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor)
         os.fsync(folder.descriptor)
 
     def write_temp(self, data: bytes) -> str:
-        return _write_temp(self._open_subfolder(""), data, self._mode)
+        return _write_temp_file(self._open_subfolder(""), data, self._mode)
 
     def start_file(self, name: str) -> "NewLocalFile":
         return NewLocalFile(*self._open_parent(name, make=True), self._mode)
@@ -205,13 +205,13 @@ class FolderStore(FileStore):
     def _open_subfolder(self, path: str, *, make: bool = False) -> OpenFolder:
         folder = self._top = self._top or self._tree.open_folder(self._path, make=make)
         for name in filter(None, path.split("/")):
-            folder = folder.open_folder(_check_name(name), make=make)
+            folder = folder.open_folder(_check_file_name(name), make=make)
         return folder
 
     def _open_parent(self, name: str, *, make: bool = False) -> tuple[OpenFolder, str]:
         """Return the folder of a file, and the file's name in it."""
         path, _, base_name = name.rpartition("/")
-        return self._open_subfolder(path, make=make), _check_name(base_name)
+        return self._open_subfolder(path, make=make), _check_file_name(base_name)
 
     def _scan_folder(self, path: str) -> Iterator[os.DirEntry[str]]:
         with contextlib.suppress(FileNotFoundError):
@@ -244,14 +244,14 @@ class NewLocalFile:
             os.unlink(self._name, dir_fd=self._folder.descriptor)
 
 
-def _check_name(name: str) -> str:
+def _check_file_name(name: str) -> str:
     """Refuse a name that is no file name. It may come from a manifest that somebody has changed."""
     if name in (".", "..") or "\0" in name:
         raise PermissionError(errno.EACCES, "is not a valid file name", name)
     return name
 
 
-def _write_temp(folder: OpenFolder, data: bytes, mode: int) -> str:
+def _write_temp_file(folder: OpenFolder, data: bytes, mode: int) -> str:
     """Write a durable file under a hidden random name. If writing fails, the file is removed."""
     name = f".{secrets.token_hex(8)}.new"
     file = NewLocalFile(folder, name, mode)

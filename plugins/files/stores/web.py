@@ -21,12 +21,12 @@ import aiohttp
 from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
-from plugins.files.stores.inputs import StoredFile, build_changed_error
-from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_ranged
+from plugins.files.stores.inputs import StoredFile, build_file_changed_error
+from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import REDIRECT_STATUSES, resolve_redirect
 from plugins.http.session import MAX_REDIRECTS
-from plugins.masking import mask_text, may_contain
+from plugins.masking import mask_text, may_contain_secret
 from plugins.net import explain_connection_error
 
 Result = TypeVar("Result")
@@ -81,29 +81,31 @@ class WebFile:
             version=version,
             head=head,
             unsplittable=not supports_ranges,
-            open=functools.partial(self._open_ranged, length, version) if supports_ranges else self._open_copy,
+            open=functools.partial(self._open_range_reader, length, version)
+            if supports_ranges
+            else self._open_local_copy,
         )
 
-    def _open_ranged(self, size: int, version: str) -> IO[bytes]:
-        return open_ranged(size, lambda start, end: self._run_on_loop(self._fetch_range(start, end, version)))
+    def _open_range_reader(self, size: int, version: str) -> IO[bytes]:
+        return open_range_reader(size, lambda start, end: self._run_on_loop(self._fetch_range(start, end, version)))
 
     async def _fetch_range(self, start: int, end: int, version: str) -> bytes:
         async with self._open_response({"Range": f"bytes={start}-{end - 1}"}) as response:
             if response.status != 206 or _get_version(response) != version:
-                raise build_changed_error(self._name, "the file has changed")
+                raise build_file_changed_error(self._name, "the file has changed")
             blocks = self._read_blocks(response, end - start, "more than was asked for")
             return b"".join([block async for block in blocks])
 
-    def _open_copy(self) -> IO[bytes]:
+    def _open_local_copy(self) -> IO[bytes]:
         if self._copy is None:
             with contextlib.ExitStack() as failed:
                 copy = failed.enter_context(tempfile.NamedTemporaryFile())
-                self._run_on_loop(self._download_to(copy))
+                self._run_on_loop(self._download_to_file(copy))
                 failed.pop_all()
             self._copy = copy
         return open(self._copy.name, "rb")  # noqa: PTH123 -- the caller closes it
 
-    async def _download_to(self, file: IO[bytes]) -> None:
+    async def _download_to_file(self, file: IO[bytes]) -> None:
         excess = (
             f"more than {self._max_download:,} bytes and no parts of the file, so it is too large to copy; put the "
             "file into a folder or a bucket, or ask an admin to raise [network] max_download and the quotas storage "
@@ -134,7 +136,7 @@ class WebFile:
 
     def _refuse_secrets(self, data: bytes) -> None:
         """Raise Permanent for a secret. Positions count bytes, so it cannot be masked as in an API's response."""
-        text = data.decode("utf-8", "replace") if may_contain(data, self._bound_secrets) else ""
+        text = data.decode("utf-8", "replace") if may_contain_secret(data, self._bound_secrets) else ""
         if mask_text(text, self._bound_secrets) != text:
             raise Permanent(
                 f"{self._name}: the response contains a secret that is bound to hosts; check the URL and headers",

@@ -180,7 +180,7 @@ def get_end_position(commits: list[CommitRecord]) -> Position:
     return next((commit.to for commit in reversed(commits) if not commit.sealed), None)
 
 
-def read_owner(store: FileStore) -> FolderOwner:
+def read_folder_owner(store: FileStore) -> FolderOwner:
     """Read who owns the folder. The task is "unknown" if the file is missing or damaged."""
     try:
         return msgspec.json.decode(store.read_file(OWNER_FILE) or b"", type=FolderOwner)
@@ -188,7 +188,7 @@ def read_owner(store: FileStore) -> FolderOwner:
         return FolderOwner(task="unknown")
 
 
-def mark_published(store: FileStore, marker: PublishMarker) -> None:
+def mark_run_published(store: FileStore, marker: PublishMarker) -> None:
     run = f"{COMMITS_FOLDER}/{to_file_name(marker.run)}"
     store.make_folder(run)
     content = msgspec.json.encode(marker)

@@ -32,7 +32,7 @@ _cache: dict[str, tuple[tuple[int, ...], _PartList]] = {}
 """Folder -> the version of its manifest, and its parts. The most recently used folder comes last."""
 
 
-def read_piece(
+def read_export_piece(
     roots: Roots,
     path: str,
     folder: str,

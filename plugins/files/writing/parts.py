@@ -75,7 +75,7 @@ class PartWriter:
         self.buffered_bytes = len(self._buffer)
 
 
-def flush_largest(parts: Iterable[PartWriter]) -> None:
+def flush_largest_buffers(parts: Iterable[PartWriter]) -> None:
     """If the parts buffer too much, flush the largest buffers."""
     buffered = sum(part.buffered_bytes for part in parts)
     if buffered > MAX_BUFFERED_BYTES:

@@ -75,16 +75,16 @@ from plugins.files.writing.commits import (
     list_chains,
     list_markers,
     list_runs,
-    mark_published,
+    mark_run_published,
     merge_marker,
-    read_owner,
+    read_folder_owner,
     read_run_records,
     remove_run,
     to_file_name,
 )
-from plugins.files.writing.export import read_piece
+from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.partitions import Partitioner, check_partition
-from plugins.files.writing.parts import PartWriter, erase_from_chain, flush_largest, has_remains
+from plugins.files.writing.parts import PartWriter, erase_from_chain, flush_largest_buffers, has_remains
 from plugins.files.writing.verify import (
     find_last_run,
     list_superseded_parts,
@@ -93,7 +93,7 @@ from plugins.files.writing.verify import (
     verify_shards,
 )
 from plugins.positions import is_same_position
-from plugins.runs import PublishedResult, rank_run, select_result
+from plugins.runs import PublishedResult, rank_run, select_published_runs
 
 SUFFIXES = {
     "csv": (".csv", ".tsv", ".txt"),
@@ -170,7 +170,7 @@ class FileSink(Sink[FileSinkOptionsT]):
     def export(cls, roots: Roots, path: str, at: tuple[int, int], seen: str) -> ExportPiece:
         folder, file = split_sink_path(path, cls.format)
         joined = (get_parent_path(folder), file) if file else None
-        return read_piece(roots, path, folder, joined, at, seen, is_csv=cls.format == "csv")
+        return read_export_piece(roots, path, folder, joined, at, seen, is_csv=cls.format == "csv")
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -201,7 +201,7 @@ class FileSink(Sink[FileSinkOptionsT]):
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Commit the parts. Raises PositionMoved; Permanent if the run is already published or replaced."""
-        await asyncio.to_thread(self._commit_locked, expected, to)
+        await asyncio.to_thread(self._commit_under_lock, expected, to)
 
     async def publish(self, run: RunSummary) -> None:
         await self._call_store(self._publish_run, run)
@@ -218,7 +218,7 @@ class FileSink(Sink[FileSinkOptionsT]):
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        if (await self._call_store(read_owner, self._store)).task != context.task:
+        if (await self._call_store(read_folder_owner, self._store)).task != context.task:
             return {}
         return await self._call_store(verify_shards, self._store, context.run, shards, discard=discard)
 
@@ -243,11 +243,11 @@ class FileSink(Sink[FileSinkOptionsT]):
         """Encode the records in the format of the file. Raises RecordError."""
         raise NotImplementedError
 
-    def _filter_erased(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
+    def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         """Count the records to erase; see `plugins.files.writing.parts.EraseFilter`."""
         raise NotImplementedError
 
-    def _new_part(self, visible: str) -> PartWriter:
+    def _create_part_writer(self, visible: str) -> PartWriter:
         return PartWriter(self._store, visible)
 
     def _join_parts(self, parts: Sequence[str], file: NewFile) -> None:
@@ -268,7 +268,7 @@ class FileSink(Sink[FileSinkOptionsT]):
         with translate_disk_errors(self._path):
             for folder, (data, count) in encoded.items():
                 self._ensure_part(folder).add(data, count)
-            flush_largest(self._parts.values())
+            flush_largest_buffers(self._parts.values())
             opened = [folder for folder, part in self._parts.items() if part.is_open]
             for folder in opened[: max(len(opened) - MAX_OPEN_PARTS, 0)]:
                 self._finish_part(folder)
@@ -279,7 +279,7 @@ class FileSink(Sink[FileSinkOptionsT]):
             run, shard = to_file_name(self._context.run), to_file_name(self._context.shard)
             number = f"~{len(self._finished)}" if self._finished else ""
             name = f"{run}~{shard}~{format_position(self._position)}{number}{SUFFIXES[self.format][0]}"
-            self._parts[folder] = self._new_part(f"{folder}/{name}".lstrip("/"))
+            self._parts[folder] = self._create_part_writer(f"{folder}/{name}".lstrip("/"))
         return self._parts[folder]
 
     def _finish_part(self, folder: str) -> None:
@@ -301,7 +301,7 @@ class FileSink(Sink[FileSinkOptionsT]):
         self._claim_folder(context.task)
         self._chain.create_folder(context.run, context.generation)
         # check the markers after making the chain: a run that replaces this one later then finds the chain
-        if not self._is_newest(context) and self._is_superseded(context.generation, context.run):
+        if not self._is_newest_run(context) and self._is_run_superseded(context.generation, context.run):
             raise self._abort_as_superseded()
         commits = self._chain.read()
         max_cursor = next((commit.high for commit in reversed(commits) if not commit.sealed), None)
@@ -325,7 +325,7 @@ class FileSink(Sink[FileSinkOptionsT]):
                     "lost; use a store that supports If-None-Match",
                     code="store",
                 )
-        owner = read_owner(self._store)
+        owner = read_folder_owner(self._store)
         if owner.task != task:
             raise Permanent(
                 f"folder {self._path!r} belongs to task {owner.task}, so task {task} cannot write there; "
@@ -336,13 +336,13 @@ class FileSink(Sink[FileSinkOptionsT]):
             self._store.replace_file(OWNER_FILE, owned)
 
     def _read_history(self, task: str) -> SinkHistory:
-        owner = read_owner(self._store)
+        owner = read_folder_owner(self._store)
         if owner.task not in (task, "unknown"):
             self._claim_folder(task)  # raises the error that names the owner
         generation, run = find_last_run(self._store)
         return SinkHistory(identity=owner.identity, generation=generation, run=run)
 
-    def _commit_locked(self, expected: Position, to: Checkpoint) -> None:
+    def _commit_under_lock(self, expected: Position, to: Checkpoint) -> None:
         with self._mutex:
             if self._closed:
                 raise Permanent("the sink was shut down before the commit began", code="plugin")
@@ -384,10 +384,10 @@ class FileSink(Sink[FileSinkOptionsT]):
             try:
                 won = self._chain.add(commit)
             except FileNotFoundError:
-                if self._is_superseded(commit.generation, commit.run):
+                if self._is_run_superseded(commit.generation, commit.run):
                     raise self._abort_as_superseded() from None
                 self._discard_parts()
-                raise self._build_lost_error("the commit records") from None
+                raise self._build_lost_files_error("the commit records") from None
             except CollectError:
                 self._finished = []  # the record may have been created, so its parts must stay
                 raise
@@ -415,7 +415,7 @@ class FileSink(Sink[FileSinkOptionsT]):
     # ---- erasing
 
     def _erase_records(self, erasure: Erasure) -> int:
-        store, erase_filter = self._store, functools.partial(self._filter_erased, erasure)
+        store, erase_filter = self._store, functools.partial(self._filter_erased_records, erasure)
         owner = store.read_file(OWNER_FILE)
         if owner is None or msgspec.json.decode(owner, type=FolderOwner).task != erasure.task:
             return 0
@@ -424,7 +424,7 @@ class FileSink(Sink[FileSinkOptionsT]):
         count = sum(erase_from_chain(store, chain, erase_filter, plan=erasure.plan) for chain in chains)
         applied: list[PublishMarker] = []
         while not erasure.plan and (run_markers := list_markers(store)) != applied:  # a run may be published meanwhile
-            result, published, content = self._compute_result(erasure.task, run_markers)
+            result, published, content = self._compute_published_result(erasure.task, run_markers)
             if (
                 self._single_file
                 and self._parent_store.has_file(self._single_file)
@@ -443,7 +443,7 @@ class FileSink(Sink[FileSinkOptionsT]):
     def _publish_run(self, run: RunSummary) -> None:
         store = self._store
         self._claim_folder(run.task)
-        if not self._is_superseded(run.generation, run.run):
+        if not self._is_run_superseded(run.generation, run.run):
             self._seal_shards(run)
         mark = PublishMarker(
             run=run.run,
@@ -454,14 +454,14 @@ class FileSink(Sink[FileSinkOptionsT]):
         )
         # Write the result before the marker, to reserve its disk space. If the disk were full later, this
         # run would fail and yet be published by the next one, which collects the same records again.
-        _, published, content = self._compute_result(run.task, merge_marker(list_markers(store), mark))
+        _, published, content = self._compute_published_result(run.task, merge_marker(list_markers(store), mark))
         temp_manifest = store.write_temp(content)
         joined = self._write_joined_file(published) if self._needs_single_file(content) else ""
         try:
-            mark_published(store, mark)
+            mark_run_published(store, mark)
             while True:
                 run_markers = list_markers(store)
-                result, published, current = self._compute_result(run.task, run_markers)
+                result, published, current = self._compute_published_result(run.task, run_markers)
                 self._reveal_parts(published)
                 if current != content:  # another run was published meanwhile
                     self._parent_store.remove_files([joined])
@@ -472,7 +472,7 @@ class FileSink(Sink[FileSinkOptionsT]):
                 # the manifest comes last: `_needs_single_file` trusts it
                 self._write_manifest(run.task, result, published, content, temp_manifest)
                 if list_markers(store) == run_markers:  # otherwise our result may have replaced a newer one
-                    self._remove_leftovers()
+                    self._remove_leftover_files()
                     return
         finally:
             store.remove_files([temp_manifest])
@@ -484,7 +484,7 @@ class FileSink(Sink[FileSinkOptionsT]):
             self._parent_store.has_file(self._single_file) and self._store.read_file(MANIFEST_FILE) == manifest
         )
 
-    def _remove_leftovers(self) -> None:
+    def _remove_leftover_files(self) -> None:
         """Remove the temporary files of nodes that died while publishing."""
         if self._single_file:
             left = re.compile(rf"\.{re.escape(self._single_file)}\.[0-9a-f]{{16}}\.tmp")
@@ -513,33 +513,35 @@ class FileSink(Sink[FileSinkOptionsT]):
         for shard in sorted(run.shards):
             chain = CommitChain.for_shard(self._store, run.run, shard)
             if run.records and chain.folder not in existing:
-                raise self._build_lost_error(f"shard {shard}")
+                raise self._build_lost_files_error(f"shard {shard}")
             chain.create_folder(run.run, run.generation)
             for commit in chain.seal_chain(run.task, run.run, run.generation):
                 for part in commit.parts:
                     if not (self._store.has_file(part.temp) or self._store.has_file(part.file)):
-                        raise self._build_lost_error(part.file)
+                        raise self._build_lost_files_error(part.file)
 
-    def _build_lost_error(self, what: str) -> Retryable:
+    def _build_lost_files_error(self, what: str) -> Retryable:
         return Retryable(
             f"{self._path}: files that this run committed are missing ({what}); restore them and retry, or submit "
             "the task again",
             code="sink-lost",
         )
 
-    def _is_newest(self, context: SinkContext) -> bool:
+    def _is_newest_run(self, context: SinkContext) -> bool:
         """Check whether this is the newest run, so none has replaced it. This avoids reading all the markers."""
         own = rank_run(context.generation, context.run)
         return all(
             run is not None and rank_run(run.generation, run.run) <= own for run in read_run_records(self._store)
         )
 
-    def _is_superseded(self, generation: int, run: str) -> bool:
-        return select_result(list_markers(self._store)).is_superseded(generation, run)
+    def _is_run_superseded(self, generation: int, run: str) -> bool:
+        return select_published_runs(list_markers(self._store)).is_superseded(generation, run)
 
-    def _compute_result(self, task: str, run_markers: list[PublishMarker]) -> tuple[PublishedResult, Chains, bytes]:
+    def _compute_published_result(
+        self, task: str, run_markers: list[PublishMarker]
+    ) -> tuple[PublishedResult, Chains, bytes]:
         """Return the runs that these markers publish, their chains, and the content of the manifest."""
-        result = select_result(run_markers)
+        result = select_published_runs(run_markers)
         listed = {mark.run: mark.shards for mark in run_markers if mark.run in result.runs}
         chains = [CommitChain.for_shard(self._store, name, shard) for name in result.runs for shard in listed[name]]
         self._store.prefetch_folders(chain.folder for chain in chains)
@@ -560,7 +562,7 @@ class FileSink(Sink[FileSinkOptionsT]):
                 store.replace_file(MANIFEST_FILE, content)
             store.remove_files(list_superseded_parts(previous, result))
         for run in superseded:
-            self._remove_superseded(task, run)
+            self._remove_superseded_run(task, run)
         self._remove_temp_parts(hidden, published, superseded)
 
     def _reveal_parts(self, published: Chains) -> None:
@@ -578,7 +580,7 @@ class FileSink(Sink[FileSinkOptionsT]):
             if run in ended or (run, shard) in sealed:
                 self._store.remove_files([name])
 
-    def _remove_superseded(self, task: str, run: OpenedRun) -> None:
+    def _remove_superseded_run(self, task: str, run: OpenedRun) -> None:
         """Remove a superseded run: its parts, then its chains.
 
         The chains are sealed first, so that no writer extends them.

@@ -27,11 +27,11 @@ from plugins.files.writing.commits import (
     encode_manifest,
     get_end_position,
     list_markers,
+    read_folder_owner,
     read_marker,
-    read_owner,
     to_file_name,
 )
-from plugins.runs import PublishedResult, select_result
+from plugins.runs import PublishedResult, select_published_runs
 
 _Problem = tuple[str, str, str]
 """The kind of finding, the file, and what is wrong."""
@@ -75,7 +75,7 @@ def verify_published(store: FileStore, *, accept: bool) -> str:
     missing: list[str] = []
     manifest = _decode_manifest(store.read_file(MANIFEST_FILE))
     with _cache_listing(store):
-        for (run, shard), listed in sorted(_find_suspects(store, manifest).items()):
+        for (run, shard), listed in sorted(_find_suspect_chains(store, manifest).items()):
             chain = CommitChain.for_shard(store, run, shard)
             commits = chain.read()
             if listed and not (commits and commits[-1].sealed):
@@ -92,11 +92,11 @@ def verify_published(store: FileStore, *, accept: bool) -> str:
     return f"the folder lacks {missing[0]}" + (f" and {len(missing) - 1:,} more files" if missing[1:] else "")
 
 
-def _find_suspects(store: FileStore, listed: Manifest) -> dict[tuple[str, str], str]:
+def _find_suspect_chains(store: FileStore, listed: Manifest) -> dict[tuple[str, str], str]:
     """Return the chains that may have lost something, as (run, shard) -> one of its parts in the manifest."""
     if not listed.runs:
         run_markers = list_markers(store)
-        published = set(select_result(run_markers).runs)
+        published = set(select_published_runs(run_markers).runs)
         return {(mark.run, shard): "" for mark in run_markers if mark.run in published for shard in mark.shards}
     return {
         (part.run, part.shard): part.file
@@ -157,7 +157,7 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
         problems, repaired = left or problems, written and not left
     parts = manifest.get("parts", [])
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
-    unlisted = set(_list_visible(store, "")) - {part["file"] for part in parts} if parts else ()
+    unlisted = set(_list_visible_files(store, "")) - {part["file"] for part in parts} if parts else ()
     problems += [("part", name, "is in the folder and not in the manifest") for name in sorted(unlisted)]
     runs: dict[str, int] = dict.fromkeys(manifest.get("runs", []), 0) | manifest.get("erased", {})
     for part in parts:
@@ -189,7 +189,7 @@ def _check_manifest(store: FileStore, task: str) -> tuple[dict[str, Any], list[_
 def _rebuild_manifest(store: FileStore, task: str) -> bytes:
     """Compute the manifest, which is a pure function of the commit records and markers. Raises Permanent."""
     markers = list_markers(store)
-    result = select_result(markers)
+    result = select_published_runs(markers)
     listed = {mark.run: mark.shards for mark in markers if mark.run in result.runs}
     chains = []
     for run in result.runs:
@@ -204,7 +204,7 @@ def _rebuild_manifest(store: FileStore, task: str) -> bytes:
 def _repair_manifest(store: FileStore, task: str) -> bool:
     """Write the manifest from the commit records, unless there are none."""
     try:
-        if read_owner(store).task != task or not list_markers(store):
+        if read_folder_owner(store).task != task or not list_markers(store):
             return False
         before, content = b"", _rebuild_manifest(store, task)
         while before != content:  # a run may be published meanwhile
@@ -231,9 +231,9 @@ def _check_part(store: FileStore, part: dict[str, Any], *, deep: bool) -> _Probl
     return None
 
 
-def _list_visible(store: FileStore, folder: str) -> Iterator[str]:
+def _list_visible_files(store: FileStore, folder: str) -> Iterator[str]:
     """Yield the files in a folder and in its partitions that a reader would treat as results."""
     yield from (f"{folder}{name}" for name in store.list_files(folder) if name[0] not in "._")
     for inner in store.list_folders(folder):
         if inner[0] not in "._":
-            yield from _list_visible(store, f"{folder}{inner}/")
+            yield from _list_visible_files(store, f"{folder}{inner}/")

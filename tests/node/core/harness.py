@@ -141,7 +141,7 @@ class CoreHarness:
     def sync_disk(self) -> None:
         batches, self.appends = self.appends, []
         for batch in batches:
-            self.core.on_appended(batch, self.now, self.wall)
+            self.core.on_log_appended(batch, self.now, self.wall)
 
     def advance(self, seconds: float = 0.1, *, pace: float = 0.1) -> None:
         """Advance the clock, with a tick every `pace` seconds."""

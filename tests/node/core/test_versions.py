@@ -8,7 +8,7 @@ import pytest
 from gossip.codec import decode_packet, encode, encode_header, encode_packet
 from gossip.errors import Malformed
 from gossip.identity import Boot, NodeId
-from gossip.member import Meta, decode_meta, describe_incompatible, encode_meta, negotiate_protocol
+from gossip.member import Meta, decode_meta, describe_incompatible_members, encode_meta, negotiate_protocol
 from gossip.messages import Ack, Ping
 from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol import messages
@@ -90,15 +90,15 @@ def test_a_mesh_uses_the_lowest_protocol_of_its_members() -> None:
 
 def test_only_members_without_a_common_protocol_are_incompatible() -> None:
     near = [Meta(name="old", protocol=OLDEST_PROTOCOL), Meta(name="new", protocol=PROTOCOL + 5, oldest=PROTOCOL)]
-    assert describe_incompatible(near) == []
-    (why,) = describe_incompatible([*near, Meta(name="far", protocol=PROTOCOL + 5, oldest=PROTOCOL + 1)])
+    assert describe_incompatible_members(near) == []
+    (why,) = describe_incompatible_members([*near, Meta(name="far", protocol=PROTOCOL + 5, oldest=PROTOCOL + 1)])
     assert why.startswith(f"far speaks protocols {PROTOCOL + 1} to {PROTOCOL + 5}, this version")
-    (why,) = describe_incompatible([Meta(name="past", protocol=1, oldest=1)])
+    (why,) = describe_incompatible_members([Meta(name="past", protocol=1, oldest=1)])
     assert why == f"past speaks protocols 1 to 1, this version 2 to {PROTOCOL}"
 
 
 def test_a_node_of_version_1_0_0_is_compatible() -> None:
-    assert describe_incompatible([Meta(name="released", protocol=2, oldest=1)]) == []
+    assert describe_incompatible_members([Meta(name="released", protocol=2, oldest=1)]) == []
 
 
 def test_a_node_publishes_its_protocol() -> None:

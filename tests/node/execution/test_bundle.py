@@ -116,7 +116,7 @@ class BundleHarness:
 
     async def wait_for_results(self) -> Any:
         await wait_until(lambda: len(self.ends) == 5, "all jobs have ended")
-        assert not self.runner.list_running()
+        assert not self.runner.list_running_jobs()
         await self.runner.close()
         assert all(fields.get("of", fields["task"]) == fields["task"] for fields in self.logs)
         outcomes = {

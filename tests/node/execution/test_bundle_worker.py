@@ -105,7 +105,7 @@ class WorkerBundleHarness:
         self.runner.submit_jobs(JobBundle(jobs[0], {member.key: member.spec for member in jobs}))
 
     async def wait_for_results(self) -> list[str]:
-        await wait_for_worker(lambda: not self.runner.list_running())
+        await wait_for_worker(lambda: not self.runner.list_running_jobs())
         ends, self.ends = self.ends, {}
         for task, end in ends.items():
             path = self.folder / task

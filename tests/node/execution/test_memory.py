@@ -14,7 +14,7 @@ def test_only_the_largest_worker_under_a_limit_ends() -> None:
         ({MemoryScope("node", "n"): 1000}, [0]),
     ):
         memory.limits = limits
-        assert [index for index, _ in memory.find_offenders(workers)] == ended
+        assert [index for index, _ in memory.find_workers_over_limit(workers)] == ended
 
 
 def test_a_small_limit_gets_few_workers() -> None:

@@ -136,7 +136,7 @@ async def test_jobs_that_wait_do_not_hold_up_others(desk: Desk, store: StoreFact
     desk.runner.submit_jobs(waiting)
     desk.runner.submit_job(rename_job(job({"total": 5}, sink), "quick"))
     assert (await desk.wait_for_end(JobKey("quick", "run", "shard", "part-0"))).state == "done"
-    assert len(desk.runner.list_running()) == 50
+    assert len(desk.runner.list_running_jobs()) == 50
     for job_ in waiting:
         desk.runner.stop_job(job_.key, drain=False)
     assert {(await desk.wait_for_end(job_.key)).state for job_ in waiting} == {"stopped"}
@@ -231,7 +231,7 @@ async def test_a_worker_that_cannot_start_fails_the_job_retryably(desk: Desk, mo
     desk.runner.submit_job(job_)
     report = await desk.wait_for_end(job_.key)
     assert (report.state, report.code, report.retryable) == ("failed", "io", True)
-    assert desk.runner.list_running() == ()
+    assert desk.runner.list_running_jobs() == ()
 
 
 @pytest.mark.processes

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from collect_node.plugin import SinkHistory
 from node.core.protocol.jobs import Job, JobKey, TaskPast
 from node.execution.plugins import decode_job_spec
-from node.execution.sink_check import RESUBMIT_WINDOW_MS, SinkFacts, TaskIdentity, find_conflict
+from node.execution.sink_check import RESUBMIT_WINDOW_MS, SinkFacts, TaskIdentity, find_sink_conflict
 from plugins.files.formats.jsonl import JsonlSink
 from tests.node.execution import conftest, samples
 from tests.node.execution.conftest import JobHarness, job
@@ -33,7 +33,7 @@ def get_conflict_code(
     """Return the code of the conflict for the run "r3" and a sink whose last run is `run`."""
     new_job = job(spec={"name": "orders"}, key=JobKey("task", "r3", kind), mode=mode)
     history = SinkHistory(run=run, lists_old_runs=lists_old_runs)
-    conflict = find_conflict(
+    conflict = find_sink_conflict(
         new_job, decode_job_spec(new_job.spec), past, SinkFacts(history=history, identity=identity, **facts)
     )
     return "" if conflict is None else conflict.code

@@ -136,7 +136,7 @@ async def test_the_worker_of_an_abandoned_trial_is_killed(
 async def test_a_thread_that_outlives_its_job_loses_its_worker(node: OneWorkerHarness) -> None:
     node.submit("leaky", fault="compute", seconds=1e9)
     pid = await node.wait_for_pid("leaky")
-    node.runner._pool.keep_warm("default")
+    node.runner._pool.keep_warm_worker("default")
     node.cancel("leaky")
     await wait_for_worker(lambda: not psutil.pid_exists(pid))
 

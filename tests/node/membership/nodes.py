@@ -13,7 +13,7 @@ from node.membership.membership import Membership
 from node.membership.swim_driver import MembershipConfig, NodeIdentity
 from node.security.join_tokens import JOIN_TOKENS_FILE, JoinTokens
 from node.security.keyring import KeyRing
-from node.security.keys import ClusterKey, generate_cluster_key, increment_boot, load_cluster_key, load_keys
+from node.security.keys import ClusterKey, generate_cluster_key, increment_boot, load_cluster_key, load_node_keys
 from node.security.roster import ROSTER_FILE, Roster
 from tests.node.transport.kit import open_gated_context, wait_until
 
@@ -24,7 +24,7 @@ class MembershipNode:
     def __init__(self, home: Path, cluster: ClusterKey, bind: str = "127.0.0.1:0") -> None:
         home.mkdir(exist_ok=True)
         self.home, self.cluster = home, cluster
-        self.keys = load_keys(home)
+        self.keys = load_node_keys(home)
         self.boot = increment_boot(home)
         self.roster = Roster.load(home / ROSTER_FILE)
         self.ring = KeyRing(load_cluster_key(home) or cluster, home)

@@ -148,13 +148,13 @@ async def test_a_one_time_token_is_redeemed_once_and_then_ignored(tmp_path: Path
 
 
 async def test_the_newer_of_two_cluster_keys_is_used(tmp_path: Path) -> None:
-    later = KEY.generate_next()
+    later = KEY.generate_next_key()
     store_cluster_key(tmp_path, later)
     assert await decide_startup(tmp_path, JoinOptions(join=TOKEN), FakeMdnsSearch()) == StartDecision(
         later, addresses=("192.0.2.1:8703",)
     )
     file = tmp_path / "given.key"
-    file.write_text(later.generate_next().to_text())
+    file.write_text(later.generate_next_key().to_text())
     start = await decide_startup(tmp_path, JoinOptions(key_file=file), FakeMdnsSearch())
     assert isinstance(start, StartDecision)
     assert start.cluster.generation == 2

@@ -199,7 +199,7 @@ async def test_a_node_that_lost_its_roster_is_met_again(mesh: MembershipMesh) ->
 
 
 async def revoke_node(by: MembershipNode, node: MembershipNode) -> None:
-    await by.membership.run_enrollment(lambda enrollment: enrollment.set_revoked(node.id, revoked=True))
+    await by.membership.run_enrollment(lambda enrollment: enrollment.set_node_revoked(node.id, revoked=True))
 
 
 async def test_a_revoked_node_is_out_at_once_everywhere(mesh: MembershipMesh) -> None:
@@ -223,7 +223,7 @@ async def test_a_revoked_node_comes_back_only_when_it_is_admitted_again(mesh: Me
     again.membership.propose_addresses(other.membership.join_address)
     await wait_until(lambda: "was revoked" in str(again.membership.failures.values()))
     assert again.id not in first.roster.keys
-    await other.membership.run_enrollment(lambda enrollment: enrollment.set_revoked(evil.id, revoked=False))
+    await other.membership.run_enrollment(lambda enrollment: enrollment.set_node_revoked(evil.id, revoked=False))
     again.membership.propose_addresses(other.membership.join_address)
     await mesh.wait_until_connected()
 
@@ -234,8 +234,8 @@ async def test_a_returning_node_learns_of_a_revocation_before_it_admits_the_revo
     await revoke_node(first, evil)
     await wait_until(lambda: first.get_peer_state(evil) is MemberState.LEFT)
     back = await mesh.start("n1")
-    await wait_until(back.roster.list_revoked)
-    assert [entry.id for entry in back.roster.list_revoked()] == [evil.id]
+    await wait_until(back.roster.list_revoked_entries)
+    assert [entry.id for entry in back.roster.list_revoked_entries()] == [evil.id]
     await wait_until(lambda: back.get_peer_state(evil) not in (MemberState.ALIVE, MemberState.SUSPECT))
     assert away.id == back.id
 

@@ -120,7 +120,7 @@ async def test_a_task_is_refused_with_the_reason_why_the_log_cannot_grow(
     host.driver.storage._writer.stalled = error
     assert host.health.explain_disk_problem() == f"{reason} below {host.data}"
     with pytest.raises(Refused, match=reason) as caught:
-        host.health.check_intake()
+        host.health.require_disk_room()
     assert caught.value.problem.status == 507
 
 

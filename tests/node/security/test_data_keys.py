@@ -39,7 +39,7 @@ async def _run_node_once(root: Path, **encryption: str) -> int:
             await client.submit_task(SPEC)
             for slot in list(app.core.replicator.ledgers):
                 app.driver.compactor.compact_slot(slot)
-            app.driver.compactor.commit_staged()
+            app.driver.compactor.commit_staged_rows()
             await client.submit_task(SPEC)
             return len((await client.list_tasks()).items)
     finally:

@@ -59,7 +59,7 @@ def test_a_one_time_token_can_be_parsed_again_and_holds_no_cluster_key() -> None
 
 
 def test_a_rotated_key_travels_in_a_token_too() -> None:
-    token = JoinToken(("192.0.2.1:8703",), KEY.generate_next())
+    token = JoinToken(("192.0.2.1:8703",), KEY.generate_next_key())
     assert parse_token(token.to_text()) == token
 
 

@@ -11,7 +11,7 @@ from node.security.keys import (
     generate_cluster_key,
     increment_boot,
     load_cluster_key,
-    load_keys,
+    load_node_keys,
     read_cluster_key,
     store_cluster_key,
     unpack_cluster_key,
@@ -23,26 +23,26 @@ def get_file_mode(path: Path) -> int:
 
 
 def test_the_node_key_is_made_once_and_private(tmp_path: Path) -> None:
-    keys = load_keys(tmp_path / "new")
-    assert load_keys(tmp_path / "new") == keys
+    keys = load_node_keys(tmp_path / "new")
+    assert load_node_keys(tmp_path / "new") == keys
     assert keys.id == derive_node_id(keys.pair.public)
     assert get_file_mode(tmp_path / "new" / "node.key") == 0o600
     assert keys.pair.secret.decode() not in repr(keys)
 
 
 def test_a_key_that_others_can_read_is_refused(tmp_path: Path) -> None:
-    load_keys(tmp_path)
+    load_node_keys(tmp_path)
     (tmp_path / "node.key").chmod(0o644)
     with pytest.raises(BadKey, match="chmod 600"):
-        load_keys(tmp_path)
+        load_node_keys(tmp_path)
 
 
 @pytest.mark.parametrize("content", [b"", b"short", b"\xff" * 40, b"x" * 41])
 def test_a_damaged_node_key_is_named(tmp_path: Path, content: bytes) -> None:
-    load_keys(tmp_path)
+    load_node_keys(tmp_path)
     (tmp_path / "node.key").write_bytes(content)
     with pytest.raises(BadKey, match=r"node\.key holds no node key: restore it"):
-        load_keys(tmp_path)
+        load_node_keys(tmp_path)
 
 
 def test_boots_rise_by_one_and_are_stored(tmp_path: Path) -> None:
@@ -104,15 +104,15 @@ def test_an_absent_key_file_is_named(tmp_path: Path) -> None:
 
 def test_a_rotated_key_is_of_the_same_mesh_and_later(tmp_path: Path) -> None:
     first = generate_cluster_key()
-    second = first.generate_next()
-    third = second.generate_next()
+    second = first.generate_next_key()
+    third = second.generate_next_key()
     assert first.mesh_id == second.mesh_id == third.mesh_id
     assert len({key.join_server.public for key in (first, second, third)}) == 3
     assert third.is_newer_than(second)
     assert second.is_newer_than(first)
     assert not first.is_newer_than(second)
     assert not first.is_newer_than(first)
-    assert not generate_cluster_key().generate_next().is_newer_than(first)
+    assert not generate_cluster_key().generate_next_key().is_newer_than(first)
     for key in (first, second, third):
         assert unpack_cluster_key(key.to_bytes()) == key
         store_cluster_key(tmp_path, key)

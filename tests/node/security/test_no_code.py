@@ -95,12 +95,12 @@ def test_a_plugin_is_a_name_that_is_installed(name: str, place: str) -> None:
     task: dict[str, Any] = {"source": {"plugin": "files", "path": "x"}, "sink": {"plugin": "log"}}
     task[place] = [{"plugin": name}] if place == "transform" else {"plugin": name, "path": "x"}
     with pytest.raises(InvalidSpec) as refused:
-        SpecChecker(registry(), make_spec_context()).check_object(task)
+        SpecChecker(registry(), make_spec_context()).check_task_object(task)
     assert any(item.pointer.startswith(f"/{place}") for item in refused.value.items)
 
 
 @pytest.mark.parametrize("text", TEMPLATES)
 def test_template_syntax_in_an_option_is_not_expanded(text: str) -> None:
     task = {"source": {"plugin": "files", "path": text}, "sink": {"plugin": "log"}}
-    kept = msgspec.json.decode(SpecChecker(registry(), make_spec_context()).check_object(task).data)
+    kept = msgspec.json.decode(SpecChecker(registry(), make_spec_context()).check_task_object(task).data)
     assert kept["source"]["path"] == text

@@ -178,13 +178,13 @@ def test_a_token_used_on_both_sides_of_a_partition_admits_one_node() -> None:
     local.join_tokens.redeem_token(secret, first, NOW + 1)
     sync_peers(local, other)
     for side in (local, other):
-        assert [entry.id for entry in side.roster.list_revoked()] == [late]
-    local.roster.set_revoked(late, revoked=False)
+        assert [entry.id for entry in side.roster.list_revoked_entries()] == [late]
+    local.roster.set_node_revoked(late, revoked=False)
     local.join_tokens.withdraw_token(local.join_tokens.list_records(NOW)[0].id, NOW)
     sync_peers(local, other)
     for side in (local, other):
-        assert side.roster.list_revoked() == []
-        assert side.roster.find_admitted(NEWCOMERS[0]) == first
+        assert side.roster.list_revoked_entries() == []
+        assert side.roster.find_admitted_node(NEWCOMERS[0]) == first
 
 
 def test_a_later_key_reaches_the_other_with_the_revocation_list_and_never_before_it() -> None:
@@ -212,7 +212,7 @@ def test_an_older_or_foreign_key_is_not_taken() -> None:
     key = other.ring.rotate_key()
     other.exchange.handle_message(old, None, NOW)
     assert other.ring.current == key
-    local.ring = KeyRing(generate_cluster_key().generate_next())
+    local.ring = KeyRing(generate_cluster_key().generate_next_key())
     (foreign,) = RosterExchange(local.roster, local.join_tokens, local.ring).encode_key_update()
     with pytest.raises(BadRoster, match="of another mesh"):
         other.exchange.handle_message(foreign, None, NOW)
@@ -254,7 +254,7 @@ def test_a_long_revocation_list_is_sent_before_the_key() -> None:
         assert other.ring.current.generation == 0
         other.exchange.handle_message(message, None, NOW)
     assert other.ring.current == local.ring.current
-    assert other.roster.list_revoked() == local.roster.list_revoked()
+    assert other.roster.list_revoked_entries() == local.roster.list_revoked_entries()
 
 
 def test_a_token_record_that_would_outgrow_its_bounds_is_refused() -> None:
@@ -293,10 +293,10 @@ def test_a_revoked_node_cannot_undo_its_revocation() -> None:
     informed = ExchangePeer(NEWCOMERS)
     informed.roster.revoke_node(thief.id)
     sync_peers(informed, cut)
-    assert [entry.id for entry in cut.roster.list_revoked()] == [thief.id]
+    assert [entry.id for entry in cut.roster.list_revoked_entries()] == [thief.id]
     for message in RosterExchange(forged).encode_entries([thief.id]):
         informed.exchange.handle_message(message, NodeId("another"), NOW)  # a member may
-    assert informed.roster.list_revoked() == []
+    assert informed.roster.list_revoked_entries() == []
 
 
 def test_an_offer_of_the_roster_alone_gets_no_tokens() -> None:

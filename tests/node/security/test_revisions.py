@@ -1,6 +1,6 @@
 """The history of the settings is short, and loses no value."""
 
-from node.security.revisions import MAX_HISTORY, UNSET, Revisions, find_conflicts, find_effective_revisions
+from node.security.revisions import MAX_HISTORY, UNSET, Revisions, find_effective_revisions, find_revision_conflicts
 
 
 def add_revision(revisions: Revisions, node: str, lasts: float | None = None, **values: bytes) -> None:
@@ -23,7 +23,7 @@ def test_old_values_outlive_the_history_and_unset_keys_do_not_come_back() -> Non
             key: revision.edits[key].value for key, revision in find_effective_revisions(revisions.ordered, now).items()
         }
         assert values == {"gone": UNSET, "old": old, "busy": b"199"}
-    assert list(find_conflicts(revisions.ordered)) == []
+    assert list(find_revision_conflicts(revisions.ordered)) == []
 
 
 def test_only_different_values_of_one_key_conflict() -> None:
@@ -31,4 +31,6 @@ def test_only_different_values_of_one_key_conflict() -> None:
     add_revision(local, "a", both=b"1", same=b"1", own=b"1")
     add_revision(other, "b", both=b"2", same=b"1")
     local.merge_records(other.ordered, 0)
-    assert [(each.key, each.lost.node, each.won.node) for each in find_conflicts(local.ordered)] == [("both", "a", "b")]
+    assert [(each.key, each.lost.node, each.won.node) for each in find_revision_conflicts(local.ordered)] == [
+        ("both", "a", "b")
+    ]

@@ -56,7 +56,7 @@ def test_the_roster_matches_a_reference_model(entries: list[RosterEntry]) -> Non
             assert stored.boot == max(entry.boot for entry in matching)
             verdicts = max(max(entry.verdicts, int(entry.revoked)) for entry in matching)
             assert (stored.verdicts, stored.revoked) == (verdicts, verdicts in (1, 3))
-            assert (roster.find_admitted(key) == stored.id) == (not stored.revoked)
+            assert (roster.find_admitted_node(key) == stored.id) == (not stored.revoked)
             assert (stored.id in roster.keys) == (not stored.revoked)
 
 
@@ -203,21 +203,21 @@ def test_an_old_entry_does_not_undo_a_revocation() -> None:
     assert roster.revoke_node(entry.id)
     assert not roster.revoke_node(entry.id)
     roster.merge_entries([RosterEntry(public_key=KEYS[0], boot=9)])
-    assert roster.find_admitted(KEYS[0]) is None
+    assert roster.find_admitted_node(KEYS[0]) is None
     assert notified == [frozenset({entry.id})] * 2
     unsubscribe()
     roster.merge_entries([RosterEntry(public_key=KEYS[1])])
     assert len(notified) == 2
-    assert [each.id for each in roster.list_revoked()] == [entry.id]
+    assert [each.id for each in roster.list_revoked_entries()] == [entry.id]
     before = roster.encode()
-    assert roster.set_revoked(entry.id, revoked=False)
-    assert not roster.set_revoked(entry.id, revoked=False)
-    assert roster.find_admitted(KEYS[0]) == entry.id
+    assert roster.set_node_revoked(entry.id, revoked=False)
+    assert not roster.set_node_revoked(entry.id, revoked=False)
+    assert roster.find_admitted_node(KEYS[0]) == entry.id
     roster.merge_entries(decode_roster(before))
     roster.merge_entries([RosterEntry(public_key=KEYS[0], revoked=True)])  # as a version without verdicts says it
-    assert roster.find_admitted(KEYS[0]) == entry.id
+    assert roster.find_admitted_node(KEYS[0]) == entry.id
     assert roster.revoke_node(entry.id)
-    assert roster.find_admitted(KEYS[0]) is None
+    assert roster.find_admitted_node(KEYS[0]) is None
     assert not roster.revoke_node(NodeId("unknown"))
 
 
@@ -225,8 +225,8 @@ def test_a_roster_file_without_verdicts_is_read() -> None:
     old = [1, [[KEYS[0], 3, "n", "", "", "", True], [KEYS[1], 1, "m", "", "", "", False]]]
     roster = Roster()
     assert roster.merge_entries(decode_roster(msgspec.msgpack.encode(old)))
-    assert [entry.public_key for entry in roster.list_revoked()] == [KEYS[0]]
-    assert roster.find_admitted(KEYS[1])
+    assert [entry.public_key for entry in roster.list_revoked_entries()] == [KEYS[0]]
+    assert roster.find_admitted_node(KEYS[1])
 
 
 def test_readers_see_whole_states_while_others_write() -> None:

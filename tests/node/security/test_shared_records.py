@@ -15,7 +15,7 @@ from node.security.access_tokens import (
     AccessTokens,
     generate_token,
     hash_access_token,
-    is_damaged,
+    is_token_damaged,
 )
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
@@ -97,9 +97,9 @@ def test_the_file_survives_a_restart_and_has_no_token(tmp_path: Path) -> None:
 def test_a_typing_error_is_recognised() -> None:
     text = generate_token()
     assert len(text) == 48
-    assert not is_damaged(text)
+    assert not is_token_damaged(text)
     wrong = [text[:at] + ("a" if text[at] != "a" else "b") + text[at + 1 :] for at in range(8, len(text))]
-    assert all(map(is_damaged, [*wrong, text[:-1], text + "a", "collect_", "collect_\udcff"]))
+    assert all(map(is_token_damaged, [*wrong, text[:-1], text + "a", "collect_", "collect_\udcff"]))
 
 
 class ExchangePeer:

@@ -22,7 +22,9 @@ VALID_TASK: dict[str, Any] = {"source": {"plugin": "files", "path": "in.csv"}, "
 
 
 def check_task(changes: dict[str, Any] | None = None, known: SpecContext | None = None) -> TaskSpec:
-    data = SpecChecker(registry(), known or make_spec_context()).check_object({**VALID_TASK, **(changes or {})}).data
+    data = (
+        SpecChecker(registry(), known or make_spec_context()).check_task_object({**VALID_TASK, **(changes or {})}).data
+    )
     return msgspec.json.decode(data, type=TaskSpec)
 
 
@@ -30,7 +32,7 @@ def collect_errors(changes: Any, known: SpecContext | None = None) -> dict[str, 
     value = {**VALID_TASK, **changes} if isinstance(changes, dict) else changes
     checker = SpecChecker(registry(), known or make_spec_context())
     with pytest.raises(InvalidSpec) as caught:
-        checker.check_object(value)
+        checker.check_task_object(value)
     with pytest.raises(InvalidSpec) as again:
         checker.check_line(msgspec.json.encode(value))
     assert [item.pointer for item in again.value.items] == [item.pointer for item in caught.value.items]
@@ -55,8 +57,8 @@ def test_rates_durations_and_sizes_become_numbers() -> None:
 
 def test_equivalent_tasks_have_the_same_canonical_form() -> None:
     checker = SpecChecker(registry(), make_spec_context())
-    short = checker.check_object(VALID_TASK)
-    long = checker.check_object(
+    short = checker.check_task_object(VALID_TASK)
+    long = checker.check_task_object(
         {
             "sink": [{"plugin": "log"}],
             "source": {"path": "in.csv", "plugin": "files"},
@@ -412,7 +414,7 @@ def test_the_canonical_form_is_a_fixed_point(mode: str, priority: int, keyed: bo
         **({mode: {"field": "t", "start": "2013-01-01"}} if mode == "incremental" else {}),
     }
     checker = SpecChecker(registry(), make_spec_context())
-    once = checker.check_object(value).data
+    once = checker.check_task_object(value).data
     assert checker.check_line(once).data == once
 
 
@@ -434,7 +436,7 @@ def test_a_value_that_cannot_be_stored_is_an_error() -> None:
     for value in (16**5000, "\udc80"):
         task = {**VALID_TASK, "source": {"plugin": "api", "url": value}}
         with pytest.raises(InvalidSpec, match="not Unicode"):
-            SpecChecker(registry(), make_spec_context()).check_object(task)
+            SpecChecker(registry(), make_spec_context()).check_task_object(task)
 
 
 def test_a_list_of_sinks_is_bounded() -> None:

@@ -41,7 +41,7 @@ def test_a_remembered_spec_is_what_other_nodes_decode(more: dict[str, Any]) -> N
         "sink": {"plugin": "discard"},
         **more,
     }
-    checked = SpecChecker(Registry.from_entry_points(), CONTEXT).check_object(task)
+    checked = SpecChecker(Registry.from_entry_points(), CONTEXT).check_task_object(task)
     cache_checked_spec(checked.data, checked.spec)
     assert repr(decode_spec(checked.data)) == repr(msgspec.json.decode(checked.data, type=TaskSpec))
 

@@ -134,11 +134,11 @@ CASES: list[tuple[str, dict[str, Any], dict[str, Any]]] = [
 @pytest.mark.parametrize(("pointer", "ignored", "change"), CASES, ids=[case[0] for case in CASES])
 def test_an_option_without_effect_is_refused(pointer: str, ignored: dict[str, Any], change: dict[str, Any]) -> None:
     with pytest.raises(InvalidSpec) as refusal:
-        make_checker().check_object(make_task(ignored))
+        make_checker().check_task_object(make_task(ignored))
     (problem,) = refusal.value.items
     assert problem.pointer == pointer
     assert problem.remedy
-    make_checker().check_object(make_task(ignored | change))
+    make_checker().check_task_object(make_task(ignored | change))
 
 
 def test_a_bulk_submit_checks_each_line() -> None:

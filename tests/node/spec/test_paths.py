@@ -74,7 +74,7 @@ def test_a_task_does_not_read_its_own_result(source: str, sink: str, *, wrong: b
     known.add("sink", "jsonl", JsonlSink)
     spec = {"source": {"plugin": "files", "path": source}, "sink": {"plugin": "jsonl", "path": sink}}
     with pytest.raises(InvalidSpec, match=r"^/sink/path: lies where the source reads") if wrong else nullcontext():
-        SpecChecker(known, make_spec_context()).check_object(spec)
+        SpecChecker(known, make_spec_context()).check_task_object(spec)
 
 
 def test_the_matches_of_a_recursive_pattern_are_not_checked(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.services.tasks.control import extract_identity
+from node.services.tasks.control import extract_spec_identity
 from node.spec.check import CheckedSpec
 from node.spec.problems import InvalidSpec
 from plugins.http.options import HttpOptions
@@ -69,7 +69,7 @@ def build_task(section: str, table: dict[str, Any]) -> dict[str, Any]:
 
 
 def check_task(section: str, table: dict[str, Any]) -> CheckedSpec:
-    return make_checker().check_object(build_task(section, table))
+    return make_checker().check_task_object(build_task(section, table))
 
 
 @pytest.mark.parametrize(("section", "table", "old", "new"), RENAMES)
@@ -106,12 +106,12 @@ def test_the_shortcut_for_similar_tasks_gives_the_same_result() -> None:
     checker = make_checker()
     for options in (OLD_ENDPOINT, NEW_ENDPOINT, OLD_ENDPOINT, {}):
         task = {"source": HTTP | options, "sink": {**HTTP, "batch": 1}}
-        assert checker.check_line(json.dumps(task).encode()) == make_checker().check_object(task)
+        assert checker.check_line(json.dumps(task).encode()) == make_checker().check_task_object(task)
 
 
 def test_changing_a_renamed_operational_option_starts_no_new_generation() -> None:
     first, second, other = (
-        extract_identity(check_task("source", MYSQL | options).spec, REGISTRY)
+        extract_spec_identity(check_task("source", MYSQL | options).spec, REGISTRY)
         for options in ({"idle": 1}, {"idle_timeout": 2}, {"initial_snapshot": False})
     )
     assert first == second != other

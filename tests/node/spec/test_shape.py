@@ -69,7 +69,7 @@ def make_spec_cache(text: bytes, own: str | None = None) -> SpecCache | None:
 def test_a_later_request_gets_the_answer_of_the_full_check(source: dict[str, Any]) -> None:
     precedent, later = make_spec_cache(make_task_line(**source)), SpecChecker(REGISTRY, CONTEXT)
     assert precedent is not None
-    short = {text: result for text in LINES if (result := later.check_cached(precedent, text))}
+    short = {text: result for text in LINES if (result := later.check_against_cache(precedent, text))}
     assert short
     assert short == {text: check_or_get_errors(SpecChecker(REGISTRY, CONTEXT), text) for text in short}
 
@@ -92,9 +92,9 @@ def test_isolated_tenants_neither_fill_nor_use_the_spec_cache() -> None:
     assert make_spec_cache(text, own="other") is None
     precedent = make_spec_cache(text)
     assert precedent is not None
-    assert SpecChecker(REGISTRY, CONTEXT).check_cached(precedent, text)
-    assert not SpecChecker(REGISTRY, CONTEXT, own="third").check_cached(precedent, text)
-    assert not SpecChecker(REGISTRY, CONTEXT, tenants={"other": TenantPolicy()}).check_cached(precedent, text)
+    assert SpecChecker(REGISTRY, CONTEXT).check_against_cache(precedent, text)
+    assert not SpecChecker(REGISTRY, CONTEXT, own="third").check_against_cache(precedent, text)
+    assert not SpecChecker(REGISTRY, CONTEXT, tenants={"other": TenantPolicy()}).check_against_cache(precedent, text)
 
 
 @pytest.mark.parametrize("depth", [MAX_DEPTH, MAX_DEPTH + 1, 600])

@@ -35,7 +35,7 @@ def test_each_sink_becomes_a_task_that_could_have_been_written_by_itself() -> No
     alone = {key: value for key, value in VALID_TASK.items() if key != "sinks"}
     checker = SpecChecker(registry(), make_spec_context())
     assert check_task() == [
-        checker.check_object({**alone, "name": f"sales.{name}", "sink": sink})
+        checker.check_task_object({**alone, "name": f"sales.{name}", "sink": sink})
         for name, sink in VALID_TASK["sinks"].items()
     ]
     assert [task.spec.priority for task in check_task()] == [7, 7]
@@ -44,7 +44,7 @@ def test_each_sink_becomes_a_task_that_could_have_been_written_by_itself() -> No
 def test_a_task_with_one_sink_stays_as_it_is() -> None:
     spec = {"source": VALID_TASK["source"], "sink": {"plugin": "log"}}
     checker = SpecChecker(registry(), make_spec_context())
-    assert checker.check_file(spec) == [checker.check_object(spec)]
+    assert checker.check_file(spec) == [checker.check_task_object(spec)]
 
 
 def test_mistakes_are_shown_where_the_user_wrote_them() -> None:
@@ -85,7 +85,7 @@ def test_a_source_that_gives_each_record_once_cannot_feed_several_tasks() -> Non
         "sink": {"plugin": "log"},
     }
     with pytest.raises(InvalidSpec, match="only once"):
-        SpecChecker(registry(), make_spec_context()).check_object(changed)
+        SpecChecker(registry(), make_spec_context()).check_task_object(changed)
 
 
 async def test_other_work_runs_between_the_checks_of_two_sinks() -> None:

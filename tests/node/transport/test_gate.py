@@ -3,7 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
-from node.security.keys import load_keys
+from node.security.keys import load_node_keys
 from tests.node.running import RunningNode
 from tests.node.transport.kit import new_keys
 from tests.node.transport.strangers import is_admitted
@@ -17,5 +17,5 @@ def test_all_ports_of_a_node_refuse_strangers(tmp_path: Path) -> None:
         for address in (me.gossip, me.bulk, me.join):
             assert not is_admitted(address, me.public_key, new_keys().pair), address
             assert not is_admitted(address, me.public_key, None), address
-        member = load_keys(Path(node.app.config.node.data_dir)).pair
+        member = load_node_keys(Path(node.app.config.node.data_dir)).pair
         assert is_admitted(me.gossip, me.public_key, member), "the same attempt with a key that is listed"

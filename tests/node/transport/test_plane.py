@@ -210,7 +210,7 @@ async def test_a_revoked_key_is_cut_off_on_its_live_connection(stack: contextlib
     assert await asyncio.to_thread(monitor.poll, 5_000), "it is silent, and its connection lives on"
     client.send(b"second")
     await clear_inbox_and_assert_only_friend(node, friend, client)
-    assert node.roster.set_revoked(evil.id, revoked=False)
+    assert node.roster.set_node_revoked(evil.id, revoked=False)
     again = stack.enter_context(connect_raw_client(friend.context, node, evil.pair))
     again.send(b"back")
     await wait_until(lambda: (evil.id, b"back") in node.inbox)

@@ -45,7 +45,7 @@ def test_a_remote_file_reads_like_a_local_one(monkeypatch: pytest.MonkeyPatch) -
         return data[start:end]
 
     chance = random.Random(2)
-    with ranged.open_ranged(len(data), fetch) as distant:
+    with ranged.open_range_reader(len(data), fetch) as distant:
         for _ in range(500):
             if chance.random() < 0.2:
                 place = chance.randrange(-20, 20), chance.choice([0, 1, 2])

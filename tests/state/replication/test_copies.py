@@ -140,7 +140,7 @@ def test_the_last_one_is_a_replica_although_it_is_drained() -> None:
     begin_drain(leaving)
     gone = make_member("b", state=MemberState.DEAD, since=desks[0].now)
     set_members([leaving], make_drained_member("a"), gone)
-    assert leaving.core.is_holder(0)
+    assert leaving.core.is_slot_holder(0)
 
 
 def test_a_node_that_does_not_answer_is_asked_less_and_less() -> None:

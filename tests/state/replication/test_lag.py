@@ -96,9 +96,9 @@ def test_the_replication_lag_counts_envelopes_that_this_node_lacks() -> None:
     lacking = sum(sum(ledger.heads.values()) for ledger in a.core.replicator.ledgers.values())
     lacking -= sum(sum(ledger.heads.values()) for ledger in b.core.replicator.ledgers.values())
     assert lacking >= 30
-    assert b.core.replication_lag.count_missing(b.now) == lacking
-    assert a.core.replication_lag.count_missing(a.now) == 0
+    assert b.core.replication_lag.count_missing_envelopes(b.now) == lacking
+    assert a.core.replication_lag.count_missing_envelopes(a.now) == 0
     advance_all(desks, REPORT_TTL + 1.0)
-    assert b.core.replication_lag.count_missing(b.now) == 0
+    assert b.core.replication_lag.count_missing_envelopes(b.now) == 0
     b.core.replication_lag.record_heads(NodeId("a"), {999: {"x.1": 7}, -1: {"x.1": 7}}, b.now)
-    assert b.core.replication_lag.count_missing(b.now) == 0
+    assert b.core.replication_lag.count_missing_envelopes(b.now) == 0

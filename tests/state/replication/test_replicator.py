@@ -305,9 +305,9 @@ def test_an_older_snapshot_does_not_report_changes_that_the_archive_replaced() -
     client, writer, steward = itertools.count(1), Writer("b.1"), Writer("c.1")
     older, newer = (Ledger(0, lambda: next(client)) for _ in range(2))
     part = SubmitPart("t", "key", 1, 0, 1, [make_spec()], "b")
-    for item in older.write(writer, [("p", facts.make_key("b", "p", 0, writer), part)])[0]:
+    for item in older.write(writer, [("p", facts.make_fact_key("b", "p", 0, writer), part)])[0]:
         newer.apply_envelope(item)
-    key = facts.make_key("r", "p", 0, FIRST_RUN, steward)
+    key = facts.make_fact_key("r", "p", 0, FIRST_RUN, steward)
     for item in newer.write(steward, [("p", key, RunFact((1, "c", 1), "running", 1, 1))])[0]:
         older.apply_envelope(item)
     newer.write(steward, [("p", key, RunFact((1, "c", 1), "succeeded", 1, 1, 2))])

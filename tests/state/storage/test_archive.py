@@ -66,7 +66,7 @@ def test_expired_rows_are_deleted_and_named_tasks_stay(tmp_path: Path) -> None:
         archive.stage_row(3, archived)
     archive.commit()
     assert [(slot, gone.batch) for slot, gone in archive.list_expired(50)] == [(3, "old")]
-    archive.delete_expired(50)
+    archive.delete_expired_rows(50)
     assert archive.list_batch_names(3) == ["kept", "new"]
 
 

@@ -41,7 +41,7 @@ def test_a_file_is_removed_while_another_thread_reads_it(
 ) -> None:
     log, _ = read_all(tmp_path)
     (location,) = log.append([b"first"])
-    log.rotate_if_active(location.file)
+    log.rotate_file_if_active(location.file)
     remover, real = threading.Thread(target=getattr(log, removal), args=[number]), getattr(os, step)
 
     def overtaken(*arguments: object) -> object:

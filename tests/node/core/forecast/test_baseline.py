@@ -63,12 +63,12 @@ def score_detection(series: Iterable[Series], holidays: set[dt.date]) -> Detecti
             if learned and (band := baseline.predict_band(season)):
                 inside.append(band.low <= value <= band.high)
             before = pickle.dumps(baseline)
-            alarm = baseline.check_and_record(season, value) is not None
+            alarm = baseline.check_and_record_value(season, value) is not None
             if learned and day not in holidays:
                 false.append(alarm)
                 for factor in MIN_DETECTION_PERCENT:
                     copy = pickle.loads(before)
-                    detections[factor].append(copy.check_and_record(season, round(value * factor)) is not None)
+                    detections[factor].append(copy.check_and_record_value(season, round(value * factor)) is not None)
     shares = {factor: round(100 * mean(hits), 1) for factor, hits in detections.items()}
     return DetectionScore(len(false), shares, 30 * mean(false), mean(inside))
 
@@ -106,7 +106,7 @@ def find_anomalies(values: Iterable[float], *, every: int = 24) -> list[int]:
     return [
         n
         for n, v in enumerate(values)
-        if baseline.check_and_record((n * every % 24, n * every // 24 % 7), v) is not None
+        if baseline.check_and_record_value((n * every % 24, n * every // 24 % 7), v) is not None
     ]
 
 
@@ -137,6 +137,6 @@ def test_frequent_bursts_are_normal() -> None:
 def test_an_unusual_value_does_not_move_what_is_expected(incident: list[int]) -> None:
     baseline = make_volume_baseline()
     for _ in range(20):
-        baseline.check_and_record((), 1000)
-    assert [baseline.check_and_record((), value) for value in incident] == pytest.approx([1000] * len(incident))
-    assert baseline.check_and_record((), 1000) is None
+        baseline.check_and_record_value((), 1000)
+    assert [baseline.check_and_record_value((), value) for value in incident] == pytest.approx([1000] * len(incident))
+    assert baseline.check_and_record_value((), 1000) is None

@@ -27,15 +27,15 @@ def pass_time(nodes: list[Electorates], start: float) -> None:
     """All nodes add the electorate that they see, and ask the members that have not confirmed it."""
     for now in (start, start + 5.0, start + 6.0):
         for node in nodes:
-            node.add_if_stable(PRESENT, LIVE, now, 1.0)
+            node.add_electorate_if_stable(PRESENT, LIVE, now, 1.0)
         for node in nodes:
             node.query_number += 1
             for other in nodes:
-                if other.me in node.list_unconfirmed():
+                if other.me in node.list_unconfirmed_members():
                     other.merge_peer_view(node.active, node.forgotten)
                     node.merge_peer_view(other.active, other.forgotten)
                     node.record_confirmation(other.me, other.active, node.query_number, settled=other.settled)
-            node.try_settle(now, 1.0)
+            node.try_drop_old_electorates(now, 1.0)
 
 
 def test_the_number_of_electorates_is_bounded_while_a_member_is_away() -> None:

@@ -43,7 +43,7 @@ def test_a_job_that_was_leased_elsewhere_does_not_start() -> None:
     assert ask.jobs == sorted((kept.key, stray.key))
     gate.handle_reply(ONE, make_reply(ask, stray), 0.2)
     assert gate.ready == [kept]
-    assert gate.is_waiting(stray.key)
+    assert gate.is_job_waiting(stray.key)
 
 
 def test_a_permit_of_one_steward_does_not_cover_jobs_of_another() -> None:

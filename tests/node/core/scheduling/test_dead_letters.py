@@ -59,8 +59,8 @@ def receive_foreign_replay(desk: CoreHarness, run: str, cleared: list[str]) -> N
     place = (at.batch, at.group_index, run, desk.core.writer)
     ended = RunFact(token=(1, "z", 1), state="succeeded", scheduled_ms=1, started_ms=1, finished_ms=2)
     facts = [
-        (at.batch, model.make_key("x", *place, 1 << 30), ClearedLetters(cleared)),
-        (at.batch, model.make_key("r", *place), ended),
+        (at.batch, model.make_fact_key("x", *place, 1 << 30), ClearedLetters(cleared)),
+        (at.batch, model.make_fact_key("r", *place), ended),
     ]
     desk.core.write_facts(at.slot, facts, desk.now, desk.wall)
     desk.flush()

@@ -298,6 +298,6 @@ def test_a_job_that_waits_for_its_slots_lease_begins_at_its_latest_rate() -> Non
     assert not any(isinstance(effect, RunJobs) for effect in bench.lease_job(job))
     bench.executor.update_rates([(job.key, 4.0)], job.token)
     gate.ready.append(job)
-    bench.executor._queue_permitted()
+    bench.executor._queue_permitted_jobs()
     (run,) = [effect for effect in bench.executor.flush()[0] if isinstance(effect, RunJobs)]
     assert [started.rate for started in run.jobs] == [4.0]

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from node.core import user_facts
 from node.core.protocol.jobs import Job, hash_position
 from node.core.scheduling.results import MAX_REPEATS
-from node.core.scheduling.run_start import list_covered_parts
+from node.core.scheduling.run_start import list_covered_range_parts
 from state.facts import FIRST_RUN, SubmitPart
 from tests.node.core.harness import CoreHarness, make_spec
 
@@ -66,7 +66,7 @@ def test_a_lost_range_whose_repetition_fails_is_not_covered(desk: CoreHarness) -
     desk.end_job(desk.only_job("shard"), "failed", attempt=2, retryable=False)
     desk.advance()
     assert desk.run_state(task) == "failed"
-    assert list_covered_parts(desk.get_reader(task).live_task, 0) == []
+    assert list_covered_range_parts(desk.get_reader(task).live_task, 0) == []
 
 
 def test_the_last_published_run_outlives_pruning(desk: CoreHarness) -> None:

@@ -23,7 +23,7 @@ class FakeWorkItem:
 def drain_backlog(backlog: Backlog, max_units: int = 10_000) -> list[FakeWorkItem]:
     """One unit at a time, until nothing is left."""
     served: list[FakeWorkItem] = []
-    while len(served) < max_units and (item := backlog.peek_next()) is not None:
+    while len(served) < max_units and (item := backlog.peek_next_item()) is not None:
         assert isinstance(item, FakeWorkItem)
         served.append(item)
         item.units -= 1
@@ -40,7 +40,7 @@ def test_higher_priorities_run_first_then_older_tasks() -> None:
     for item in items:
         backlog.push(item)
     assert [items.index(item) for item in drain_backlog(backlog)] == [2, 4, 0, 3, 1]
-    assert backlog.peek_next() is None
+    assert backlog.peek_next_item() is None
 
 
 def test_tenants_share_evenly() -> None:
@@ -67,7 +67,7 @@ def test_no_priority_keeps_another_tenant_waiting() -> None:
     backlog.push(FakeWorkItem("hostile", 9, units=500_000))
     drain_backlog(backlog, 100)
     backlog.push(modest)
-    assert backlog.peek_next() is modest
+    assert backlog.peek_next_item() is modest
 
 
 def test_a_tenant_at_its_limit_only_publishes_until_a_job_ends() -> None:
@@ -123,7 +123,7 @@ def test_a_task_with_a_raised_priority_overtakes_the_priorities_between() -> Non
     low, middle = FakeWorkItem("t", 1), FakeWorkItem("t", 5)
     backlog.push(low)
     low.priority = 9
-    assert backlog.peek_next() is low
+    assert backlog.peek_next_item() is low
     backlog.push(middle)
     assert drain_backlog(backlog) == [low, middle]
 
@@ -133,12 +133,12 @@ def test_a_parked_item_returns_to_the_queue() -> None:
     first, second = FakeWorkItem("t"), FakeWorkItem("t")
     backlog.push(first)
     backlog.push(second)
-    assert backlog.peek_next() is first
+    assert backlog.peek_next_item() is first
     backlog.park_item(first)
     backlog.push(first)
     assert drain_backlog(backlog) == [second]
-    backlog.unpark_all()
-    backlog.unpark_all()
+    backlog.unpark_all_items()
+    backlog.unpark_all_items()
     assert drain_backlog(backlog) == [first]
 
 
@@ -146,14 +146,14 @@ def test_a_removed_item_leaves_every_part_of_the_queue() -> None:
     backlog = Backlog()
     queued, parked = FakeWorkItem("t"), FakeWorkItem("t")
     backlog.push(parked)
-    backlog.peek_next()
+    backlog.peek_next_item()
     backlog.park_item(parked)
     backlog.push(queued)
     backlog.remove(parked)
     backlog.remove(queued)
     backlog.remove(queued)
-    backlog.unpark_all()
-    assert backlog.peek_next() is None
+    backlog.unpark_all_items()
+    assert backlog.peek_next_item() is None
     assert (queued.queued, parked.queued) == (False, False)
 
 
@@ -199,11 +199,11 @@ def test_an_item_without_credit_of_its_kind_keeps_its_place_and_blocks_no_other_
     small, long, low = FakeWorkItem("t", short=True), FakeWorkItem("t"), FakeWorkItem("t", 3, short=True)
     for item in (small, long, low):
         backlog.push(item)
-    assert backlog.peek_next(short=False) is long
-    assert backlog.peek_next(long=False) is small
-    assert backlog.peek_next(short=False, long=False) is None
+    assert backlog.peek_next_item(short=False) is long
+    assert backlog.peek_next_item(long=False) is small
+    assert backlog.peek_next_item(short=False, long=False) is None
     backlog.remove(long)
-    assert backlog.peek_next(short=False) is None
+    assert backlog.peek_next_item(short=False) is None
     assert drain_backlog(backlog) == [small, low]
 
 
@@ -212,11 +212,11 @@ def test_an_item_whose_kind_changed_is_moved() -> None:
     item = FakeWorkItem("t", short=True)
     backlog.push(item)
     item.is_short = False
-    assert backlog.peek_next(short=False) is None  # it still waits among the small ones
-    assert backlog.peek_next() is item
-    assert backlog.peek_next(short=False) is item
+    assert backlog.peek_next_item(short=False) is None  # it still waits among the small ones
+    assert backlog.peek_next_item() is item
+    assert backlog.peek_next_item(short=False) is item
     backlog.remove(item)
-    assert backlog.peek_next() is None
+    assert backlog.peek_next_item() is None
     assert not item.queued
 
 
@@ -226,7 +226,7 @@ def test_a_publish_goes_before_many_small_tasks() -> None:
     done.is_urgent = True
     backlog.push(small)
     backlog.push(done)
-    assert backlog.peek_next() is done
+    assert backlog.peek_next_item() is done
 
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])

@@ -15,7 +15,7 @@ from node.core.scheduling.queue import BulkGroup
 from node.core.task_view import TaskReader
 from node.core.user_facts import derive_run_id
 from sharding.ids import parse_task_id
-from state.facts import FIRST_RUN, CommandFact, EndedShard, Fact, FinishedShards, RunFact, Totals, make_key
+from state.facts import FIRST_RUN, CommandFact, EndedShard, Fact, FinishedShards, RunFact, Totals, make_fact_key
 from tests.node.core.harness import WALL_START_MS, CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.node.core.scheduling.test_pause import NAMES, TTL, PartitionedMesh
 from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
@@ -122,7 +122,10 @@ def test_the_start_of_a_run_that_is_prepared_again_is_recorded() -> None:
     assert at is not None
     late = msgspec.structs.replace(fact, state="succeeded", cursor=100, published=True)
     desk.core.write_facts(
-        at.slot, [(at.batch, make_key("r", at.batch, at.group_index, "late", "other.1"), late)], desk.now, desk.wall
+        at.slot,
+        [(at.batch, make_fact_key("r", at.batch, at.group_index, "late", "other.1"), late)],
+        desk.now,
+        desk.wall,
     )
     desk.core.executor.set_paused(paused=False)
     desk.advance(2.0)
@@ -174,7 +177,7 @@ def test_a_published_run_does_not_count_the_shards_of_another_plan() -> None:
     desk.advance()
     at = parse_task_id(task)
     assert at is not None
-    key = make_key("d", at.batch, at.group_index, FIRST_RUN, "other.1", 7)
+    key = make_fact_key("d", at.batch, at.group_index, FIRST_RUN, "other.1", 7)
     ended = EndedShard("y", (0, "other", 1), "succeeded", totals=Totals(2, 2))
     desk.core.write_facts(at.slot, [(at.batch, key, FinishedShards([ended]))], desk.now, desk.wall)
     desk.flush()
@@ -201,10 +204,10 @@ def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
     desk.end_job(job, "progress")
     at = desk.get_reader(task).id
     group = BulkGroup(at.slot, at.batch, "t", 5, [0])
-    group.mark_succeeded(group.lease_tasks(1, desk.name, 0.0), JobCounts(1, 1))
+    group.mark_tasks_succeeded(group.lease_tasks(1, desk.name, 0.0), JobCounts(1, 1))
     outcomes = group.take_outcomes(WALL_START_MS)
     assert outcomes is not None
-    receive_fact(desk, task, make_key("o", at.batch, OTHER_WRITER, 1), outcomes)
+    receive_fact(desk, task, make_fact_key("o", at.batch, OTHER_WRITER, 1), outcomes)
     assert desk.run_state(task) == "succeeded"
     assert desk.stops == [(job.key, False)]
     assert not desk.core.steward.scheduler.tasks
@@ -230,7 +233,7 @@ def start_run_without_command(*commands: str, missing: int = 1, **fields: Any) -
     desk.advance(5)
     run = derive_run_id("run", "t", "key", now_ms=desk.wall, revision=len(commands) + missing)
     begun = RunFact(token=(0, "z", 1), state="running", scheduled_ms=desk.wall, started_ms=desk.wall)
-    receive_fact(desk, task, make_key("r", desk.get_reader(task).id.batch, 0, run, OTHER_WRITER), begun)
+    receive_fact(desk, task, make_fact_key("r", desk.get_reader(task).id.batch, 0, run, OTHER_WRITER), begun)
     desk.advance(5)
     assert desk.run_state(task, run) == desk.get_reader(task).get_state()[0] == "running"
     assert not desk.jobs
@@ -270,7 +273,7 @@ def test_a_later_run_waits_behind_a_run_whose_command_is_late() -> None:
     wish = CommandFact(1, "run", WALL_START_MS, [0], run=run)
     at = desk.get_reader(task).id
     desk.core.write_facts(
-        at.slot, [(at.batch, make_key("w", at.batch, "late", desk.core.writer), wish)], desk.now, desk.wall
+        at.slot, [(at.batch, make_fact_key("w", at.batch, "late", desk.core.writer), wish)], desk.now, desk.wall
     )
     desk.flush()
     for name in (run, later):

@@ -14,7 +14,7 @@ def count_placements(speeds: NodeSpeeds, **seconds: float) -> Counter[str]:
     """Where 100 shards run. A node with 0 seconds fails."""
     shards_by_node = Counter[str]()
     for _ in range(100):
-        node = speeds.pick_preferred(list(map(NodeId, seconds)))[0]
+        node = speeds.pick_preferred_nodes(list(map(NodeId, seconds)))[0]
         speeds.record_shard(node, seconds[node], 10 if seconds[node] else None)
         shards_by_node[node] += 1
     return shards_by_node

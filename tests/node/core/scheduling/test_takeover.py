@@ -7,7 +7,7 @@ from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.scheduling.executor import HOLDING_INTERVAL
 from sharding.ownership import OwnershipConfig
-from state.facts import StewardClaim, make_key
+from state.facts import StewardClaim, make_fact_key
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 
 OWNERSHIP = OwnershipConfig(takeover_delay=2.0, stable_after=10.0)
@@ -233,7 +233,7 @@ def test_a_leaving_node_gives_its_slots_away_and_a_stable_one_gets_them_back() -
     advance_all(desks, 0.5)
     before = {task: find_steward(desks, task).name for task in ids}
     leaving = find_steward(desks, ids[0])
-    leaving.core.steward.hand_over_all()
+    leaving.core.steward.hand_over_all_slots()
     leaving.flush()
     deliver_messages(*desks)
     advance_all(desks, 0.3)
@@ -274,7 +274,7 @@ def test_nothing_is_leased_under_a_claim_that_a_dead_node_replaced() -> None:
     (slot,) = desk.core.scheduler.owned_slots
     before = desk.only_job("plan").token
     desk.set_members(make_member("a"), make_member("b", state=MemberState.DEAD, since=desk.now - 60.0))
-    claim = (None, make_key("e", dead_node.core.writer), StewardClaim(before[0] + 1))
+    claim = (None, make_fact_key("e", dead_node.core.writer), StewardClaim(before[0] + 1))
     dead_node.core.write_facts(slot, [claim], dead_node.now, dead_node.wall)
     dead_node.flush()
     (data,) = dead_node.log.values()

@@ -13,7 +13,7 @@ from node.error_summary import normalize_error
 from node.services.alerts import lifecycle
 from node.services.alerts.messages import summarize_alert
 from node.services.alerts.store import AlertEntry
-from node.services.alerts.symptoms import Symptom, group_symptoms, merge_groups
+from node.services.alerts.symptoms import Symptom, group_symptoms, merge_symptom_groups
 
 GROUP = AlertGroup(id="x", tenant="t", rule="failed", cause="no route")
 
@@ -23,13 +23,13 @@ def make_time(seconds: float) -> datetime:
 
 
 def test_an_alert_waits_fires_resolves_and_begins_anew() -> None:
-    pending = lifecycle.update_present(None, GROUP, now=make_time(0), wait=30)
-    assert lifecycle.update_present(pending, GROUP, now=make_time(29), wait=30) is pending
-    assert lifecycle.update_absent(pending, now=make_time(29), settled=False) is None
-    firing = lifecycle.update_present(pending, GROUP, now=make_time(30), wait=30)
-    assert lifecycle.update_absent(firing, now=make_time(40), settled=False) is firing
-    over = lifecycle.update_absent(firing, now=make_time(99), settled=True)
-    again = lifecycle.update_present(over, GROUP, now=make_time(100), wait=30)
+    pending = lifecycle.update_active_alert(None, GROUP, now=make_time(0), wait=30)
+    assert lifecycle.update_active_alert(pending, GROUP, now=make_time(29), wait=30) is pending
+    assert lifecycle.update_absent_alert(pending, now=make_time(29), settled=False) is None
+    firing = lifecycle.update_active_alert(pending, GROUP, now=make_time(30), wait=30)
+    assert lifecycle.update_absent_alert(firing, now=make_time(40), settled=False) is firing
+    over = lifecycle.update_absent_alert(firing, now=make_time(99), settled=True)
+    again = lifecycle.update_active_alert(over, GROUP, now=make_time(100), wait=30)
     assert (firing.state, over and over.state, again.state, again.since) == (
         "firing",
         "resolved",
@@ -55,7 +55,9 @@ def test_an_alert_waits_fires_resolves_and_begins_anew() -> None:
 def test_the_next_message_is_due_by_state_and_last_delivery(
     alert: dict[str, Any], last: dict[str, Any], due_after: int | None
 ) -> None:
-    status = AlertStatus(**asdict(lifecycle.update_present(None, GROUP, now=make_time(0), wait=0)) | alert, summary="")
+    status = AlertStatus(
+        **asdict(lifecycle.update_active_alert(None, GROUP, now=make_time(0), wait=0)) | alert, summary=""
+    )
     sent = replace(AlertDelivery(since=make_time(0), state="firing", count=1, at=make_time(0), outcome="sent"), **last)
     times = (
         s for s in range(2000) if lifecycle.is_message_due(status, sent, now=make_time(s), interval=100, repeat=1000)
@@ -74,7 +76,7 @@ def test_one_cause_is_one_group_without_the_silenced_tasks() -> None:
         for names in (("a", "b"), ("old-c",))
     ]
     nodes.append([make_failure_symptom("d", "GET https://other.test/d: refused")])
-    shop, _ = merge_groups(group for node in nodes for group in group_symptoms(node, silences)).values()
+    shop, _ = merge_symptom_groups(group for node in nodes for group in group_symptoms(node, silences)).values()
     assert summarize_alert(shop) == "2 tasks failed: GET https://shop.test…: refused"
     assert [example.name for example in shop.examples] == ["a", "b"]
 

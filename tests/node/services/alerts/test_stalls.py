@@ -27,7 +27,7 @@ class StallScanner:
 
     async def scan_after_a_minute(self) -> dict[str | None, str]:
         """Return task -> text for the stalled tasks. Call it right after the jobs have reported."""
-        await self._scan.scan_once(())
+        await self._scan.scan_symptoms(())
         self.desk.advance(60, pace=60)
         groups = [group for group in self._scan.groups or () if group.rule == "stalled"]
         return {example.task: example.text for group in groups for example in group.examples}

@@ -34,7 +34,7 @@ def test_entries_survive_a_restart_and_a_torn_write(tmp_path: Path) -> None:
     with list_log_files(tmp_path)[0].open("ab") as file:
         file.write(b'{"previous":"')
     chain = write_chain(tmp_path, 3)
-    assert [each.at for each in chain.iter_newest_first()] == ["0003", "0002", "0001"]
+    assert [each.at for each in chain.iter_newest_entries()] == ["0003", "0002", "0001"]
     assert chain.verify({}) == chain.number == 3
     assert list_log_files(tmp_path)[0].stat().st_mode & 0o777 == 0o600
 
@@ -95,13 +95,13 @@ def test_old_files_go_and_the_rest_can_still_be_verified(tmp_path: Path, monkeyp
     old = time.time() - 2 * DAY
     os.utime(list_log_files(tmp_path)[0], (old, old))
     chain = write_chain(tmp_path, 4)
-    assert [each.at for each in chain.iter_newest_first()] == ["0004", "0003", "0002"]
+    assert [each.at for each in chain.iter_newest_entries()] == ["0004", "0003", "0002"]
     assert chain.verify({}) == 3
     list_log_files(tmp_path)[1].unlink()
     with pytest.raises(LogTampered, match="entries 3 to 3 are missing"):
         chain.verify({})
     monkeypatch.setattr(chains, "MAX_LOG_BYTES", 1)
-    assert [each.at for each in write_chain(tmp_path, 5).iter_newest_first()] == ["0005", "0004"]
+    assert [each.at for each in write_chain(tmp_path, 5).iter_newest_entries()] == ["0005", "0004"]
 
 
 def test_a_full_disk_leaves_no_half_of_an_entry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,9 +130,11 @@ def write_tenant_chain(folder: Path) -> AuditChain:
 def test_the_old_entries_of_a_tenant_go_and_the_heads_still_hold(tmp_path: Path) -> None:
     chain = write_tenant_chain(tmp_path)
     heads = {chain.number: chain.hash}
-    counts = [chain.expire_tenant("sales", before="0005", now="0006", plan=plan) for plan in (True, False, False)]
+    counts = [
+        chain.expire_tenant_entries("sales", before="0005", now="0006", plan=plan) for plan in (True, False, False)
+    ]
     assert counts == [2, 2, 0]
-    assert [each.at for each in chain.iter_newest_first()] == ["0006", "0005", "0003", "0001"]
+    assert [each.at for each in chain.iter_newest_entries()] == ["0006", "0005", "0003", "0001"]
     assert b'"/2"' not in list_log_files(tmp_path)[0].read_bytes()
     assert list_log_files(tmp_path)[0].stat().st_mode & 0o777 == 0o600
     assert AuditChain(tmp_path, DAY).verify(heads) == 6
@@ -141,7 +143,7 @@ def test_the_old_entries_of_a_tenant_go_and_the_heads_still_hold(tmp_path: Path)
 @pytest.mark.parametrize("attack", ["delete", "change", "change before a stub"])
 def test_a_deletion_hides_no_attack(tmp_path: Path, attack: str) -> None:
     chain = write_tenant_chain(tmp_path)
-    chain.expire_tenant("sales", before="0005", now="0006", plan=False)
+    chain.expire_tenant_entries("sales", before="0005", now="0006", plan=False)
     (file,) = list_log_files(tmp_path)
     data = file.read_bytes()
     old = data.splitlines()[2]

@@ -22,7 +22,7 @@ from node.services.tasks.home_region import (
     LatencyProbe,
     MeasureLatency,
     NearestRegions,
-    choose_nearest,
+    choose_nearest_region,
     find_common_target,
     get_pinned_region,
 )
@@ -69,7 +69,7 @@ def make_regional_member(name: str, region: str) -> Member:
     ],
 )
 def test_another_region_must_be_clearly_nearer(seconds: dict[str, float | None], home: str) -> None:
-    assert choose_nearest("eu", seconds) == home
+    assert choose_nearest_region("eu", seconds) == home
 
 
 def test_the_target_is_the_host_that_all_specs_name() -> None:
@@ -194,7 +194,7 @@ async def test_all_regions_are_asked_for_a_name_at_once() -> None:
         raise build_refusal(404, "not-found", "it is not there")
 
     async with asyncio.timeout(5):
-        assert await mesh.with_replies(look).find_named("weather", "default") is None
+        assert await mesh.with_replies(look).find_named_task("weather", "default") is None
 
 
 async def test_a_name_in_this_region_is_found_without_the_others() -> None:
@@ -205,7 +205,7 @@ async def test_a_name_in_this_region_is_found_without_the_others() -> None:
             await asyncio.Event().wait()
 
     async with asyncio.timeout(5):
-        task_id = await mesh.with_replies(look).find_named("weather", "default")
+        task_id = await mesh.with_replies(look).find_named_task("weather", "default")
     assert task_id is not None
     assert task_id.region == "local"
 
@@ -218,7 +218,7 @@ async def test_a_name_is_found_although_another_region_does_not_answer() -> None
             raise build_refusal(503, "no-replica", "nobody answered")
         return await mesh.ask_replica(slot, call)
 
-    task_id = await mesh.with_replies(look).find_named("weather", "default")
+    task_id = await mesh.with_replies(look).find_named_task("weather", "default")
     assert task_id is not None
     assert task_id.region == "us"
 
@@ -232,7 +232,7 @@ async def test_a_name_is_not_free_while_a_region_does_not_answer() -> None:
         return await mesh.ask_replica(slot, call)
 
     with pytest.raises(Refused, match="nobody answered"):
-        await mesh.with_replies(look).find_named("weather", "default")
+        await mesh.with_replies(look).find_named_task("weather", "default")
 
 
 async def test_a_task_with_on_partition_pause_needs_a_region_with_enough_voters() -> None:

@@ -96,7 +96,7 @@ def test_the_submit_rate_allows_a_burst_and_gives_a_retry_delay() -> None:
     quotas.set_policies({"t": TenantPolicy(submit_rate=4)})
     for _ in range(4):
         quotas.reserve_tasks("t", 1)
-    quotas.charge_rate("t", 8)
+    quotas.charge_submit_rate("t", 8)
     with pytest.raises(Refused, match="12 tasks ahead") as refused:
         quotas.reserve_tasks("t", 1)
     assert refused.value.retry_after == 2.25
@@ -124,7 +124,7 @@ async def test_daily_counts_outlast_a_restart_and_end_at_midnight(
 ) -> None:
     monkeypatch.setattr("node.services.tenants.usage.DAY", 1 << 40)
     before = DailyCounts(tmp_path / "daily")
-    before.raise_to("t", "records_per_day", "a", 7)
+    before.raise_count("t", "records_per_day", "a", 7)
     await before.save()
     after = DailyCounts(tmp_path / "daily")
     after.roll_day()

@@ -75,7 +75,7 @@ async def test_only_a_task_that_may_run_is_warmed(
         elif hindrance:
             desk.send_command(task, hindrance)
         desk.advance()
-        assert bool(list(service.WarmingService(host)._find_upcoming())) == (hindrance is None)
+        assert bool(list(service.WarmingService(host)._find_upcoming_runs())) == (hindrance is None)
 
 
 async def test_the_first_request_takes_the_open_connection() -> None:
