@@ -15,7 +15,7 @@ def build_later_version(folder: Path) -> Path:
     """A source tree whose nodes speak the next protocol, which brought `Rates`."""
     for package in PACKAGES:
         shutil.copytree(ROOT / package, folder / package)
-    _replace_in_file(folder / "gossip/versions.py", f"PROTOCOL = {PROTOCOL}", f"PROTOCOL = {PROTOCOL + 1}")
+    _replace_in_file(folder / "gossip/versions.py", f"\nPROTOCOL = {PROTOCOL}", f"\nPROTOCOL = {PROTOCOL + 1}")
     _replace_in_file(
         folder / "node/core/protocol/messages.py",
         "    rates: list[tuple[JobKey, float]]",
