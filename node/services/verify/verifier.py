@@ -146,8 +146,11 @@ class _Verification:
     def _list_unreachable_nodes(self) -> list[NodeId]:
         """List the members that are dead, and those that have stopped without being drained or forgotten."""
         ownership, voters = self._core.ownership, self._core.leases.electorates
-        dead = {node for node, member in ownership.members.items() if member.state is MemberState.DEAD}
-        return sorted((dead | voters.members) - voters.forgotten - ownership.get_live_nodes() - {self._core.me})
+        # A node that has just joined holds replicas before it is a voter.
+        holders = {
+            node for node, member in ownership.members.items() if member.state is MemberState.DEAD or member.meta.weight
+        }
+        return sorted((holders | voters.members) - voters.forgotten - ownership.get_live_nodes() - {self._core.me})
 
     # ---- logs
 
