@@ -332,7 +332,13 @@ class WorkerPool:
         if verdict.fault in ("crash", "hang", "memory"):
             self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
         if tasks:
-            self._owner.log("a worker process died", tenant=worker.tenant, tasks=len(tasks), cause=verdict.reason)
+            self._owner.log(
+                "a worker process died",
+                tenant=worker.tenant,
+                tasks=len(tasks),
+                bundles=len(worker.bundles),
+                cause=verdict.reason,
+            )
         # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
         fails = blamed or (verdict.fault == "memory" and len(tasks) == 1)
         cannot_start = verdict.fault == "host" and not worker.ready

@@ -6,6 +6,7 @@ Node a does not collect, so its bundles cross the mesh. `make chaos` runs this.
 import asyncio
 import contextlib
 import random
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -23,7 +24,7 @@ FINAL_STATES = {"": "succeeded", "slow": "succeeded", "fails": "failed", "refuse
 STORED = {"succeeded": "1", "partial": "0"}
 ROUNDS = 6
 BATCH = 400
-DIED = "a worker died with a bundle"
+LOST_BUNDLES = re.compile(r"a worker process died .*\bbundles=(\d+)")
 
 pytestmark = pytest.mark.processes
 
@@ -90,6 +91,6 @@ async def test_each_member_ends_as_it_would_alone(tmp_path: Path) -> None:
             await wait_until(tasks.have_ended, "all tasks are over", 300, 0.5)
         await tasks.check()
         check_nodes(mesh.nodes)
-        died = sum(node.log.read_text().count(DIED) for node in mesh.nodes)
+        died = sum(int(count) for node in mesh.nodes for count in LOST_BUNDLES.findall(node.log.read_text()))
         print(f"{len(tasks.troubles)} tasks; {died} bundles were in a worker when it died")
         assert died
