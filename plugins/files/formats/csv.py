@@ -136,17 +136,15 @@ class CsvSink(FileSink[CsvSinkOptions]):
     def _create_part_writer(self, visible: str) -> PartWriter:
         return PartWriter(self._store, visible, self._encode_rows([self.columns]))
 
-    def _join_parts(self, parts: Sequence[str], file: NewFile) -> None:
+    def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
         """Write one header for all. If the parts have different columns, the file has all of them."""
         headers = [read_csv_header(self._store, name) for name in parts]
-        if len(set(headers)) < 2:
+        if set(headers) == {self._encode_rows([columns])} or not columns:
             for number, name in enumerate(parts):
                 with self._store.open_file(name) as part:
                     part.seek(len(headers[0]) if number else 0)
                     shutil.copyfileobj(part, file, COPY_BYTES)
             return
-        names = (next(csv.reader([header.decode()], delimiter=self.options.delimiter), []) for header in headers)
-        columns = list(dict.fromkeys(itertools.chain.from_iterable(names)))
         file.write(self._encode_rows([columns]))
         for name in parts:
             with self._store.open_file(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:

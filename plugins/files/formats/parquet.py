@@ -514,7 +514,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
                     remainder.records += sum(kept)
         return matched
 
-    def _join_parts(self, parts: Sequence[str], file: NewFile) -> None:
+    def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:  # noqa: ARG002 -- a hook
         """Write the rows of all parts with the columns of all parts."""
         with contextlib.ExitStack() as exit_stack:
             opened = [self._open_part(name, exit_stack) for name in parts]

@@ -27,12 +27,13 @@ Each publish joins the parts into the file.
 
 import asyncio
 import functools
+import itertools
 import re
 import secrets
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar, cast
 
 import msgspec
 
@@ -155,6 +156,8 @@ class FileSink(Sink[FileSinkOptionsT]):
 
     def __init__(self) -> None:
         self.columns: list[str] = []
+        """The format's description of the columns, stored with each commit. Assign a new list to change it."""
+        self._published_columns: list[str] = []
         self._parts: dict[str, PartWriter] = {}
         self._finished: list[PartFile] = []
         self._position: Position = None
@@ -250,8 +253,28 @@ class FileSink(Sink[FileSinkOptionsT]):
     def _create_part_writer(self, visible: str) -> PartWriter:
         return PartWriter(self._store, visible)
 
-    def _join_parts(self, parts: Sequence[str], file: NewFile) -> None:
-        """Write the records of several parts into one file."""
+    def _read_published_columns(self) -> list[str]:
+        """Return the unified columns of the last published run of this generation, even if this run replaces it.
+
+        They are empty if the task starts over. Call it after `FileSink.open`, so that later runs keep the schema.
+        """
+        return self._published_columns
+
+    def _unify_columns(self, columns: Sequence[list[str]]) -> list[str]:
+        """Return the columns that can hold the records of all these parts. Raises Permanent if there are none.
+
+        `columns`: the distinct values that `self.columns` had when the parts were written, oldest first. Each part with
+        other columns than the result is rewritten by `_join_parts` before it is published, so that all files of a run
+        have one schema. A single output file is unified over all its runs. Called without `open`.
+        """
+        return list(dict.fromkeys(itertools.chain.from_iterable(columns)))
+
+    def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:  # noqa: ARG002 -- a hook
+        """Write the records of the parts, in order, into one file with these columns. Called without `open`.
+
+        `columns` come from `_unify_columns`, and each part may have other ones. There may be thousands of small parts,
+        so open one at a time. With no parts, write a file without records, so that an empty table is readable.
+        """
         for name in parts:
             with self._store.open_file(name) as part:
                 shutil.copyfileobj(part, file, COPY_BYTES)
@@ -306,6 +329,10 @@ class FileSink(Sink[FileSinkOptionsT]):
         commits = self._chain.read()
         max_cursor = next((commit.high for commit in reversed(commits) if not commit.sealed), None)
         self.columns = next((commit.columns for commit in reversed(commits) if commit.columns), [])
+        result, published, _ = self._compute_published_result(context.task, list_markers(self._store))
+        known = [commit.columns for chain in published for commit in chain if commit.columns]
+        self._published_columns = known[-1] if known and result.generation == context.generation else []
+        self._store.close()
         self._position = get_end_position(commits)
         return Checkpoint(self._position, sum(commit.records for commit in commits), max_cursor)
 
@@ -445,6 +472,7 @@ class FileSink(Sink[FileSinkOptionsT]):
         self._claim_folder(run.task)
         if not self._is_run_superseded(run.generation, run.run):
             self._seal_shards(run)
+            self._unify_parts(run)
         mark = PublishMarker(
             run=run.run,
             generation=run.generation,
@@ -496,12 +524,32 @@ class FileSink(Sink[FileSinkOptionsT]):
         name = f".{self._single_file}.{secrets.token_hex(8)}.tmp"
         file = self._parent_store.start_file(name)
         try:
-            self._join_parts([part.file if self._store.has_file(part.file) else part.temp for part in parts], file)
+            names = [part.file if self._store.has_file(part.file) else part.temp for part in parts]
+            self._join_parts(names, file, self._unify_commits(published))
             file.finish()
         except BaseException:
             file.discard()
             raise
         return name
+
+    def _unify_commits(self, chains: Chains) -> list[str]:
+        distinct = dict.fromkeys(tuple(commit.columns) for chain in chains for commit in chain if commit.columns)
+        return self._unify_columns([list(columns) for columns in distinct]) if distinct else []
+
+    def _unify_parts(self, run: RunSummary) -> None:
+        """Rewrite the hidden parts whose columns are not those of the whole run."""
+        chains = [CommitChain.for_shard(self._store, run.run, shard) for shard in sorted(run.shards)]
+        columns = self._unify_commits([chain.read() for chain in chains])
+        for chain in chains if columns else ():
+            for commit in chain.read():
+                mixed = commit.columns != columns or len(commit.parts) > 1
+                if mixed and commit.parts and all(self._store.has_file(part.temp) for part in commit.parts):
+                    writers = [PartWriter(self._store, part.file) for part in commit.parts]
+                    for part, writer in zip(commit.parts, writers, strict=True):
+                        self._join_parts([part.temp], cast("NewFile", writer), columns)
+                        writer.records = part.records
+                    parts = [writer.finish() for writer in writers]
+                    chain.replace_commit(msgspec.structs.replace(commit, parts=parts, columns=columns))
 
     def _seal_shards(self, run: RunSummary) -> None:
         """Seal the chains of the finished shards.
