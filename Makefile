@@ -36,7 +36,7 @@ help:
 	@echo "The other targets are in docs/developing.md."
 
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
-EXTRAS := --extra sql --extra amqp --extra s3 --extra parquet --extra web --extra notify
+EXTRAS := --extra amqp --extra s3 --extra web --extra notify
 LOCK := uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --no-annotate
 
 $(VENV)/ready: pyproject.toml requirements-dev.lock

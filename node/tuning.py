@@ -1,6 +1,7 @@
 """Tunes the Python interpreter for a node, and checks the process's limit of open files."""
 
 import gc
+import os
 import resource
 import sys
 
@@ -31,6 +32,18 @@ def tune_interpreter() -> None:
     """
     gc.set_threshold(200_000, 50, 100)
     sys.setswitchinterval(0.001)
+
+
+def tune_arrow() -> None:
+    """Configure pyarrow for a worker without importing it. A variable that the operator has set is left alone.
+
+    A node runs one worker for each core, so a thread pool of that size in every worker would oversubscribe the host.
+    Arrow's default allocator keeps freed memory, which would count against the worker's memory limit.
+    """
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # the size of Arrow's CPU pool
+    os.environ.setdefault("ARROW_IO_THREADS", "2")
+    os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system")
+    os.environ.setdefault("JE_ARROW_MALLOC_CONF", "background_thread:false")  # jemalloc starts it even when unused
 
 
 def freeze_loaded_objects() -> None:

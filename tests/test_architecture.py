@@ -43,6 +43,7 @@ LAYERS = {
         "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
+        "pgpq",
     ),
     "tui": ("tui", "collect_node", "rich", "msgspec"),
     "node": (

@@ -13,8 +13,6 @@ from node.config import values as v
 _DATABASE = r"[^\s/]+/[^\s/?]+(\?\S*)?"
 MIRRORS = ("mysql", "postgresql", "mongodb")
 """The stores that get a copy of the tasks."""
-EXTRAS = {"mysql": ("asyncmy", "sql"), "postgresql": ("asyncpg", "sql"), "rabbitmq": ("aiormq", "amqp")}
-"""Store -> its driver, and the extra that installs it."""
 
 
 class StoreConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,8 +49,8 @@ def _declare_store_section(store: str, purpose: str, pattern: str, example: str)
         url: str = v.make_text_parser(pattern, f"a URL like {example}")(raw, base)
         if urlsplit(url).password is not None:
             raise ValueError(f"without the password: put it into the file stores.{store}.password_file")
-        if store in EXTRAS and find_spec(EXTRAS[store][0]) is None:
-            raise ValueError(f"left out until you run pip install 'collect-node[{EXTRAS[store][1]}]'")
+        if store == "rabbitmq" and find_spec("aiormq") is None:
+            raise ValueError("left out until you run pip install 'collect-node[amqp]'")
         if is_sql:
             _check_sql_url(url)
         return url

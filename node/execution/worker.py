@@ -47,7 +47,7 @@ from node.execution.worker_protocol import (
     WorkerSetup,
     encode_frame,
 )
-from node.tuning import tune_interpreter
+from node.tuning import tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
 from state.storage.cipher import Cipher
@@ -205,6 +205,7 @@ def main() -> None:
     with contextlib.suppress(OSError):  # if the host runs out of memory, the kernel kills workers before the node
         Path("/proc/self/oom_score_adj").write_text("500")
     tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second
+    tune_arrow()
     # Ctrl-C and `systemctl stop` signal the whole process group, but the node decides when its workers exit.
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: None)  # not SIG_IGN: the programs that plugins run would inherit it

@@ -12,7 +12,6 @@ from collect_node.plugin.options import (
     Secret,
     about,
     report_ignored,
-    require_package,
 )
 from plugins.net import resolve_host
 from plugins.sql.database import Database
@@ -64,15 +63,14 @@ class SqlOptions(PluginOptions, kw_only=True):
                 "url", "is missing", allowed=list_example_urls(), remedy="add url, or path for an SQLite file"
             )
         try:
-            url = parse_database_url(self.url) if self.url else None
+            if self.url:
+                parse_database_url(self.url)
         except PasswordInUrl:
             raise InvalidOption(
                 "password", "is part of the URL", remedy='remove it there, and set password = { secret = "NAME" }'
             ) from None
         except ValueError as error:
             raise InvalidOption("url", str(error), allowed=list_example_urls()) from None
-        if url is not None and url.dialect.driver:
-            require_package("url", url.dialect.driver, "sql")
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
         if self.parsed_url.path and self.password:

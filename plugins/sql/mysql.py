@@ -630,4 +630,4 @@ def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str
     return whole, prefixed
 
 
-DIALECT = Dialect(schemes=("mysql", "mariadb"), port=3306, driver="asyncmy", create_database=Mysql)
+DIALECT = Dialect(schemes=("mysql", "mariadb"), port=3306, create_database=Mysql)

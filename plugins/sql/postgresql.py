@@ -584,4 +584,4 @@ def _add_catalog_details(column: Column, modifier: int, not_null: bool) -> Colum
     return msgspec.structs.replace(column, nullable=not not_null)
 
 
-DIALECT = Dialect(schemes=("postgresql", "postgres"), port=5432, driver="asyncpg", create_database=Postgresql)
+DIALECT = Dialect(schemes=("postgresql", "postgres"), port=5432, create_database=Postgresql)

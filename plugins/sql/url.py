@@ -65,8 +65,6 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """Returns a connection that is not open yet."""
     port: int = 0
     """The default port of the server. 0: the database is a file, and its URL has the form `scheme:root:path`."""
-    driver: str = ""
-    """The module from the extra `sql` that it needs. A third-party package lists its driver as a dependency instead."""
     is_default_for_path: bool = False
     """Whether the option `path`, which has no scheme, names a file of this dialect."""
     reserved_prefixes: tuple[str, ...] = ()

@@ -455,14 +455,10 @@ async def test_a_full_disk_of_a_server_is_explained(small_server: ScratchDatabas
 @pytest.mark.parametrize(
     ("system", "plugin", "package", "extra"),
     [
-        ("mariadb", "source sql", "asyncmy", "sql"),
-        ("mariadb", "source mysql-changes", "asyncmy", "sql"),
-        ("postgresql", "sink sql", "asyncpg", "sql"),
         ("rabbitmq", "source rabbitmq", "aiormq", "amqp"),
         ("rabbitmq", "sink rabbitmq", "aiormq", "amqp"),
         ("s3", "source csv", "obstore", "s3"),
         ("s3", "sink jsonl", "obstore", "s3"),
-        ("file", "sink parquet", "pyarrow", "parquet"),
     ],
 )
 def test_a_missing_package_is_explained(

@@ -1,4 +1,4 @@
-"""Parquet files as source and sink. Needs the extra `parquet`.
+"""Parquet files as source and sink.
 
 Source. `parquet_values` converts the values. Positions count rows. The row groups say how many rows there are, because
 some writers leave the total in the footer at 0. Page checksums are verified if the file has them.
@@ -29,7 +29,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.options import about, require_package
+from collect_node.plugin.options import about
 from plugins.files.reading.casts import ColumnType
 from plugins.files.reading.lines import build_boundaries, split_evenly
 from plugins.files.reading.shards import Segment
@@ -62,9 +62,7 @@ MAX_COLUMNS = 5000
 
 
 class ParquetOptions(FileOptions, kw_only=True):
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        require_package("path", "pyarrow", "parquet")
+    pass
 
 
 class ParquetReader(SegmentReader):
@@ -221,10 +219,6 @@ class ParquetSinkOptions(FileSinkOptions, kw_only=True):
         ),
     ] = {}
     format = "parquet"
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        require_package("path", "pyarrow", "parquet")
 
 
 _TYPE_BY_OPTION = {
