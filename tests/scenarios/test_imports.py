@@ -50,9 +50,9 @@ async def test_only_workers_import_pyarrow_and_the_drivers(
 ) -> None:
     route: list[dict[str, Any]] = [
         {"plugin": "csv", "path": "in.csv"},
-        {"plugin": "sql", "url": postgres.url, "table": "copied"},
+        {"plugin": "sql", "url": postgres.url, "table": "copied", "key": ["id"]},
         {"plugin": "parquet", "path": "copied.parquet"},
-        {"plugin": "sql", "url": mysql.url, "table": "copied"},
+        {"plugin": "sql", "url": mysql.url, "table": "copied", "key": ["id"]},
         {"plugin": "csv", "path": "out"},
     ]
     transform = [{"plugin": "fields", "types": {"id": "integer"}, "mask": {"word": "redact"}}]
