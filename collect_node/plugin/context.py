@@ -1,6 +1,6 @@
 """What the node provides to a plugin: folders, the network, rate limits, locks, a cache, metrics and alerts."""
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Protocol
@@ -178,6 +178,9 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         max_download: The most bytes that the plugin may copy from one response into a temporary file.
         permit: Set for the source of a task with a `rate_key`. Send each request inside `async with context.permit()`
             to respect the target's concurrency limit. The permit also takes from `budget`.
+        shared: Objects that outlive the job, such as connection pools. All jobs of one tenant in one worker process
+            share this dict. Make a key of your own class and of all options that the object depends on, including
+            secrets. The process may end without notice.
 
     """
 
@@ -200,3 +203,4 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     secrets: SecretHosts = {}
     max_download: int = MAX_DOWNLOAD
     permit: Callable[[], AbstractAsyncContextManager[Permit]] | None = None
+    shared: dict[Hashable, Any] | None = None

@@ -2,7 +2,7 @@
 
 import functools
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -108,6 +108,8 @@ class PluginHost:
     programs: Mapping[str, Program] = field(default_factory=dict)
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
+    shared: dict[Hashable, Any] | None = None
+    """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""
 
     def isolate_for(self, job: Job) -> "PluginHost":
         """Return a host limited to what the job's tenant may use. Raises Retryable if the tenant is unknown here."""
@@ -336,6 +338,7 @@ class JobPlugins:
             resources=None if host.ask is None else TenantResources(host.ask, self.job.tenant),
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
+            shared=host.shared,
         )
 
     @property

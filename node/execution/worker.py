@@ -110,6 +110,7 @@ class NodeConnection(asyncio.Protocol):
             cadence=setup.cadence,
             ask=self._calls.call_service,
             programs=setup.programs,
+            shared={},
         )
         self._bundles = BundleQueue(
             self._host,

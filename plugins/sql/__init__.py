@@ -5,6 +5,7 @@
     changes      follows the changes of a MySQL or MariaDB table
 
     connection   the options that they share, and how to connect
+    pool         keeps connections to servers open for the next task
     url          parses the URL of a database, and finds its dialect
     database     the interface that source and sink use
     server       deadlines and keepalive for the connections to servers

@@ -95,7 +95,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
             await self._connections.pop().close()
 
     async def _open_connection(self) -> Mysql:
-        db = cast("Mysql", await connect_database(self.context))
+        db = cast("Mysql", await connect_database(self.context, pooled=False))
         self._connections.append(db)
         return db
 

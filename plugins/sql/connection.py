@@ -1,10 +1,14 @@
 """The options that the source and the sink share, and the connection that they describe."""
 
+import functools
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated
 
+from msgspec.structs import replace
+
 from collect_node.plugin import PluginContext, PluginOptions
+from collect_node.plugin.context import Network
 from collect_node.plugin.options import (
     InvalidOption,
     OptionProblem,
@@ -15,6 +19,8 @@ from collect_node.plugin.options import (
 )
 from plugins.net import resolve_host
 from plugins.sql.database import Database
+from plugins.sql.pool import ConnectionPool
+from plugins.sql.server import ServerDatabase
 from plugins.sql.url import (
     ConnectionSettings,
     DatabaseUrl,
@@ -89,17 +95,34 @@ def list_database_files(options: SqlOptions) -> tuple[str, ...]:
     return tuple(filter(None, [options.parsed_url.path]))
 
 
-async def connect_database(context: PluginContext, *, target: str = "") -> Database:
-    """Open a new connection. `target`: see `ConnectionSettings`."""
+async def connect_database(context: PluginContext, *, target: str = "", pooled: bool = True) -> Database:
+    """Connect to the database of the options. `target`: see `ConnectionSettings`.
+
+    Without `pooled` the connection is a new one, and is never used again. Use that if its session may be changed, for
+    example by a query of the user.
+    """
     options: SqlOptions = context.options
     url = options.parsed_url
     settings = ConnectionSettings(
         url=url,
-        address="" if url.path else await resolve_host(context.network, url.host, url.port),
         file=context.roots.resolve(url.path) if url.path else Path(),
         password=options.password or "",
         tls=options.tls,
         timeout=options.timeout,
         target=target,
     )
-    return await settings.create_database().connect()
+    if not (pooled and url.host and isinstance(db := settings.create_database(), ServerDatabase)):
+        return await _open_connection(settings, context.network)
+    connect = functools.partial(_open_connection, settings, context.network)
+    if context.shared is None:
+        return await connect()
+    key = (ConnectionPool, context.network, replace(settings, target=""), bool(target))
+    if key not in context.shared:
+        context.shared[key] = ConnectionPool(connect, db.label, bounded=bool(target))
+    return await db.use_pool(context.shared[key])
+
+
+async def _open_connection(settings: ConnectionSettings, network: Network | None) -> Database:
+    url = settings.url
+    address = "" if url.path else await resolve_host(network, url.host, url.port)
+    return await replace(settings, address=address).create_database().connect()

@@ -222,9 +222,16 @@ class Database(abc.ABC):
 
     label: str
     """The server and database, for error messages; without credentials."""
+    _in_block = False
+    """Whether a block of `transaction` is running."""
 
     @abc.abstractmethod
     async def connect(self) -> Self: ...
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the connection is open and idle, so that another task may use it."""
+        return False
 
     def quote_name(self, *names: str) -> str:
         """Build a quoted identifier, such as "schema"."table"."""
@@ -285,6 +292,10 @@ class Database(abc.ABC):
     @abc.abstractmethod
     async def describe_table(self, schema: str | None, name: str) -> TableSchema | None:
         """Describe a table or view, or return None if it does not exist."""
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:  # noqa: ARG002 -- for others
+        """Read, in one statement, a text that changes with the definition of a table. None: it is not known."""
+        return None
 
     @abc.abstractmethod
     async def describe_columns(self, source: str) -> Sequence[Column]:
@@ -384,16 +395,26 @@ class Database(abc.ABC):
         """Commit at the end of the block. An error or a cancellation rolls it back.
 
         A read-only transaction is always rolled back, because servers allow some changes even there. For example,
-        PostgreSQL 15 lets it delete large objects.
+        PostgreSQL 15 lets it delete large objects. A block inside of another one is part of the outer transaction.
         """
+        if self._in_block:
+            yield
+            return
         await self.begin_transaction(read_only=read_only)
+        self._in_block = True
         try:
             yield
         except BaseException:
             with contextlib.suppress(CollectError):
                 await self.end_transaction(commit=False)
             raise
+        finally:
+            self._in_block = False
         await self.end_transaction(commit=not read_only)
+
+    def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Run the block in one transaction if that saves round trips. The block must not continue after an error."""
+        return contextlib.nullcontext()
 
     @contextlib.asynccontextmanager
     async def savepoint(self, *, keep: bool = True) -> AsyncIterator[None]:

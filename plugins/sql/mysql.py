@@ -315,15 +315,30 @@ class Mysql(ServerDatabase):
             await self.execute(_READ_SETTINGS)
             self._read_connection = self.connection
         # This setting also ends connections that are idle between transactions, so `end_transaction` restores it.
+        self._in_transaction = True
         await self.execute(f"SET wait_timeout = {STALL_TIMEOUT}")
         await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
 
     async def end_transaction(self, *, commit: bool) -> None:
         if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
             await self.execute("COMMIT" if commit else "ROLLBACK")
+            self._in_transaction = False
             await self.execute("SET wait_timeout = DEFAULT")
 
-    async def close(self) -> None:
+    def _take_connection(self, other: Self) -> None:
+        self.connection, self._transport, other.connection, other._transport = (
+            other.connection,
+            other._transport,
+            None,
+            None,
+        )
+        self._mariadb, self._max_packet, self.types = other._mariadb, other._max_packet, other.types
+        self._read_connection = other._read_connection
+
+    def _is_open(self) -> bool:
+        return self._transport is not None and not self._transport.is_closing() and self.connection.connected
+
+    async def _close_connection(self) -> None:
         self._abort_connection()
         if self._interrupted and self.connection is not None:
             self._interrupted = False
@@ -361,6 +376,15 @@ class Mysql(ServerDatabase):
             indexes=[*filter(None, [primary]), *indexes.values()],
             prefix_indexes=[*prefix_indexes.values()],
         )
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        try:
+            [[_, definition, *_]] = await self.fetch_rows(f"SHOW CREATE TABLE {self.quote_table(schema, name)}")
+        except Permanent as error:
+            if error.code not in ("source-missing", "permission"):
+                raise
+            return None
+        return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""

@@ -141,7 +141,6 @@ class Postgresql(ServerDatabase):
         self._connection: Any = None
         self._operators: dict[str, str] = {}
         """Type of an extension that `describe_columns` has met -> the schema of its comparison operators."""
-        self._in_transaction = False
         self._blocked = False
         """A statement of this transaction has waited for a lock in vain."""
         digest = hashlib.blake2b(settings.target.encode(), digest_size=7).digest()
@@ -243,7 +242,7 @@ class Postgresql(ServerDatabase):
             local += f"; SELECT pg_try_advisory_xact_lock_shared({self._lock_key})"
         async with self.guard_call():
             await self._connection.execute(f"BEGIN {'READ ONLY' if read_only else ''}{local}")
-        self._in_transaction = True
+            self._in_transaction = True
 
     async def end_transaction(self, *, commit: bool) -> None:
         self._in_transaction = False
@@ -253,7 +252,18 @@ class Postgresql(ServerDatabase):
                 self._blocked = False
                 await self._connection.execute(_END_STALLED.format(key=self._lock_key, seconds=STALL_TIMEOUT))
 
-    async def close(self) -> None:
+    def combine_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """A statement on its own needs two more round trips; see `_ensure_transaction`."""
+        return contextlib.nullcontext() if self._in_transaction else self.transaction()
+
+    def _take_connection(self, other: Self) -> None:
+        self._connection, other._connection = other._connection, None
+
+    def _is_open(self) -> bool:
+        """A BEGIN or a COMMIT that has failed may leave a transaction open. Such a connection counts as closed."""
+        return not (self._connection is None or self._connection.is_closed() or self._connection.is_in_transaction())
+
+    async def _close_connection(self) -> None:
         """Close it. The driver has already asked the server to cancel what a cancelled job left running."""
         if self._connection is not None:
             try:
@@ -295,6 +305,10 @@ class Postgresql(ServerDatabase):
             indexes=[index for _, index in indexes],
             inherited=bool(await self.fetch_rows(_CHILD_TABLES, oid)),
         )
+
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        [[version]] = await self.fetch_rows(_TABLE_VERSION, self.quote_table(schema, name))
+        return version and str(version)
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
@@ -436,7 +450,7 @@ class Postgresql(ServerDatabase):
 
         Only a transaction has the timeouts, and only then does a pooler keep all calls on one server connection.
         """
-        async with contextlib.nullcontext() if self._in_transaction else self.transaction(), self.guard_call():
+        async with self.combine_statements(), self.guard_call():
             yield
 
     def _abort_connection(self) -> None:
@@ -465,6 +479,10 @@ FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number,
 WHERE indrelid = {PLACEHOLDER}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL
   AND attrelid = indrelid AND attnum = number
 GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
+_TABLE_VERSION = f"""
+SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef, attidentity, attgenerated)::text, ''
+                  ORDER BY attnum)
+FROM pg_attribute WHERE attrelid = to_regclass({PLACEHOLDER}::text) AND attnum > 0"""
 _CHILD_TABLES = f"""
 SELECT 1 FROM pg_inherits JOIN pg_class ON oid = inhrelid
 WHERE inhparent = {PLACEHOLDER}::int8::oid AND NOT relispartition"""

@@ -12,10 +12,14 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator
+from typing import Self, cast
+
+from msgspec.structs import replace
 
 from collect_node.plugin import CollectError, Retryable
 from plugins.net import enable_keepalive
 from plugins.sql.database import Database
+from plugins.sql.pool import ConnectionPool, PooledConnection
 from plugins.sql.url import ConnectionSettings
 
 STALL_TIMEOUT = 30
@@ -34,7 +38,10 @@ CREDENTIALS_REMEDY = "check the user in the URL and the secret that `password` n
 
 
 class ServerDatabase(Database):
-    """A connection to a server. Call `connect` first. `driver_errors`: the exceptions for `_translate_error`."""
+    """A connection to a server. Call `connect` or `use_pool` first.
+
+    `driver_errors`: the exceptions for `_translate_error`.
+    """
 
     def __init__(self, settings: ConnectionSettings, driver_errors: tuple[type[Exception], ...]) -> None:
         self._driver_errors = driver_errors
@@ -44,10 +51,40 @@ class ServerDatabase(Database):
         self._lock_wait = min(MAX_LOCK_WAIT, settings.timeout / 2)  # shorter than `timeout`, whose error is permanent
         self._interrupted = False
         """The last call was cancelled or has missed its deadline, so the server may still be working on it."""
+        self._in_transaction = False
+        self._pool: ConnectionPool | None = None
+        self._borrowed: PooledConnection | None = None
+
+    async def use_pool(self, pool: ConnectionPool) -> Self:
+        """Borrow connections instead of opening one. A sink gives its connection back after each transaction."""
+        self._pool = pool
+        pool.add_user()
+        try:
+            await self._borrow_connection()
+        except BaseException:
+            await self.close()
+            raise
+        self._return_between_transactions()
+        return self
+
+    @property
+    def is_reusable(self) -> bool:
+        return self._is_open() and not (self._in_transaction or self._interrupted)
+
+    async def close(self) -> None:
+        try:
+            if self._borrowed is None or not self.is_reusable:
+                await self._close_connection()
+        finally:
+            self._return_connection()
+            pool, self._pool = self._pool, None
+            if pool is not None:
+                pool.remove_user()
 
     @contextlib.asynccontextmanager
     async def guard_call(self, seconds: float = 0) -> AsyncIterator[None]:
         """Give calls of the driver a deadline, by default `timeout`, and turn their errors into CollectErrors."""
+        await self._borrow_connection()
         seconds = seconds or self._settings.timeout + min(TIMEOUT_GRACE, self._settings.timeout)
         deadline = asyncio.timeout(seconds)
         errors: tuple[type[BaseException], ...] = (asyncio.CancelledError, OSError, *self._driver_errors)
@@ -64,7 +101,41 @@ class ServerDatabase(Database):
                 remedy = "check the network and the server, or raise timeout if a statement needs longer"
                 raise Retryable(f"{self.label}: no answer within {seconds:g} s; {remedy}", code="unreachable") from None
             raise self._translate_error(error) from error
-        self._interrupted = False
+        else:
+            self._interrupted = False
+        finally:
+            self._return_between_transactions()
+
+    async def _borrow_connection(self) -> None:
+        if self._pool is not None and self._borrowed is None:
+            self._borrowed = await self._pool.acquire()
+            other = cast("Self", self._borrowed.db)
+            self._take_connection(other)
+            # A dialect may connect again by itself. It must then use the address that `[network]` has checked.
+            self._settings = replace(self._settings, address=other._settings.address)  # noqa: SLF001 -- the same class
+
+    def _return_between_transactions(self) -> None:
+        """Let other sinks use the connection. A broken one stays until `close`, so that later calls fail too."""
+        if self._settings.target and self.is_reusable:
+            self._return_connection()
+
+    def _return_connection(self) -> None:
+        borrowed, self._borrowed = self._borrowed, None
+        if self._pool is not None and borrowed is not None:
+            cast("ServerDatabase", borrowed.db)._take_connection(self)  # noqa: SLF001 -- of the same class
+            self._pool.release(borrowed)
+
+    @abc.abstractmethod
+    def _take_connection(self, other: Self) -> None:
+        """Move the driver's connection from `other` to this instance."""
+
+    @abc.abstractmethod
+    def _is_open(self) -> bool:
+        """Tell whether the driver has a connection, and has not seen its end."""
+
+    @abc.abstractmethod
+    async def _close_connection(self) -> None:
+        """Close the driver's connection, if there is one, and cancel its statement."""
 
     @abc.abstractmethod
     def _abort_connection(self) -> None:

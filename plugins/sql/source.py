@@ -233,7 +233,7 @@ class SqlSource(Source[SqlSourceOptions]):
 
     async def _ensure_connected(self) -> Database:
         if self._db is None:
-            self._db = await connect_database(self.context)
+            self._db = await connect_database(self.context, pooled=self.options.query is None)
         return self._db
 
     async def _describe_relations(self) -> list[Relation]:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import sqlite3
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -127,6 +127,16 @@ def connect_session(url: str) -> Iterator[Session]:
             yield Session(url, lambda statement: wait(fetch(statement)))
         finally:
             wait(connection.close() if postgres else connection.ensure_closed())
+
+
+@pytest.fixture
+async def shared(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[Any, Any]]:
+    """What the jobs of one worker process share: `PluginContext.shared`."""
+    monkeypatch.setattr("plugins.sql.pool.LINGER", 600)
+    objects: dict[Any, Any] = {}
+    yield objects
+    for item in reversed(objects.values()):
+        await item.close()
 
 
 @pytest.fixture(params=SERVERS)

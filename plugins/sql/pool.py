@@ -1,0 +1,112 @@
+"""Keeps connections to database servers open for the next task of the same worker process.
+
+A pool serves one set of connection options: the URL, the password, the encryption, the timeout and the `[network]`
+rules under which its connections were opened. A task with another password, or of a tenant with other rules, never
+gets these connections. Sources and sinks have separate pools, because their sessions have different settings.
+
+A sink borrows a connection for each transaction, so 500 open sinks need no more than `MAX_CONNECTIONS`. As with
+PgBouncer, it must not expect any state of a session to outlive its transaction. A source keeps its connection until it
+shuts down, so the node's limit on running shards bounds their number.
+
+A connection returns to the pool only if it is open, outside of a transaction, and was not interrupted.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from plugins.sql.database import Database, build_lock_wait_error
+
+MAX_CONNECTIONS = 8
+"""Connections that the sinks of one worker use at once for one database. Also the most that a pool keeps idle."""
+IDLE_TIMEOUT = 30.0
+"""Seconds after which an unused connection is closed, even though a sink is still open."""
+LINGER = 1.0
+"""Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds."""
+MAX_LIFETIME = 300.0
+"""Seconds after which a connection is not used again, so that a changed DNS record or a revoked user takes effect."""
+MAX_WAIT = 120.0
+"""Seconds that a sink waits for a connection before its shard is scheduled again."""
+
+
+class PooledConnection(NamedTuple):
+    """An open connection, and the monotonic time after which it must not be lent again."""
+
+    db: Database
+    expires: float
+
+
+class ConnectionPool:
+    """`connect` opens a new connection. `bounded`: at most `MAX_CONNECTIONS` are lent at once."""
+
+    def __init__(self, connect: Callable[[], Awaitable[Database]], label: str, *, bounded: bool) -> None:
+        self._connect, self._label = connect, label
+        self._places = asyncio.Semaphore(MAX_CONNECTIONS) if bounded else None
+        self._idle: dict[PooledConnection, asyncio.TimerHandle] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+        self._users = 0
+        self._linger: asyncio.TimerHandle | None = None
+
+    def add_user(self) -> None:
+        """Count a source or a sink that may need connections until `remove_user`."""
+        self._users += 1
+        if self._linger is not None:
+            self._linger.cancel()
+
+    def remove_user(self) -> None:
+        self._users -= 1
+        if not self._users:
+            self._linger = asyncio.get_running_loop().call_later(LINGER, self._discard_idle_connections)
+
+    async def acquire(self) -> PooledConnection:
+        """Lend the connection that was used last, or a new one. Call `release` afterwards, even if it has broken."""
+        await self._wait_for_place()
+        try:
+            while self._idle:
+                connection, timer = self._idle.popitem()
+                timer.cancel()
+                if connection.db.is_reusable and time.monotonic() < connection.expires:
+                    return connection
+                self._discard_connection(connection)
+            return PooledConnection(await self._connect(), time.monotonic() + MAX_LIFETIME)
+        except BaseException:
+            self._free_place()
+            raise
+
+    def release(self, connection: PooledConnection) -> None:
+        self._free_place()
+        if connection.db.is_reusable and len(self._idle) < MAX_CONNECTIONS:
+            loop = asyncio.get_running_loop()
+            self._idle[connection] = loop.call_later(IDLE_TIMEOUT, self._discard_connection, connection)
+        else:
+            self._discard_connection(connection)
+
+    async def close(self) -> None:
+        """Close the idle connections."""
+        self._discard_idle_connections()
+        await asyncio.gather(*self._closing)
+
+    def _discard_idle_connections(self) -> None:
+        for connection in [*self._idle]:
+            self._discard_connection(connection)
+
+    async def _wait_for_place(self) -> None:
+        if self._places is not None:
+            try:
+                async with asyncio.timeout(MAX_WAIT):
+                    await self._places.acquire()
+            except TimeoutError:
+                busy = f"other tasks have used all {MAX_CONNECTIONS} connections of this worker for {MAX_WAIT:g} s"
+                raise build_lock_wait_error(f"{self._label}: {busy}") from None
+
+    def _free_place(self) -> None:
+        if self._places is not None:
+            self._places.release()
+
+    def _discard_connection(self, connection: PooledConnection) -> None:
+        if timer := self._idle.pop(connection, None):
+            timer.cancel()
+        task = asyncio.get_running_loop().create_task(connection.db.close())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)

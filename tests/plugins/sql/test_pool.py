@@ -1,0 +1,153 @@
+"""The connections that the tasks of a worker share. The server's own list of sessions is the judge."""
+
+import asyncio
+import contextlib
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectContext,
+    Permanent,
+    PluginContext,
+    RunSummary,
+    SinkContext,
+)
+from collect_node.plugin.testing import make_context
+from plugins.net import NetworkRules
+from plugins.sql import pool
+from plugins.sql.connection import connect_database
+from plugins.sql.database import Database
+from plugins.sql.sink import SqlSink
+from plugins.sql.source import SqlSource
+from tests.plugins.databases import ScratchDatabase, base, shared
+from tests.plugins.sample_data import make_request
+
+__all__ = ["base", "shared"]
+
+
+def build_context(
+    base: ScratchDatabase, shared: dict[Any, Any], plugin: Any = SqlSink, **options: Any
+) -> PluginContext:
+    return replace(make_context(plugin.Options(url=base.url, **options)), shared=shared)
+
+
+def list_sessions(base: ScratchDatabase) -> set[int]:
+    statement = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> connection_id()"
+    if base.url.startswith("postgresql"):
+        statement = (
+            "SELECT pid AS id FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() "
+            "AND backend_type = 'client backend'"
+        )
+    return {row["id"] for row in base.fetch_rows(statement)}
+
+
+def kill_sessions(base: ScratchDatabase) -> None:
+    kill = "SELECT pg_terminate_backend({})" if base.url.startswith("postgresql") else "KILL {}"
+    for session in list_sessions(base):
+        with contextlib.suppress(Exception):  # it has ended by itself
+            base.run(kill.format(session))
+
+
+async def read_session(db: Database) -> int:
+    [[session]] = await db.fetch_rows(
+        "SELECT pg_backend_pid()" if db.name == "PostgreSQL" else "SELECT connection_id()"
+    )
+    return int(session)
+
+
+async def use_session(context: PluginContext, **arguments: Any) -> int:
+    async with contextlib.AsyncExitStack() as stack:
+        db = await connect_database(context, **arguments)
+        stack.push_async_callback(db.close)
+        return await read_session(db)
+
+
+async def wait_until_closed(base: ScratchDatabase) -> None:
+    async with asyncio.timeout(60):
+        while list_sessions(base):
+            await asyncio.sleep(0.05)
+    await asyncio.sleep(0.05)
+
+
+async def test_many_open_sinks_share_a_few_connections(base: ScratchDatabase, shared: dict[Any, Any]) -> None:
+    async def open_sink(number: int) -> SqlSink:
+        sink = SqlSink()
+        await sink.initialize(build_context(base, shared, table=f"t{number}"))
+        await sink.open(SinkContext(task="t", run="r", shard="0", mode="upsert", key=("id",)))
+        return sink
+
+    async def finish(number: int, sink: SqlSink) -> None:
+        await sink.write(Batch("", [{"id": number}], None, 1))
+        await sink.commit(None, Checkpoint(1))
+        await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=1, key=("id",)))
+
+    sinks = [await open_sink(0), *await asyncio.gather(*map(open_sink, range(1, 20)))]
+    await asyncio.gather(*map(finish, range(20), sinks))
+    assert len(list_sessions(base)) <= pool.MAX_CONNECTIONS + 1  # the last one of the test may still be closing
+    for number, sink in enumerate(sinks):
+        await sink.shutdown()
+        assert base.read_table(f"t{number}") == [{"id": number}]
+
+
+async def test_a_connection_serves_only_the_same_options_and_rules(
+    base: ScratchDatabase, shared: dict[Any, Any]
+) -> None:
+    context = replace(build_context(base, shared, table="t"), network=NetworkRules(allow=["127.0.0.0/8"]))
+    first = await use_session(context, target="a")
+    assert await use_session(context, target="b") == first
+    assert await use_session(context) != first  # a source
+    assert await use_session(context, target="a", pooled=False) != first
+    with pytest.raises(Permanent, match="loopback"):
+        await use_session(replace(context, network=NetworkRules()), target="a")
+    with contextlib.suppress(Permanent):  # only MariaDB checks the password here
+        other = replace(context, options=replace(context.options, password="wrong"))
+        assert await use_session(other, target="a") != first
+
+
+@pytest.mark.parametrize("target", ["", "t"])
+async def test_broken_idle_and_old_connections_are_replaced(
+    base: ScratchDatabase, shared: dict[Any, Any], target: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = build_context(base, shared, table="t")
+    sessions = [await use_session(context, target=target)]
+    kill_sessions(base)
+    await wait_until_closed(base)
+    monkeypatch.setattr(pool, "MAX_LIFETIME", 0)
+    sessions.append(await use_session(context, target=target))
+    monkeypatch.setattr(pool, "LINGER", 0.01)
+    sessions.append(await use_session(context, target=target))
+    assert len({*sessions}) == 3
+    await wait_until_closed(base)
+
+
+@pytest.mark.parametrize("target", ["", "t"])
+async def test_an_unfinished_transaction_does_not_reach_the_next_task(
+    base: ScratchDatabase, shared: dict[Any, Any], target: str
+) -> None:
+    base.run("CREATE TABLE t (id int)")
+    context = build_context(base, shared, table="t")
+    for _ in range(pool.MAX_CONNECTIONS + 1):
+        db = await connect_database(context, target=target)
+        await db.begin_transaction(read_only=False)
+        await db.execute("INSERT INTO t VALUES (1)")
+        await db.close()
+    db = await connect_database(context, target=target)
+    async with db.transaction():
+        assert not await db.fetch_rows("SELECT * FROM t")
+    await db.close()
+    assert base.read_table("t") == []
+
+
+async def test_a_query_of_the_user_leaves_no_session_behind(base: ScratchDatabase, shared: dict[Any, Any]) -> None:
+    lock = "pg_try_advisory_lock(1)" if base.url.startswith("postgresql") else "GET_LOCK('mine', 0)"
+    source, request = SqlSource(), make_request()
+    await source.initialize(build_context(base, shared, SqlSource, key="id", query=f"SELECT 1 AS id, {lock} AS locked"))
+    for shard in await source.plan(request):
+        assert [batch async for batch in source.collect(CollectContext(request=request, shard=shard))]
+    await source.shutdown()
+    assert not shared
+    await wait_until_closed(base)
