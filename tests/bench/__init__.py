@@ -5,6 +5,7 @@ counts     calls, syncs, bytes and messages, which are the same on every machine
 ratios     processor time, against a plain loop or another revision
 rates      tasks and records a second of real nodes, a restart, an idle node
 turns      times the event loops of the nodes during the restart
+movers     `make bench ONLY=movers`: twelve copy jobs against DuckDB, dlt and Sling
 peers      `make bench ONLY=peers`: the same tasks through other task queues; writes table and plot of the page
 queues     the programs for these queues
 

@@ -1,0 +1,8 @@
+"""Twelve copy jobs with a node, DuckDB, dlt and Sling. `make bench ONLY=movers` runs them.
+
+jobs      the jobs, their table, and which tool can do which
+lineitem  generates the data, loads it into the servers, and compares a copy with it
+meters    runs one job with one tool, and measures CPU time, WAL and memory
+peer      the jobs as DuckDB, dlt and Sling do them; runs in the environment of requirements.txt
+report    the limits, the tables and the chart
+"""

@@ -1,0 +1,93 @@
+"""`make bench ONLY=movers`: copies a table with a node, DuckDB, dlt and Sling, and checks each copy.
+
+Without options it runs everything, and writes the chart and the tables of README.md and docs/performance.md.
+It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL and MariaDB.
+"""
+
+import argparse
+import asyncio
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from tests.bench import rates
+from tests.bench.movers import report
+from tests.bench.movers.jobs import JOBS, TOOLS, Job
+from tests.bench.movers.lineitem import open_lab
+from tests.bench.movers.meters import Measurement, measure_job
+from tests.servers import ROOT
+
+MEMORY_JOBS = "csv-parquet,parquet-pg"
+
+
+async def measure_jobs(
+    environment: Path, rows: int, jobs: Sequence[Job], tools: Sequence[str], rounds: int = 1
+) -> tuple[list[Measurement], float]:
+    """Return the measurements, and the bytes of WAL for a row that COPY writes. The tools take turns in each job."""
+    print(f"\n{rows:,} rows\n{report.HEADER}", flush=True)
+    measurements = []
+    async with open_lab(environment, rows, jobs) as lab:
+        for job, tool in [(job, tool) for job in jobs for tool in tools if job.name in TOOLS[tool]] * rounds:
+            measurements.append(await measure_job(lab, job, tool, environment))
+            print(report.format_line(measurements[-1]), flush=True)
+    return measurements, lab.copy_wal
+
+
+def check_limits(limits: Iterable[report.Limit]) -> bool:
+    limits = list(limits)
+    print("", *limits, sep="\n", flush=True)
+    return all(limit.is_met for limit in limits)
+
+
+def compare_tools(flags: argparse.Namespace, *, write: bool) -> bool:
+    jobs = [JOBS[name] for name in (flags.jobs or ",".join(JOBS)).split(",")]
+    tools = [tool for tool in TOOLS if tool.startswith(tuple(flags.tools.split(",")))]
+    quiet = not write or rates.is_quiet()
+    measurements, copy_wal = asyncio.run(measure_jobs(flags.environment, flags.rows, jobs, tools, flags.rounds))
+    results, correct = report.select_best(measurements), not any(result.error for result in measurements)
+    if write and correct:
+        machine = rates.describe_machine() + ("" if quiet and rates.is_quiet() else "; other programs were busy")
+        report.write_comparison(results, copy_wal, report.render_summary(results, flags.rows, machine))
+    return check_limits(report.list_limits(results, copy_wal)) and correct
+
+
+def compare_memory(flags: argparse.Namespace, *, write: bool) -> bool:
+    jobs = [JOBS[name] for name in (flags.jobs or MEMORY_JOBS).split(",")]
+    sizes = [asyncio.run(measure_jobs(flags.environment, rows, jobs, ["ours"]))[0] for rows in report.MEMORY_ROWS]
+    if any(result.error for measurements in sizes for result in measurements):
+        return False
+    pairs = list(zip(*sizes, strict=True))
+    if write:
+        report.replace_block(ROOT / "docs" / "performance.md", "movers, memory", report.render_memory_table(pairs))
+    return check_limits(report.list_memory_limits(pairs))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.movers", description=__doc__)
+    parser.add_argument("--part", choices=["speed", "memory"], help="memory: a worker at 1 and at 10 million rows")
+    parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}")
+    parser.add_argument("--tools", default="", help="some of ours,duckdb,dlt,sling")
+    parser.add_argument("--rows", type=int, default=400_000)
+    parser.add_argument("--rounds", type=int, default=1, help="the round with the least CPU time counts")
+    parser.add_argument(
+        "--environment",
+        type=lambda path: Path(path).absolute(),
+        default=ROOT / ".venv-movers",
+        help="a virtual environment with requirements.txt; the generated data is kept there too",
+    )
+    flags = parser.parse_args()
+    if unknown := {*flags.jobs.split(",")} - {"", *JOBS}:
+        parser.error(f"unknown jobs: {', '.join(unknown)}")
+    if not all(any(tool.startswith(name) for tool in TOOLS) for name in flags.tools.split(",")):
+        parser.error(f"the tools are {', '.join(TOOLS)}")
+    is_complete = not (flags.jobs or flags.tools)
+    passed = []
+    if flags.part != "memory":
+        passed.append(compare_tools(flags, write=is_complete))
+    if flags.part == "memory" or (is_complete and not flags.part):
+        passed.append(compare_memory(flags, write=is_complete))
+    return 0 if all(passed) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
