@@ -112,6 +112,7 @@ class CommandFact(Fact, frozen=True, array_like=True):
     run: str = ""
 
 
+MAX_SCHEMA_CHANGES = 50
 MAX_REASONS = 8
 OTHER_REASONS = "other reasons"
 
@@ -144,8 +145,18 @@ def merge_fields(fields: Fields, more: Fields) -> Fields:
     return {name: list(dict.fromkeys([*fields.get(name, ()), *more.get(name, ())])) for name in streams}
 
 
+def merge_schema_changes(changes: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the first `MAX_SCHEMA_CHANGES` distinct changes of both."""
+    return tuple(dict.fromkeys(changes + more))[:MAX_SCHEMA_CHANGES] if more else changes
+
+
 class Totals(Fact, frozen=True, array_like=True):
-    """Numbers of records, and bytes read from the source. `fields`: the fields that were new to the task."""
+    """Numbers of records, and bytes read from the source.
+
+    fields: the fields that were new to the task.
+    changed: the values that were not stored exactly, by reason.
+    schema_changes: what was changed in the columns of the sinks.
+    """
 
     read: BoundedInt = 0
     written: BoundedInt = 0
@@ -154,6 +165,8 @@ class Totals(Fact, frozen=True, array_like=True):
     bytes: BoundedInt = 0
     drops: Drops = {}
     fields: Fields = {}
+    changed: Drops = {}
+    schema_changes: tuple[str, ...] = ()
 
     def add(self, other: "Totals") -> "Totals":
         return Totals(
@@ -164,6 +177,8 @@ class Totals(Fact, frozen=True, array_like=True):
             self.bytes + other.bytes,
             merge_drop_counts(self.drops, other.drops),
             merge_fields(self.fields, other.fields),
+            merge_drop_counts(self.changed, other.changed),
+            merge_schema_changes(self.schema_changes, other.schema_changes),
         )
 
 
@@ -221,12 +236,14 @@ class RunPlan(Fact, frozen=True, array_like=True):
     """The shards of a run. If there are two plans, the one with the lower token counts.
 
     notes: values that later runs pass to the source, by name.
+    schema: the types that the plan has inferred for its shards.
     """
 
     token: Token
     shards: list[PlannedShard]
     node: str = ""
     notes: dict[str, Any] = {}
+    schema: Any = None
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):

@@ -35,7 +35,7 @@ ROOMS = (
 """A room may import what stands before it, never what stands after it."""
 
 LAYERS = {
-    "collect_node": ("collect_node", "aiohttp", "msgspec", "yarl", "typing_extensions"),  # the last for mypy only
+    "collect_node": ("collect_node", "aiohttp", "msgspec", "yarl", "pyarrow", "typing_extensions"),  # the last for mypy
     "gossip": ("gossip", "msgspec"),
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": ("state", "sharding", "gossip", "cryptography", "pycrdt", "pyroaring", "msgspec", "xxhash"),

@@ -2,12 +2,14 @@
 
     base        the base classes, and the rules for positions and commits
     data        records, batches, plans and checkpoints
+    types       the type system; `values` converts values, and `arrow` columns
+    evolution   fits batches to the columns of a destination
     context     what the node provides to a plugin
     errors      what a plugin raises
     options     declaring and checking options
     testing     the contract suite, for the tests of your plugin
 
-`ordering`, `exact_json`, `hosts` and `tree` have tools for cursors, numbers, hosts and files.
+`ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.
 """
 
 from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
@@ -17,6 +19,7 @@ from collect_node.plugin.data import (
     Checkpoint,
     CollectContext,
     CollectRequest,
+    Columns,
     Dropped,
     Effect,
     Erasure,
@@ -32,12 +35,15 @@ from collect_node.plugin.data import (
     Stream,
 )
 from collect_node.plugin.errors import CollectError, Permanent, PositionMoved, RecordError, RecordsRefused, Retryable
+from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.options import InvalidOption, PluginOptions, Secret, about
+from collect_node.plugin.types import Field, Schema, Type, build_schema, parse_type
 
 __all__ = [  # noqa: RUF022 -- by subject
     "Plugin", "Source", "RecordSource", "Sink", "AppendSink", "Transform",
     "PluginOptions", "about", "Secret", "InvalidOption", "PluginContext", "Effect",
     "Record", "Batch", "Position", "Rejected", "Dropped",
+    "Type", "Field", "Schema", "parse_type", "build_schema", "Columns", "JsonText",
     "CollectRequest", "Range", "Since", "ShardPlan", "CollectContext", "Stream",
     "SinkContext", "Checkpoint", "RunSummary", "SinkHistory", "Erasure",
     "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved",

@@ -41,6 +41,7 @@ from collect_node.plugin.errors import Permanent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.options import PluginOptions
+from collect_node.plugin.types import Field, Schema
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -59,6 +60,8 @@ class Plugin(ABC, Generic[OptionsT]):
         modes: For a source, some of "full", "incremental" and "range". For a sink, of "append", "upsert" and "replace".
         inline: The plugin may run on the node's event loop instead of in a worker process. Nothing can interrupt it
             there, so it must not evaluate expressions, patterns or templates, or parse data from outside.
+        typed: For a sink or a transform: it takes `Columns`, and values in both of their forms (see `types`). Otherwise
+            it gets lists of records with JSON values.
         operational_options: The options of a source or transform that do not affect its output, such as timeouts and
             credentials. If the user changes only these, the task keeps its cursor and its records.
         context: What the node provides. Set by `initialize`.
@@ -70,6 +73,7 @@ class Plugin(ABC, Generic[OptionsT]):
     version: ClassVar[str | None] = None
     modes: ClassVar[frozenset[str]] = frozenset()
     inline: ClassVar[bool] = False
+    typed: ClassVar[bool] = False
     operational_options: ClassVar[frozenset[str]] = frozenset()
     context: PluginContext
     options: OptionsT
@@ -119,6 +123,8 @@ class Source(Plugin[OptionsT]):
         counted_positions: The numbers in positions count bytes, records or pages, so `collect erase` does not mistake
             them for the values of a field.
         default_batch_records: Records per batch, unless the task sets `limits.batch_records`.
+        columnar: It yields `Columns` if `context.accepts_columns`. Its batches are then much larger by default.
+        schema: The types that `plan` has inferred from a sample. All shards find them in `CollectRequest.schema`.
         source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
             Once the run is published, later plans find them in `CollectRequest.source_state`.
 
@@ -134,6 +140,8 @@ class Source(Plugin[OptionsT]):
     limits_own_rate: ClassVar[bool] = False
     counted_positions: ClassVar[bool] = False
     default_batch_records: ClassVar[int] = 2000
+    columnar: ClassVar[bool] = False
+    schema: Schema = Schema()
     source_state: Mapping[str, Any] = MappingProxyType({})
 
     def __init_subclass__(cls, **keywords: Any) -> None:
@@ -214,10 +222,11 @@ class RecordSource(Source[OptionsT]):
                 await stack.aclose()
                 records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
             while True:
-                batch, encoded = Batch("", [], position, None), []
+                copies, encoded = list[Record](), []
+                batch = Batch("", copies, position, None)
                 async for record in records:
                     encoded.append(_encode_record(record))
-                    batch.records.append(dict(record))  # the source may fill the same dict again
+                    copies.append(dict(record))  # the source may fill the same dict again
                     batch.bytes += len(encoded[-1])
                     if len(batch.records) >= context.batch_records or batch.bytes >= context.batch_bytes:
                         break
@@ -277,6 +286,7 @@ class Sink(Plugin[OptionsT]):
         Raises:
             RecordError: To refuse one record. Raise it before you accept any record of the batch. The node makes the
                 record a dead letter, and writes the rest of the batch again.
+            RecordsRefused: To refuse several records in the same way.
 
         """
 
@@ -294,6 +304,11 @@ class Sink(Plugin[OptionsT]):
 
     async def check_batch(self, batch: Batch) -> None:
         """Raise the same `RecordError` as `write`, but store nothing. Finds the dead letters of a node that died."""
+
+    @staticmethod
+    def choose_column(options: OptionsT, field: Field) -> Field | None:
+        """Return the column that the sink would create for a field, for `collect try`. None: it has no columns."""
+        return None
 
     @property
     def needs_commit(self) -> bool:

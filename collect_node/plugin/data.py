@@ -4,18 +4,22 @@ import contextlib
 import datetime as dt
 import enum
 import re
-from collections.abc import Mapping, Sequence
-from typing import Any, TypedDict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypedDict, overload
 from urllib.parse import unquote
 
 import msgspec
 
 from collect_node.plugin import ordering
 from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.types import Schema
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 Record = dict[str, Any]
-"""One record: field name -> JSON value. Untyped sources such as CSV give strings. A number with more digits than a
-float holds is a `decimal.Decimal`."""
+"""One record: field name -> value, in its Python form or its JSON form; see `types`. Untyped sources such as CSV give
+strings. A JSON number with more digits than a float holds is a `decimal.Decimal`."""
 
 Position = Any
 """Where a shard can resume: a JSON value that its source orders. None: nothing yet."""
@@ -62,12 +66,60 @@ class Dropped(msgspec.Struct, frozen=True, array_like=True):
     expected: bool = False
 
 
+class Columns(Sequence[Record]):
+    """Records that are held as an Arrow `table`. They become dicts with values in Python form only if they are read.
+
+    A column may be a string in Arrow although the schema of its batch gives it another type. It then holds JSON forms.
+    """
+
+    __slots__ = ("_records", "table")
+
+    def __init__(self, table: "pa.Table") -> None:
+        self.table = table
+        self._records: list[Record] | None = None
+
+    def __len__(self) -> int:
+        return int(self.table.num_rows)
+
+    def __iter__(self) -> Iterator[Record]:
+        if self._records is None:  # keep them, because a refused record is recognised by its identity
+            self._records = self._zip_values([self.list_values(name) for name in self.table.column_names])
+        return iter(self._records)
+
+    @overload
+    def __getitem__(self, index: int) -> Record: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[Record]: ...
+    def __getitem__(self, index: int | slice) -> Record | list[Record]:
+        iter(self)
+        assert self._records is not None
+        return self._records[index]
+
+    def list_values(self, name: str) -> list[Any]:
+        """Return the values of one field in their Python form."""
+        from collect_node.plugin.arrow import list_python_values
+
+        return list_python_values(self.table[name])
+
+    def to_json_records(self, limit: int | None = None) -> list[Record]:
+        """Return the first `limit` records, or all, with their values in JSON form."""
+        from collect_node.plugin.arrow import list_json_values
+
+        return self._zip_values([list_json_values(column) for column in self.table.slice(0, limit).columns])[:limit]
+
+    def _zip_values(self, columns: list[list[Any]]) -> list[Record]:
+        names = self.table.column_names
+        return [dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True)] or [
+            {} for _ in range(len(self))
+        ]
+
+
 class Batch(msgspec.Struct):
     """The records of the source positions `(start, end]`: `Batch("", [{"id": 1}, {"id": 2}], None, 2)`.
 
     Attributes:
         stream: The table, collection or queue that they come from; "" if the source has only one.
-        records: May be empty. The batch still moves the position.
+        records: A list, or `Columns`. May be empty; the batch still moves the position.
         start: The `end` of the previous batch. For the first batch, `CollectContext.resume`.
         end: The position after the last record.
         bytes: The approximate size in the source. The node commits after 64 MB at the latest.
@@ -77,11 +129,13 @@ class Batch(msgspec.Struct):
             compare.
         fields: Field -> type, as in `Stream`, where the JSON values do not show it, as for times. Sinks choose column
             types by it. With no records and `end == start`, it announces an empty stream; a type may then be "".
+        schema: The types and the key, as far as the source knows them. A batch with a schema, no records and
+            `end == start` announces an empty stream, so that sinks create or empty its table.
 
     """
 
     stream: str
-    records: list[Record]
+    records: Sequence[Record]
     start: Position
     end: Position
     bytes: int = 0
@@ -89,6 +143,7 @@ class Batch(msgspec.Struct):
     dropped: Sequence[Dropped] = ()
     max_cursor: Any = None
     fields: Mapping[str, str] = {}
+    schema: Schema = Schema()
 
 
 class Range(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,6 +210,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
         replaced_positions: Set for the plan of a full run without `source_state`: shard key -> final position in the
             published run that it will replace. That run may have had other options. Empty if it was pruned; None if
             nothing was published since the task last started over.
+        schema: Set for the shards of a run: what its plan has left in `Source.schema`.
 
     """
 
@@ -167,6 +223,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     hints: Mapping[str, Any] = {}
     source_state: Mapping[str, Any] = {}
     replaced_positions: Mapping[str, Any] | None = None
+    schema: Schema = Schema()
 
 
 class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,6 +235,8 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
         batch_records: End a batch at about this many records.
         batch_bytes: End it earlier if it reaches about this many bytes.
         accepts_structs: The records are only encoded, so each may be a `msgspec.Struct` instead of a dict.
+        accepts_columns: All transforms and sinks are `typed`, so records may be `Columns`, and values in Python form
+            need no conversion. Otherwise JSON forms are cheapest. False for a `legacy` task.
 
     """
 
@@ -188,6 +247,7 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     batch_records: int = 2000
     batch_bytes: int = 1 << 20
     accepts_structs: bool = False
+    accepts_columns: bool = False
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -283,6 +343,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
         fields: Field -> type in plain words, such as "text" or "number".
         key: The fields that identify a record.
         records: About how many there are; None if the source does not know.
+        schema: Its types and its primary key, as far as the source knows them.
 
     """
 
@@ -290,6 +351,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     fields: dict[str, str] = {}
     key: tuple[str, ...] = ()
     records: int | None = None
+    schema: Schema = Schema()
 
 
 class Erasure(msgspec.Struct, frozen=True, kw_only=True):

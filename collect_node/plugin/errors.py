@@ -55,10 +55,10 @@ class RecordError(CollectError):
 
 
 class RecordsRefused(CollectError):
-    """A commit found that the destination refuses some records, for example because they break a constraint.
+    """A sink refuses several records, for example because they break a constraint. They become dead letters.
 
-    Nothing was stored. The sink has dropped these records and kept the others. The pipeline turns them into dead
-    letters, then repeats the commit. Only a sink with `refuses_at_commit` may raise it.
+    From `write`: the sink has accepted no record of the batch, and gets the others again. From `commit`, which needs
+    `refuses_at_commit`: nothing was stored, the sink has kept the other records, and the commit is repeated.
     """
 
     code = "record"

@@ -19,7 +19,23 @@ _DIGITS = bytes(ord(_SHAPES.get(letter, " ")) for letter in range(256))
 _LONG = b"0" * (FLOAT_DIGITS + 2)
 _WITH_EXPONENT = (b"0e000", b"0e-000", b"0" * (FLOAT_DIGITS + 1) + b"e")
 
-to_json = msgspec.json.Encoder(decimal_format="number").encode
+
+class JsonText(str):
+    """The unparsed text of a JSON value. `JsonText("null")` is JSON's null, whereas None is SQL's NULL."""
+
+    __slots__ = ()
+
+
+def _encode_subclass(value: Any) -> Any:
+    if isinstance(value, JsonText):
+        return msgspec.Raw(msgspec.json.format(value.encode(), indent=-1))
+    for base in (str, int, float):
+        if isinstance(value, base):
+            return base(value)
+    raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+
+
+to_json = msgspec.json.Encoder(decimal_format="number", enc_hook=_encode_subclass).encode
 
 
 def to_text(value: Any) -> str:

@@ -31,11 +31,13 @@ import math
 import operator
 import re
 from collections.abc import Callable, Iterable, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any, NamedTuple, Self
+from uuid import UUID
 
-from collect_node.plugin.exact_json import parse_exact_number
+from collect_node.plugin.exact_json import JsonText, from_json, parse_exact_number
+from collect_node.plugin.values import to_json_value
 
 SortKey = tuple[int, Any]
 """`(domain, comparable)`: the sort key of a value."""
@@ -63,6 +65,8 @@ _NUMBER = re.compile(
 )
 _STEP = re.compile(r"(\d+(?:\.\d+)?)?\s*([A-Za-z]+)", re.ASCII)
 
+_FORMATTED_TYPES = (date, time, UUID, bytes)
+"""Values that compare by their JSON form."""
 _SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 _CALENDAR = {
     "day": "day",
@@ -121,6 +125,7 @@ def get_field(record: Mapping[str, Any], field: str) -> Any:
         return record.get(field)
     key, _, rest = field.partition(".")
     inner = record.get(key)
+    inner = from_json(inner.encode()) if isinstance(inner, JsonText) else inner
     return get_field(inner, rest) if isinstance(inner, dict) else None
 
 
@@ -145,7 +150,7 @@ def to_sort_key(value: Any) -> SortKey | None:
         return (NUMBER, _parse_fraction(str(value))) if math.isfinite(value) else None
     if isinstance(value, dict) and value.keys() == {"text"} and isinstance(value["text"], str):
         return (STRING, value["text"])  # only cursors have this form, never records
-    return None
+    return _parse_text(to_json_value(value)) if isinstance(value, _FORMATTED_TYPES) else None
 
 
 def get_domain(value: Any) -> int | None:
@@ -414,7 +419,8 @@ class MaxValue(NamedTuple):
         """Return the maximum including these values. Values in no domain are ignored."""
         best, text, texts, others = self
         top = to_sort_key(best)
-        for value in dict.fromkeys(value for value in values if type(value) in _SCALAR_TYPES):
+        for given in dict.fromkeys(value for value in values if isinstance(value, _SCALAR_TYPES + _FORMATTED_TYPES)):
+            value = to_json_value(given)
             key = to_sort_key(value)
             if key is None:
                 continue

@@ -210,7 +210,7 @@ async def check_transform(make: Callable[[], Transform], options: Any, records: 
         assert batch.records == list(records), "apply: it changes the records that it gets; it must make new ones"
     assert (results[0].start, results[0].end) == (batch.start, batch.end), "apply: it must keep the positions"
     assert results[0] == results[1], "apply: it gives something else the second time"
-    return results[0].records
+    return list(results[0].records)
 
 
 class _SourceSuite:

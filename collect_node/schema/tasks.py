@@ -18,7 +18,7 @@ class RecordCounts(msgspec.Struct):
     """What happened to the records of a run or shard.
 
     `skipped` were dropped by a transform. `dead` were rejected and kept as dead letters. `dropped` counts, by reason,
-    those that the source left out.
+    those that the source left out. `changed_values` counts, by field and reason, values that were not stored exactly.
     """
 
     read: int = 0
@@ -26,6 +26,7 @@ class RecordCounts(msgspec.Struct):
     skipped: int = 0
     dead: int = 0
     dropped: dict[str, int] = {}
+    changed_values: dict[str, int] = {}
 
 
 class Anomaly(msgspec.Struct, frozen=True):
@@ -63,6 +64,7 @@ class Run(msgspec.Struct, kw_only=True):
     - `shards`: the number of its shards in each state.
     - `progress`, `rate`, `eta_s`: the share that is done (0 to 1), records per second, and estimated seconds left.
     - `new_fields`: for each stream, the fields that no earlier run had. It needs the transform `schema`.
+    - `schema_changes`: the columns that it has added to the sinks, or widened there.
     """
 
     id: str
@@ -79,6 +81,7 @@ class Run(msgspec.Struct, kw_only=True):
     error: str | None = None
     new_fields: dict[str, list[str]] = {}
     anomalies: list[Anomaly] = []
+    schema_changes: list[str] = []
 
 
 class PrunedRuns(msgspec.Struct):

@@ -48,10 +48,11 @@ FAILING = "failing"
 
 
 def totals_to_records(totals: Totals) -> RecordCounts:
+    changed = {reason: count for reason, (count, _, _) in totals.changed.items()}
     dropped = {
         f"{reason} ({example})" if example else reason: count for reason, (count, example, _) in totals.drops.items()
     }
-    return RecordCounts(totals.read, totals.written, totals.skipped, totals.dead, dropped)
+    return RecordCounts(totals.read, totals.written, totals.skipped, totals.dead, dropped, changed)
 
 
 class TaskReader:
@@ -218,6 +219,7 @@ class TaskReader:
             rate=None if rate is None else round(rate, 1),
             eta_s=estimate_time_left(progress, totals.read, rate) if state == "running" else None,
             new_fields=totals.fields,
+            schema_changes=list(totals.schema_changes),
             error=error or None,
         )
 

@@ -17,6 +17,7 @@ delivery never depends on them.
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     sinks            writes to the sinks of a shard and tracks the position of each
     sink_check       checks that a sink and the mesh agree about the earlier runs and the finished shards
+    records          gives JSON values to the plugins that are not `typed`
     progress         counts records and reports the progress of a shard
     dead_letters     collects rejected records and fails a shard that has too many; replays them
     plugins          creates and initializes the plugins that a task names

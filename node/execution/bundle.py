@@ -28,6 +28,7 @@ from node.execution.job import build_failure_fields
 from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import close_stream
 from node.execution.plugins import JobPlugins, PluginHost
+from node.execution.records import to_json_batch
 from node.execution.sink_check import SinkConflict, verify_sink
 from node.spec.effective import SpecShape
 
@@ -151,7 +152,9 @@ class BundleRun:
             if batch is None or self.control.stop_reason is not None:
                 return False
             if batch is not _EMPTY_BATCH:
-                await sink.write(batch)
+                await sink.write(batch if sink.typed else to_json_batch(batch, self.plugins.count_changed_values))
+                if self.plugins.take_notices():
+                    return False
                 self.control.shielded = True
                 await sink.commit(None, Checkpoint(batch.end))
                 self._committed = batch

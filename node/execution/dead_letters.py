@@ -8,6 +8,7 @@ Queues, crawls and programs are batched differently each time. Their dead letter
 previous commit's position, the step and the record, plus a count of that record's occurrences since the commit.
 """
 
+import contextlib
 import hashlib
 import sys
 from collections import Counter
@@ -17,7 +18,18 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectContext, Permanent, Position, Record, RecordError, Rejected, Source
+from collect_node.plugin import (
+    Batch,
+    CollectContext,
+    Permanent,
+    Position,
+    Record,
+    RecordError,
+    RecordsRefused,
+    Rejected,
+    Source,
+)
+from collect_node.plugin.values import to_json_value
 from node.core.protocol.jobs import DeadLetter
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
 
@@ -116,12 +128,25 @@ class RejectionTracker:
         self._batch = msgspec.structs.replace(self._batch, records=records)
         return self._batch
 
+    def reject_records(self, refused: RecordsRefused) -> Batch:
+        """Do the same for several records."""
+        errors = {id(error.record): error for error in refused.errors}
+        if self.reject_failed_records(errors) < len(errors):
+            raise build_foreign_record_error(refused) from refused
+        return self._batch
+
     def reject_failed_records(self, errors: Mapping[int, RecordError]) -> int:
         """Reject the records of this batch that have an error, by their `id`. Returns how many there were."""
-        matching = [errors[id(record)] for record in self._batch.records if id(record) in errors]
-        for error in matching:
-            self.reject_record(error)
-        return len(matching)
+        numbered, kept = list(zip(self._numbers, self._batch.records, strict=True)), []
+        for number, record in numbered:
+            if (error := errors.get(id(record))) is None:
+                kept.append((number, record))
+            else:
+                place = (self._step, self._ordinal, number)
+                self._letters.add(self._batch, place, code=error.code, reason=error.reason, record=record)
+        self._numbers = [number for number, _ in kept]
+        self._batch = msgspec.structs.replace(self._batch, records=[record for _, record in kept])
+        return len(numbered) - len(kept)
 
 
 def build_foreign_record_error(reason: object) -> Permanent:
@@ -142,6 +167,8 @@ def _to_json_value(value: Any) -> Any:
         value = bytes(value).decode("utf-8", "replace")
     if isinstance(value, str):
         return replace_surrogates(value[:MAX_RAW_LENGTH])
+    with contextlib.suppress(ValueError, RecursionError):
+        value = to_json_value(value)
     plain = msgspec.to_builtins(value, enc_hook=repr, str_keys=True)
     try:
         msgspec.msgpack.encode(plain)

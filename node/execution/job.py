@@ -186,10 +186,17 @@ class JobRun:
         if plans is None:
             return self._describe_early_stop()
         _check_shard_plans(plans)
-        plan = FixedPlan(tuple(plans), self.job.since, dict(source.source_state))
+        schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
+        plan = FixedPlan(tuple(plans), self.job.since, dict(source.source_state), schema)
         await self._create_verified_sinks()
         plan = await self._agree_on_plan(plan)
-        return {"state": "planned", "plans": plan.shards, "since": plan.since, "notes": plan.notes}
+        return {
+            "state": "planned",
+            "plans": plan.shards,
+            "since": plan.since,
+            "notes": plan.notes,
+            "schema": plan.schema,
+        }
 
     async def _agree_on_plan(self, plan: FixedPlan) -> FixedPlan:
         """Return the plan of this run. The first plan stored in the sink wins.

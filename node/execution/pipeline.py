@@ -30,6 +30,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     CollectError,
+    Columns,
     Dropped,
     Permanent,
     Position,
@@ -44,6 +45,7 @@ from node.execution.dead_letters import DeadLetters, RejectionTracker
 from node.execution.loop import JobControl, StopReason
 from node.execution.plugins import Cadence, JobPlugins, PluginHost
 from node.execution.progress import ShardProgress
+from node.execution.records import drop_stale_fields, to_json_batch
 from node.execution.sink_check import explain_lost_commits
 from node.execution.sinks import ShardSinks, is_same_position
 from state.facts import Fields, merge_fields
@@ -370,7 +372,8 @@ def check_batch_type(batch: object) -> None:
     """Raise Permanent unless a source or a transform has produced a batch of dicts. Looks at the first record only."""
     if not isinstance(batch, Batch):
         raise Permanent(f"faulty plugin: it gives a {type(batch).__name__}; it must give a Batch", code="plugin")
-    if not isinstance(record := next(iter(batch.records), {}), dict | msgspec.Struct):
+    record = {} if isinstance(batch.records, Columns) else next(iter(batch.records), {})
+    if not isinstance(record, dict | msgspec.Struct):
         raise Permanent(f"faulty plugin: a record is a {type(record).__name__}; it must be a dict", code="plugin")
 
 
@@ -416,6 +419,8 @@ class ShardTransforms:
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
         self.step = f"transform {self._plugins.spec.transform[index]['plugin']}"
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
+        if not self._transforms[index].typed:
+            batch = to_json_batch(batch, None)
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
         remaining = batch
         while True:
@@ -428,4 +433,4 @@ class ShardTransforms:
                 if result.rejected:
                     rejected = msgspec.structs.replace(batch, rejected=result.rejected)
                     letters.add_rejected_records(rejected, self.step, 1 + index)
-                return result
+                return result if self._transforms[index].typed else drop_stale_fields(batch, result)

@@ -17,6 +17,7 @@ from collect_node.plugin import (
     Position,
     Retryable,
     RunSummary,
+    Schema,
     ShardPlan,
     Sink,
     SinkContext,
@@ -26,7 +27,7 @@ from collect_node.plugin import (
 from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, Budget, Metrics, Network, Program, SecretHosts
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
-from node.core.protocol.jobs import DeadLetter, Job
+from node.core.protocol.jobs import DeadLetter, Job, JobCounts
 from node.execution.dead_letters import ReplaySource
 from node.execution.loop import TimeSlice
 from node.execution.plugin_calls import PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
@@ -39,6 +40,7 @@ from node.problems import Refused
 from node.spec.effective import has_keys_in_all_sinks
 from node.spec.tenant_grants import explain_grant, may_use_secret
 from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
+from state.facts import merge_drop_counts, merge_schema_changes
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""
@@ -53,6 +55,10 @@ _MAX_BATCH_SECONDS = 0.5
 """Seconds of the rate limit that one batch may use. Small batches keep progress and pauses smooth."""
 MAX_TENANT_BATCH_BYTES = 64 << 20
 """Caps `limits.batch_bytes` for isolated tenants, which share the memory of the node."""
+COLUMNAR_BATCH = (32_768, 4 << 20)
+"""Records and bytes of a batch of columns. Smaller ones cost more for each row, larger ones only memory."""
+MAX_NOTICE_LENGTH = 300
+"""Characters."""
 _LEDGER_TIMEOUT = 600.0
 """Seconds for which a shard tries again if no replica stores its dead letters."""
 
@@ -133,6 +139,8 @@ class JobPlugins:
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.source = str(self.spec.source["plugin"])
         self.stream = str(self.spec.source.get("stream", ""))
+        self.notices = JobCounts()
+        """The `changed` values and the `schema_changes` that the plugins have reported since `take_notices`."""
 
     async def create_source(self) -> Source:
         if self.job.letters:
@@ -227,11 +235,13 @@ class JobPlugins:
             hints=job.hints,
             source_state=job.notes,
             replaced_positions=job.replaced,
+            schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
-        records, size = self._choose_batch_size(source)
+        typed = self.accepts_columns
+        records, size = self._choose_batch_size(source, columnar=typed and source.columnar)
         return CollectContext(
             request=self.build_request(),
             shard=self.job.plan or _SINGLE_SHARD,
@@ -240,7 +250,35 @@ class JobPlugins:
             batch_records=records,
             batch_bytes=size,
             accepts_structs=structs and not self.spec.transform and self.job.since is None,
+            accepts_columns=typed,
         )
+
+    @property
+    def accepts_columns(self) -> bool:
+        """Whether all transforms and sinks take columns and typed values."""
+        registry = self._host.registry
+        return (
+            not self.job.legacy
+            and all(registry.get_sink(str(table["plugin"])).typed for table in self.spec.sink)
+            and all(registry.get_transform(str(table["plugin"])).typed for table in self.spec.transform)
+        )
+
+    def count_changed_values(self, field: str, reason: str, count: int) -> None:
+        changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
+        self.notices.changed = merge_drop_counts(self.notices.changed, changed)
+
+    def report_schema_change(self, text: str) -> None:
+        self.notices.schema_changes = merge_schema_changes(self.notices.schema_changes, (self._mask_notice(text),))
+
+    def take_notices(self) -> JobCounts | None:
+        """Return the notices since the last call, if there are any."""
+        if not (self.notices.changed or self.notices.schema_changes):
+            return None
+        notices, self.notices = self.notices, JobCounts()
+        return notices
+
+    def _mask_notice(self, text: str) -> str:
+        return replace_surrogates(mask_secrets(text, self.secret_values))[:MAX_NOTICE_LENGTH]
 
     def build_summary(self, index: int, shards: Sequence[str], records: int) -> RunSummary:
         """Build the summary of the run that this sink is to publish."""
@@ -276,13 +314,14 @@ class JobPlugins:
             consumed=self.spec.expect.consumed,
         )
 
-    def _choose_batch_size(self, source: type[Source]) -> tuple[int, int]:
+    def _choose_batch_size(self, source: type[Source], *, columnar: bool) -> tuple[int, int]:
         """Return the batch size to aim for, as (records, bytes)."""
         limits = self.spec.limits
-        records = limits.batch_records or source.default_batch_records
+        default_records, default_size = COLUMNAR_BATCH if columnar else (source.default_batch_records, 1 << 20)
+        records = limits.batch_records or default_records
         if self.needs_rate_limit:
             records = max(1, min(records, int((self.job.rate or 0) * _MAX_BATCH_SECONDS)))
-        size = limits.batch_bytes or 1 << 20
+        size = limits.batch_bytes or default_size
         return records, min(size, MAX_TENANT_BATCH_BYTES) if self.spec.isolated else size
 
     def _resolve_options(
@@ -339,6 +378,9 @@ class JobPlugins:
             cache=NO_CACHE if host.ask is None else TenantCache(host.ask, self.job.tenant),
             programs=host.programs,
             shared=host.shared,
+            legacy=self.job.legacy,
+            count_changed_values=self.count_changed_values,
+            report_schema_change=self.report_schema_change,
         )
 
     @property

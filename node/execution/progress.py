@@ -10,12 +10,22 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Batch, Dropped, Position
-from collect_node.plugin.ordering import get_field, is_text_cursor, resume_maximum
-from node.core.forecast.streams import MAX_STREAMS, is_storable_name, update_profile
+from collect_node.plugin.ordering import is_text_cursor, resume_maximum
+from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport
 from node.execution.dead_letters import DeadLetters, add_digests
 from node.execution.plugins import Cadence, JobPlugins
-from state.facts import STAGES, Drops, Fields, StageTimes, StreamProfile, merge_drop_counts, merge_fields
+from node.execution.records import list_cursor_values, list_first_records
+from state.facts import (
+    STAGES,
+    Drops,
+    Fields,
+    StageTimes,
+    StreamProfile,
+    merge_drop_counts,
+    merge_fields,
+    merge_schema_changes,
+)
 
 MAX_EXAMPLE_LENGTH = 100
 """Characters kept of the example for a dropped record."""
@@ -88,7 +98,9 @@ class ShardProgress:
         if self._recurring and (batch.records or batch.rejected):
             profile = self._streams.get(batch.stream)
             if profile or (len(self._streams) < MAX_STREAMS and is_storable_name(batch.stream)):
-                self._streams[batch.stream] = update_profile(profile, batch.records, len(batch.rejected))
+                sample = [] if profile else list_first_records(batch.records, SAMPLE_SIZE)
+                others = len(batch.records) - len(sample) + len(batch.rejected)
+                self._streams[batch.stream] = update_profile(profile, sample, others)
 
     def count_dropped_records(self, dropped: Sequence[Dropped]) -> None:
         """Count the records that the source or a transform has dropped."""
@@ -106,10 +118,8 @@ class ShardProgress:
     def advance_cursor(self, batch: Batch) -> None:
         """Include the batch in the highest value of the incremental field."""
         if (field := self._field) is not None:
-            values = (get_field(record, field) for record in batch.records)
-            self._pending_cursor = self._pending_cursor.include_values(
-                values if batch.max_cursor is None else [batch.max_cursor]
-            )
+            values = list_cursor_values(batch.records, field) if batch.max_cursor is None else [batch.max_cursor]
+            self._pending_cursor = self._pending_cursor.include_values(values)
 
     def count_written_records(self, *, written: int, skipped: int) -> None:
         """Count a batch that the sinks have taken."""
@@ -126,6 +136,9 @@ class ShardProgress:
         `moved`: `to` is now the lowest position of all sinks. `stored`: the ledger already has the dead letters.
         """
         self._live.dead = self.letters.count
+        if notices := self._plugins.take_notices():
+            self._live.changed = merge_drop_counts(self._live.changed, notices.changed)
+            self._live.schema_changes = merge_schema_changes(self._live.schema_changes, notices.schema_changes)
         self.counts = msgspec.structs.replace(self._live)
         self._max_cursor = self._pending_cursor
         if not stored:
@@ -137,6 +150,7 @@ class ShardProgress:
     def roll_back(self) -> None:
         """Discard the counts of uncommitted batches."""
         self.letters.drop_uncommitted_letters()
+        self._plugins.notices.changed = {}
         self._live = msgspec.structs.replace(self.counts)
         self._reached = None
         self._pending_cursor = self._max_cursor

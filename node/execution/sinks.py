@@ -22,6 +22,7 @@ import msgspec
 from collect_node.plugin import Batch, Checkpoint, Position, RecordError, RecordsRefused, Sink
 from node.execution.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
 from node.execution.plugins import JobPlugins
+from node.execution.records import to_json_batch
 from node.execution.sink_check import verify_sink
 
 
@@ -86,6 +87,9 @@ class ShardSink:
             except RecordError as error:
                 rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
                 batch = rejects.reject_record(error)
+            except RecordsRefused as refused:
+                rejects = rejects or RejectionTracker(letters, batch, self.step, self.ordinal)
+                batch = rejects.reject_records(refused)
             else:
                 return len(batch.records), rejects
 
@@ -168,13 +172,16 @@ class ShardSinks:
         """Write the batch to all sinks that take part. Returns how many records the last sink took (0 if it
         takes no part).
         """
-        taken = 0
+        taken, plain = 0, None
         for sink in self._sinks:
             taken, self.step = 0, sink.step
+            if not (sink.plugin.typed or plain):
+                plain = to_json_batch(batch, self._plugins.count_changed_values)
+            given = batch if sink.plugin.typed or plain is None else plain
             if sink.active:
-                taken = await sink.write(batch, letters)
+                taken = await sink.write(given, letters)
             elif not sink.finished:
-                await sink.collect_earlier_rejects(batch)
+                await sink.collect_earlier_rejects(given)
         return taken
 
     async def commit(self, to: Checkpoint, on_refused: Callable[[int], Awaitable[None]]) -> None:

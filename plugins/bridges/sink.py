@@ -12,7 +12,7 @@ import contextlib
 import shutil
 import tempfile
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import IO, Annotated, Any, TypeVar
 
 from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
@@ -55,7 +55,7 @@ class ProgramSink(AppendSink[OptionsT]):
         """Return the messages that the program gets before the records."""
         return ()
 
-    def spool_messages(self, messages: list[Any]) -> None:
+    def spool_messages(self, messages: Sequence[Any]) -> None:
         if messages:
             self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 -- open until the commit
             self._file.write(_encode_lines(messages))

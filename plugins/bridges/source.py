@@ -13,7 +13,7 @@ import contextlib
 import fnmatch
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -111,7 +111,7 @@ class _Batcher:
         if isinstance(row.record, Rejected):
             batch.rejected = [*batch.rejected, row.record]
         else:
-            batch.records.append(row.record)
+            cast("list[Record]", batch.records).append(row.record)
 
     def _save_state(self, state: StateMessage) -> None:
         data = to_json(state.value)

@@ -47,9 +47,9 @@ class TimeFilter:
         """Leave out the records of a batch that the run did not ask for."""
         if not self.field or not batch.records:
             return
-        self._filter = self._filter or self._build_filter(batch.records)
+        self._filter = self._filter or self._build_filter(list(batch.records))
         batch.max_cursor = self._filter.find_max_cursor(batch.records)
-        batch.records, batch.dropped = self._filter.filter_records(batch.records)
+        batch.records, batch.dropped = self._filter.filter_records(list(batch.records))
 
     def cap_cursor(self, batch: Batch, began: str) -> None:
         """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`."""

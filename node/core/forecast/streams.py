@@ -26,12 +26,12 @@ TYPE_BITS = {str: 2, int: 4, float: 4, bool: 8, list: 16, dict: 32}
 TYPE_LABELS = {2: "text", 4: "a number", 8: "a boolean", 16: "a list", 32: "an object"}
 
 
-def update_profile(known: StreamProfile | None, records: Sequence[Any], rejected: int) -> StreamProfile:
-    """Return the profile of a shard's stream after one more batch."""
+def update_profile(known: StreamProfile | None, records: Sequence[Any], others: int) -> StreamProfile:
+    """Return the profile of a shard's stream after one more batch. `others`: its records that are not given."""
     if known is not None:
-        return StreamProfile(known.records + len(records) + rejected, known.fields)
+        return StreamProfile(known.records + len(records) + others, known.fields)
     sample = functools.reduce(_merge_field_types, map(_infer_field_types, records[:SAMPLE_SIZE])) if records else None
-    return StreamProfile(len(records) + rejected, sample)
+    return StreamProfile(len(records) + others, sample)
 
 
 def _infer_field_types(record: Any) -> dict[str, int] | None:

@@ -34,11 +34,12 @@ class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False,
 
 
 class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
-    """The shards of a run, the cursor that it starts from, and the source state for later runs."""
+    """The shards of a run, the cursor that it starts from, and the source state for later runs. `schema`: see `Job`."""
 
     shards: tuple[ShardPlan, ...]
     since: Since | None = None
     notes: dict[str, Any] = {}
+    schema: Any = None
 
 
 class TaskPast(msgspec.Struct, frozen=True, array_like=True):
@@ -90,6 +91,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `past`: only for a job that plans or publishes. An older steward sends none.
+    `legacy`: see `PluginContext`. `schema`: the `Schema` that the plan has inferred, as JSON values.
     """
 
     key: JobKey
@@ -123,6 +125,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     past: TaskPast | None = None
     positions: tuple[int, ...] = ()
     replaced: dict[str, Any] | None = None
+    legacy: bool = False
+    schema: Any = None
 
     @property
     def sink_run(self) -> str:
@@ -185,7 +189,7 @@ def explain_missing_cursor(since: Since | None, max_cursor: Any, records: int) -
 class JobCounts(msgspec.Struct, array_like=True):
     """Records of one shard, and bytes read from its source, since the executor opened the shard for this attempt.
 
-    `fields`: the fields that no published run has found.
+    The other members are those of `state.facts.Totals`.
     """
 
     read: int = 0
@@ -195,6 +199,8 @@ class JobCounts(msgspec.Struct, array_like=True):
     bytes: int = 0
     drops: Drops = {}
     fields: Fields = {}
+    changed: Drops = {}
+    schema_changes: tuple[str, ...] = ()
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
@@ -220,7 +226,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
     "done"      a shard, solo or publish job has finished: position, counts, high, letters
-    "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the source state
+    "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the source state; schema
     "failed"    error, code, retryable, after; position, counts
     "stopped"   the executor was told to stop, or had to interrupt the job; position is what the sink holds
 
@@ -261,6 +267,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     lost_shards: tuple[str, ...] = ()
     sink_generation: int | None = None
     blamed: bool = False
+    schema: Any = None
 
 
 class BundleReport(msgspec.Struct, frozen=True):

@@ -163,7 +163,8 @@ class ResultRecorder:
         task, which then gets the report. Progress is such a report, because only long jobs send it.
         """
         counts = report.counts
-        if report.state == "done" and not (report.letters or counts.dead or counts.drops or counts.fields):
+        notable = counts.dead or counts.drops or counts.fields or counts.changed or counts.schema_changes
+        if report.state == "done" and not (report.letters or notable):
             self._record_bulk_success(group, [index], counts)
         else:
             self.single_reports.append((group.slot, group.batch, index, report, sender))
@@ -209,7 +210,9 @@ class ResultRecorder:
         read = max(base.read + counts.read, written + skipped + dead)
         drops = model.merge_drop_counts(base.drops, counts.drops)
         fields = model.merge_fields(before.fields, run.record_new_fields(counts.fields))
-        shard.totals = Totals(read, written, skipped, dead, base.bytes + counts.bytes, drops, fields)
+        changed = model.merge_drop_counts(base.changed, counts.changed)
+        changes = model.merge_schema_changes(before.schema_changes, counts.schema_changes)
+        shard.totals = Totals(read, written, skipped, dead, base.bytes + counts.bytes, drops, fields, changed, changes)
         shard.max_cursor = merge_reported(shard.max_cursor, report.high)
         shard.at_ms = self.scheduler.wall_ms
         self.counters.add_progress(task.tenant, before, shard.totals)
@@ -242,7 +245,7 @@ class ResultRecorder:
         if run.phase != "plan":
             return
         shards = [PlannedShard(p.key, p.start, p.end, p.affinity, p.weight, p.covers) for p in report.plans]
-        plan = RunPlan(run.token, shards, run.step.node or "", report.notes)
+        plan = RunPlan(run.token, shards, run.step.node or "", report.notes, report.schema)
         self.scheduler.queue_plan(task, run.name, plan)
         if report.since is not None:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True

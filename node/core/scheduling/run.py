@@ -238,6 +238,8 @@ class LiveRun:
     repeats: int = 0
     """How often this steward has repeated shards that a sink had lost."""
     sink_generation: int | None = None
+    schema: Any = None
+    """The types that the plan has inferred."""
 
     def restore_from_facts(self, facts: RunFacts) -> None:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
@@ -247,7 +249,7 @@ class LiveRun:
             self.generation, self.crashes = fact.generation, fact.crashes
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
-            self.adopt_plan(plan.shards)
+            self.adopt_plan(plan.shards, plan.schema)
         for key, ended in facts.ended.items():
             if key in self.shards:
                 self.shards[key].restore_outcome(ended)
@@ -258,8 +260,8 @@ class LiveRun:
         self.advance_phase()
         self.maybe_published = self.phase == "publish"
 
-    def adopt_plan(self, shards: list[PlannedShard]) -> None:
-        self.shards = ShardSet(shards)
+    def adopt_plan(self, shards: list[PlannedShard], schema: Any = None) -> None:
+        self.shards, self.schema = ShardSet(shards), schema
         self.phase = "shards"
 
     def advance_phase(self) -> None:

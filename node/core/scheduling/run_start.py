@@ -149,7 +149,7 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     plan = merge.pick_plan(before)
     if plan and not run.solo:
         scheduler.queue_plan(task, run.name, structs.replace(plan, token=run.token))
-        run.adopt_plan(plan.shards)
+        run.adopt_plan(plan.shards, plan.schema)
     for shard in run.shards.values():
         ended = before.ended.get(shard.key)
         if ended is not None and ended.state == "succeeded" and not run.solo:
@@ -217,6 +217,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         high=shard.max_cursor,
         least=run.min_records if run.solo else 0,
         notes=source_state,
+        schema=run.schema,
         replaced=_find_replaced_positions(task, run) if plans and spec.mode == "full" and not source_state else None,
     )
 

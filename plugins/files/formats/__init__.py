@@ -8,5 +8,4 @@ jsonl           the source and the sink for JSON Lines
 text            the source for lines of text, such as logs
 line_source     the base class of the sources that have one record in each line
 parquet         the source and the sink for Parquet
-parquet_values  converts the columns of a Parquet file to JSON values
 """

@@ -1,6 +1,6 @@
 """Parquet files as source and sink.
 
-Source. `parquet_values` converts the values. Positions count rows. The row groups say how many rows there are, because
+Source. `arrow_values` converts the values. Positions count rows. The row groups say how many rows there are, because
 some writers leave the total in the footer at 0. Page checksums are verified if the file has them.
 
 Sink. The first batch with a field decides the type of its column, unless the option `types` does. The source may say
@@ -89,7 +89,7 @@ class ParquetReader(SegmentReader):
     def _open_file(self, stream: "pa.PythonFile") -> None:
         import pyarrow.parquet as pq
 
-        from plugins.files.formats.parquet_values import check_unique_names
+        from collect_node.plugin.arrow_values import check_unique_names
 
         open_file = functools.partial(
             pq.ParquetFile, stream, buffer_size=READ_BUFFER_BYTES, pre_buffer=False, page_checksum_verification=True
@@ -149,12 +149,12 @@ class ParquetReader(SegmentReader):
                 rest, ns_batch = rest.slice(joined.num_rows), ns_batch.slice(joined.num_rows)
 
     def _convert_batch(self, batch: "pa.RecordBatch", chunk: ReadResult) -> list[Record]:
-        from plugins.files.formats.parquet_values import ColumnConverter
+        from collect_node.plugin.arrow_values import ColumnConverter
 
         wrapped = dict(zip(self._int96, batch.columns[len(self._names) :], strict=True))
         columns = []
         for name, column in zip(self._names, batch.columns, strict=False):
-            converter = ColumnConverter()
+            converter = ColumnConverter(legacy=True)
             with self._translate_errors(f"column {name!r}: "):
                 columns.append(converter.convert_column(column, wrapped.get(name)))
             if converter.not_finite and self._reports_rejects:

@@ -1,36 +1,44 @@
-"""Converts the columns of a Parquet file to the values of records, without rounding.
+"""Converts Arrow columns to the JSON form of their values, without rounding.
 
 A value is converted in the same way at any depth of structs, lists and maps. Times are formatted by Arrow or from their
 integer values, never through `datetime`, which has neither nanoseconds nor years after 9999.
 
-INT96. This legacy type holds a day and the nanoseconds within it, which is more than any Arrow timestamp can. Read as
+INT96. This type of Parquet holds a day and the nanoseconds within it, which no Arrow timestamp can. Read as
 nanoseconds, a time outside of the years 1677 to 2262 wraps around; read as milliseconds, it loses digits. So such a
 column is read both ways, and the two results together give the exact time.
 """
 
 import base64
 import itertools
+import math
 from collections.abc import Sequence
-from datetime import date, timedelta
+from datetime import timedelta
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-_NANOSECONDS = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
-_DAY = 86_400 * 10**9
-_EPOCH = date(1970, 1, 1).toordinal()
+from collect_node.plugin import times
+from collect_node.plugin.exact_json import JsonText, from_json
+from collect_node.plugin.types import NANOSECONDS
+
 _JULIAN_EPOCH = 2_440_588
 """The Julian day of 1970-01-01."""
-_DAYS_IN_400_YEARS = 146_097
-"""The Gregorian calendar repeats after this many days."""
-_LISTS = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, pa.LargeListViewType)
+LIST_TYPES = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, pa.LargeListViewType)
 
 
 class ColumnConverter:
-    """Converts Arrow arrays. `not_finite`: how many NaN and infinite values became null, because JSON has neither."""
+    """Converts Arrow arrays.
 
-    not_finite = 0
+    Args:
+        parse_json: False: the values of a JSON column become `JsonText`.
+        legacy: As in 1.0.0, NaN and infinity become null and are counted in `not_finite`, and JSON stays a string.
+
+    """
+
+    def __init__(self, *, parse_json: bool = True, legacy: bool = False) -> None:
+        self._parse_json, self._legacy = parse_json, legacy
+        self.not_finite = 0
 
     def convert_column(self, column: pa.Array, wrapped: pa.Array | None = None) -> list[Any]:
         """Return the values of a column. Raises ValueError, OverflowError or an error of Arrow.
@@ -44,6 +52,9 @@ class ColumnConverter:
             return self.convert_column(column.dictionary_decode(), wrapped)
         if isinstance(kind, pa.UuidType):
             return [None if value is None else str(value) for value in column.to_pylist()]
+        if isinstance(kind, pa.JsonType) and not self._legacy:
+            decode = from_json if self._parse_json else JsonText
+            return [None if text is None else decode(text) for text in column.storage.to_pylist()]
         if isinstance(kind, pa.BaseExtensionType) and not isinstance(kind, pa.Bool8Type):
             return self.convert_column(column.storage, wrapped and wrapped.storage)
         if types.is_struct(kind):
@@ -51,9 +62,10 @@ class ColumnConverter:
         if types.is_map(kind):
             maps = self.convert_column(_map_to_entries(column), wrapped and _map_to_entries(wrapped))
             return [items and [list(item.values()) for item in items] for items in maps]
-        if isinstance(kind, _LISTS):
-            items = iter(self.convert_column(column.flatten(), wrapped and wrapped.flatten()))
+        if isinstance(kind, LIST_TYPES):
             lengths = pc.list_value_length(column).to_pylist()
+            # Arrow cannot flatten a column without items if they have an extension type
+            items = iter(self.convert_column(column.flatten(), wrapped and wrapped.flatten()) if any(lengths) else ())
             return [None if length is None else list(itertools.islice(items, length)) for length in lengths]
         if wrapped is not None and wrapped.type != kind:
             return _format_int96(column, wrapped)
@@ -78,6 +90,8 @@ class ColumnConverter:
 
     def _convert_floats(self, column: pa.Array) -> list[Any]:
         finite = pc.if_else(pc.is_finite(column), column, None)
+        if finite.null_count != column.null_count and not self._legacy:
+            return [value if value is None or math.isfinite(value) else str(value) for value in column.to_pylist()]
         self.not_finite += finite.null_count - column.null_count
         return list(finite.to_pylist())
 
@@ -112,21 +126,21 @@ def _format_times(column: pa.Array) -> list[Any]:
         raise ValueError("a time of day is not between 00:00 and 24:00")
     if pa.types.is_date(kind):
         days = column.cast(pa.date32()).view(pa.int32()).to_pylist()
-        return [None if day is None else _format_date(day) for day in days]
-    return [None if value is None else _format_timestamp(value) + zone for value in _to_nanoseconds(column)]
+        return [None if day is None else times.format_date(day) for day in days]
+    return [None if value is None else times.format_instant(value) + zone for value in _to_nanoseconds(column)]
 
 
 def _to_nanoseconds(column: pa.Array) -> list[int | None]:
-    factor = _NANOSECONDS[column.type.unit]
+    factor = NANOSECONDS[column.type.unit]
     return [None if value is None else value * factor for value in column.view(pa.int64()).to_pylist()]
 
 
 def _format_int96(column: pa.Array, wrapped: pa.Array) -> list[Any]:
     largest = pc.max(pc.abs(column.view(pa.int64()))).as_py() or 0
-    if (largest + 1) * _NANOSECONDS[column.type.unit] < 2**63:  # all fit into nanoseconds
+    if (largest + 1) * NANOSECONDS[column.type.unit] < 2**63:  # all fit into nanoseconds
         return _format_times(wrapped)
     return [
-        None if rough is None or fine is None else _format_timestamp(_restore_int96(rough, fine))
+        None if rough is None or fine is None else times.format_instant(_restore_int96(rough, fine))
         for rough, fine in zip(_to_nanoseconds(column), _to_nanoseconds(wrapped), strict=True)
     ]
 
@@ -134,26 +148,12 @@ def _format_int96(column: pa.Array, wrapped: pa.Array) -> list[Any]:
 def _restore_int96(rough: int, wrapped: int) -> int:
     """Compute nanoseconds since 1970, from a value that is rounded down and a value that is only right modulo 2**64."""
     exact = rough + (wrapped - rough) % 2**64
-    if exact // _DAY + _JULIAN_EPOCH < 2**31:
+    if exact // times.DAY + _JULIAN_EPOCH < 2**31:
         return exact
     # Arrow reads the day and the nanoseconds as unsigned. Spark writes both as negative numbers for a time before
     # the first Julian day, and for the last years of its own range, where its microseconds overflow.
-    signed = exact - 2**32 * _DAY - (2**64 if exact % _DAY else 0)
+    signed = exact - 2**32 * times.DAY - (2**64 if exact % times.DAY else 0)
     return signed + 2**64 * 1000 if signed < -(2**63) * 1000 else signed
-
-
-def _format_date(days: int) -> str:
-    cycles, rest = divmod(days + _EPOCH - 1, _DAYS_IN_400_YEARS)
-    day = date.fromordinal(rest + 1)
-    year = day.year + 400 * cycles
-    return f"{'-' if year < 0 else ''}{abs(year):04}-{day:%m-%d}"
-
-
-def _format_timestamp(nanoseconds: int) -> str:
-    days, rest = divmod(nanoseconds, _DAY)
-    seconds, fraction = divmod(rest, 10**9)
-    time = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{fraction:09}"
-    return f"{_format_date(days)}T{time.rstrip('0').rstrip('.')}"
 
 
 def _format_duration(nanoseconds: int) -> str:

@@ -1,0 +1,223 @@
+"""Maps types and values to Apache Arrow and back. It imports pyarrow, so import it only where a batch has columns.
+
+Each type has one Arrow type, with two exceptions, which are strings in Arrow: `interval`, and `decimal` with no
+precision or more than Arrow's 76 digits. The length of a text is not part of its Arrow type.
+"""
+
+import contextlib
+import datetime as dt
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from collect_node.plugin import times, types
+from collect_node.plugin.arrow_values import LIST_TYPES, ColumnConverter
+from collect_node.plugin.exact_json import JsonText
+from collect_node.plugin.types import Field, Schema, Type
+from collect_node.plugin.values import BOOLEAN_WORDS, build_converter
+
+MAX_DECIMAL_DIGITS = 76
+_PLAIN_TYPES = {
+    **{kind: pa.type_for_alias(kind) for kind in (*types.INTEGER_RANGES, *types.FLOAT_KINDS, "null", "binary")},
+    "boolean": pa.bool_(),
+    "date": pa.date32(),
+    "uuid": pa.uuid(),
+    "json": pa.json_(),
+    "text": pa.string(),
+}
+_KINDS = {
+    **{arrow_type: kind for kind, arrow_type in _PLAIN_TYPES.items()},
+    **dict.fromkeys((pa.large_string(), pa.string_view()), "text"),
+    **dict.fromkeys((pa.large_binary(), pa.binary_view()), "binary"),
+    pa.float16(): "float32",
+    pa.date64(): "date",
+}.items()
+"""Pairs, because an extension type cannot be looked up by its hash in all versions of pyarrow."""
+_INTEGER, _CLOCK = r"-?(0|[1-9]\d*)", r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d{1,6})?"
+_PLAIN_TEXT = {
+    **dict.fromkeys(types.INTEGER_RANGES, _INTEGER),
+    "float64": rf"{_INTEGER}(\.\d+)?",
+    "date": r"\d{4}-\d\d-\d\d",
+    "datetime": _CLOCK,
+    "timestamp": rf"{_CLOCK}(Z|[+-]\d\d(:\d\d)?)",
+}
+"""Texts that Arrow parses as `convert_value` does. It also takes others, such as 0x1F, and rounds some."""
+
+
+def to_arrow_type(source: Type) -> pa.DataType:
+    """Return the Arrow type that holds the values of a type."""
+    children = [pa.field(child.name, to_arrow_type(child.type)) for child in source.children]
+    match source.kind:
+        case "decimal" if source.precision is not None and source.precision <= MAX_DECIMAL_DIGITS:
+            return (pa.decimal128 if source.precision <= 38 else pa.decimal256)(source.precision, source.scale)
+        case "decimal" | "interval":
+            return pa.string()
+        case "time":
+            return (pa.time32 if source.unit in ("s", "ms") else pa.time64)(source.unit)
+        case "datetime" | "timestamp":
+            return pa.timestamp(source.unit, "UTC" if source.kind == "timestamp" else None)
+        case "duration":
+            return pa.duration(source.unit)
+        case "list":
+            return pa.list_(children[0].type)
+        case "map":
+            return pa.map_(children[0].type, children[1].type)
+        case "struct":
+            return pa.struct(children)
+    return _PLAIN_TYPES[source.kind]
+
+
+def from_arrow_type(source: pa.DataType) -> Type:
+    """Return the type of an Arrow type. Raises ValueError if there is none, as for a union."""
+    if kind := next((kind for arrow_type, kind in _KINDS if arrow_type == source), None):
+        return Type(kind)
+    if isinstance(source, pa.BaseExtensionType):
+        named = {"arrow.json": types.JSON, "arrow.bool8": types.BOOLEAN}
+        return named.get(source.extension_name) or from_arrow_type(source.storage_type)
+    if pa.types.is_dictionary(source):
+        return from_arrow_type(source.value_type)
+    if pa.types.is_decimal(source):
+        scale = max(source.scale, 0)
+        return Type("decimal", max(source.precision - source.scale + scale, scale), scale)
+    if pa.types.is_fixed_size_binary(source):
+        return Type("binary")
+    if pa.types.is_timestamp(source):
+        return Type("timestamp" if source.tz else "datetime", unit=source.unit)
+    if pa.types.is_time(source) or pa.types.is_duration(source):
+        return Type("time" if pa.types.is_time(source) else "duration", unit=source.unit)
+    if pa.types.is_map(source):
+        return types.build_map_type(from_arrow_type(source.key_type), from_arrow_type(source.item_type))
+    if isinstance(source, LIST_TYPES):
+        return types.build_list_type(from_arrow_type(source.value_type))
+    if pa.types.is_struct(source):
+        return Type("struct", children=tuple(Field(child.name, from_arrow_type(child.type)) for child in source))
+    raise ValueError(f"the Arrow type {source} is not supported")
+
+
+def to_arrow_schema(schema: Schema) -> pa.Schema:
+    """Return the Arrow schema with these names, types and NOT NULL."""
+    return pa.schema([pa.field(field.name, to_arrow_type(field.type), field.nullable) for field in schema.fields])
+
+
+def from_arrow_schema(schema: pa.Schema) -> Schema:
+    """Return the fields of an Arrow schema. Raises ValueError for a type that is not supported."""
+    return Schema(tuple(Field(field.name, from_arrow_type(field.type), field.nullable) for field in schema))
+
+
+def list_json_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
+    """Return the values of a column in their JSON form."""
+    return [value for chunk in _list_chunks(column) for value in ColumnConverter().convert_column(chunk)]
+
+
+def list_python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
+    """Return the values of a column in the Python form of its Arrow type."""
+    own = from_arrow_type(column.type)
+    if own.kind == "json":
+        return [None if text is None else JsonText(text) for text in column.to_pylist()]
+    if own.kind not in (*types.NESTED_KINDS, *types.TIMED_KINDS) and column.type == to_arrow_type(own):
+        with contextlib.suppress(OverflowError, ValueError):  # a date after the year 9999
+            return list(column.to_pylist())
+    convert, converter = build_converter(own), ColumnConverter(parse_json=False)
+    values = (value for chunk in _list_chunks(column) for value in converter.convert_column(chunk))
+    return [None if value is None else convert(value) for value in values]
+
+
+def list_maximum_candidates(column: pa.ChunkedArray) -> list[Any]:
+    """Return the highest value of a column in its JSON form, or all values if Arrow orders them unlike `ordering`."""
+    if pa.types.is_integer(column.type) or pa.types.is_timestamp(column.type) or pa.types.is_date(column.type):
+        return list_json_values(pa.array([pc.max(column)], column.type))
+    return list_json_values(column)
+
+
+def _list_chunks(column: pa.Array | pa.ChunkedArray) -> list[pa.Array]:
+    return column.chunks if isinstance(column, pa.ChunkedArray) else [column]
+
+
+def require_arrow_value(target: Type, value: Any) -> Any:
+    """Return a special value if Arrow can hold it, otherwise raise ValueError. It is a `values.SpecialHandler`."""
+    if target.kind in types.FLOAT_KINDS:
+        return value
+    with contextlib.suppress(ValueError, OverflowError, TypeError, pa.ArrowException):
+        if target.kind != "time" or 0 <= times.parse_duration(value) < times.DAY:
+            build_array([value], target)
+            return value
+    raise ValueError("the format has no such value")
+
+
+def build_array(values: Sequence[Any], target: Type) -> pa.Array:
+    """Build the column for values in Python form. Special values must have passed `require_arrow_value`."""
+    arrow_type = to_arrow_type(target)
+    if target.kind in types.NESTED_KINDS:
+        return _build_nested_array(values, target, arrow_type)
+    if target.kind in ("uuid", "json"):
+        plain = values if target.kind == "json" else [value and value.bytes for value in values]
+        return pa.ExtensionArray.from_storage(arrow_type, pa.array(plain, arrow_type.storage_type))
+    if target.kind == "decimal" and arrow_type == pa.string():
+        return pa.array([None if value is None else format(value, "f") for value in values], arrow_type)
+    if target.kind in ("date", *types.TIMED_KINDS) and (target.unit != "us" or str in set(map(type, values))):
+        step = times.DAY if target.kind == "date" else types.NANOSECONDS[target.unit]
+        ticks = [None if value is None else _count_nanoseconds(value, target) // step for value in values]
+        return pa.array(ticks, pa.int32() if arrow_type.bit_width == 32 else pa.int64()).view(arrow_type)
+    return pa.array(values, arrow_type)
+
+
+def _count_nanoseconds(value: str | dt.date | dt.time | dt.timedelta, target: Type) -> int:
+    if not isinstance(value, str):
+        return times.count_nanoseconds(value)
+    return times.parse_duration(value) if target.kind in ("time", "duration") else times.parse_instant(value)
+
+
+def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.DataType) -> pa.Array:
+    mask = pa.array([value is None for value in values], pa.bool_())
+    if target.kind == "struct":
+        children = [
+            build_array([value[child.name] if value else None for value in values], child.type)
+            for child in target.children
+        ]
+        return pa.StructArray.from_arrays(children, fields=list(arrow_type), mask=mask)
+    offsets, items = [0], list[Any]()
+    for value in values:
+        items += value or ()
+        offsets.append(len(items))
+    starts = pa.array(offsets, pa.int32())
+    if target.kind == "list":
+        return pa.ListArray.from_arrays(starts, build_array(items, target.children[0].type), arrow_type, mask=mask)
+    keys, mapped = (build_array([pair[side] for pair in items], target.children[side].type) for side in (0, 1))
+    return pa.MapArray.from_arrays(starts, keys, mapped, arrow_type, mask=mask)
+
+
+def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
+    """Cast a column if the result is certain to be that of `convert_value`. None: convert it value by value."""
+    arrow_type, own = to_arrow_type(target), from_arrow_type(column.type)
+    if column.null_count == len(column):
+        return pa.chunked_array([build_array([None] * len(column), target)])
+    with contextlib.suppress(pa.ArrowException):
+        if own.kind == "text":
+            return _parse_column(column.cast(pa.string()), target)
+        if own == target or (types.widen_type(own, target) == target and arrow_type != pa.string()):
+            # Arrow's cast between structs may drop fields
+            return column.cast(arrow_type) if own == target or own.kind not in types.NESTED_KINDS else None
+        if own.kind in types.INTEGER_RANGES and target.kind in (*types.INTEGER_RANGES, "float64"):
+            return column.cast(arrow_type)  # it checks each value
+        if {own.kind, target.kind} <= {"datetime", "timestamp"} or own.kind == target.kind in ("time", "duration"):
+            return column.cast(pa.timestamp(own.unit) if own.kind == "timestamp" else column.type).cast(arrow_type)
+    return None
+
+
+def _parse_column(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
+    if target.kind in ("text", "interval"):
+        return texts if target.length is None or pc.max(pc.utf8_length(texts)).as_py() <= target.length else None
+    if target.kind == "boolean":
+        indices = pc.index_in(pc.ascii_lower(texts), pa.array(BOOLEAN_WORDS.keys()))
+        return pc.take(pa.array(BOOLEAN_WORDS.values()), indices) if indices.null_count == texts.null_count else None
+    pattern = _PLAIN_TEXT.get(target.kind)
+    if target.kind == "decimal" and (whole := (target.precision or 0) - target.scale) > 0:
+        fraction = rf"(\.\d{{1,{target.scale}}})?" if target.scale else ""
+        pattern = rf"-?(0|[1-9]\d{{0,{whole - 1}}}){fraction}" if to_arrow_type(target) != pa.string() else None
+    if target.kind == "float64" and pc.max(pc.binary_length(texts)).as_py() > 15:
+        return None
+    if pattern is None or not pc.all(pc.match_substring_regex(texts, f"^(?:{pattern})$")).as_py():
+        return None
+    return texts.cast(to_arrow_type(target))

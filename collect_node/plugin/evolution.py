@@ -1,0 +1,270 @@
+"""Fits batches to a destination that has columns: chooses their types, evolves them, and converts the values.
+
+The destination is the stored schema. A sink reads its columns, creates a `SchemaEvolution`, and passes each batch
+through it. Afterwards `schema` says which columns the destination must have.
+
+    a new field                                    becomes a column
+    a declared type that has become wider          widens the column, if no stored value changes
+    a declared type that has become narrower       changes nothing
+    any other declared type                        stops the stream, because every row would be affected
+    a value that does not fit an inferred column   widens the column if that is possible without loss
+    any other value that does not fit              makes its record a dead letter
+    a zero date that the sink cannot hold          becomes null, and is counted
+
+Each change to an existing destination is reported to the user.
+"""
+
+import contextlib
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
+from itertools import chain
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import types
+from collect_node.plugin.context import PluginContext
+from collect_node.plugin.data import Batch, Columns, Record
+from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
+from collect_node.plugin.types import Field, Schema, Type
+from collect_node.plugin.values import ZERO_DATE, build_converter, has_python_form, infer_type, widen_for_values
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+MAX_FIELDS = 5000
+"""Columns of one destination. More are a sign of objects whose keys are data."""
+
+
+def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
+    """Return one list of values for each field. Missing fields are null."""
+    if isinstance(records, Columns):
+        return {name: records.list_values(name) for name in records.table.column_names}
+    names = list(records[0]) if records else []
+    if all(map(names.__eq__, map(list, records))):
+        values = list(chain.from_iterable(map(dict.values, records)))
+        return {name: values[index :: len(names)] for index, name in enumerate(names)}
+    return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
+
+
+def _keep_field(field: Field) -> Field:
+    return field
+
+
+def _keep_floats(_: Field, target: Type, value: Any) -> Any:
+    if target.kind not in types.FLOAT_KINDS:
+        raise ValueError("the sink has no such value")
+    return value
+
+
+class SchemaEvolution:
+    """The columns of one destination, as the batches so far need them.
+
+    Args:
+        context: The sink's context, through which changes are reported.
+        stored: The columns that the destination has. Empty if it is new, or if the task starts over.
+        choose_field: Returns the column that the sink would create for a field, such as json for a list. Its type must
+            be what the sink later reports in `stored`.
+        on_special: Gets a column, the type of a special value (see `values`) and that value. Returns what to store, or
+            raises ValueError. Default: only floats are stored.
+        overrides: The types that the task names for new columns. These columns are never widened.
+        fixed: The stored columns that must not be changed, because the sink did not create them.
+        fold_case: Returns the same text for all names that mean the same column.
+
+    """
+
+    def __init__(
+        self,
+        context: PluginContext,
+        stored: Schema,
+        *,
+        choose_field: Callable[[Field], Field] = _keep_field,
+        on_special: Callable[[Field, Type, Any], Any] = _keep_floats,
+        overrides: Mapping[str, Type] | None = None,
+        fixed: Container[str] = (),
+        fold_case: Callable[[str], str] = str,
+    ) -> None:
+        self._context, self._choose_field, self._on_special = context, choose_field, on_special
+        self._overrides, self._fixed, self._fold_case = overrides or {}, fixed, fold_case
+        self._columns = {fold_case(column.name): column for column in stored.fields}
+        self._has_destination = bool(stored.fields)
+        self._declared = Schema()
+        self._changed_values: dict[tuple[str, str], int] = {}
+        self.schema = stored
+        """The columns that the destination needs. It is the same object until they change."""
+
+    def get_column(self, name: str) -> Field:
+        """Return the column for a field of an earlier batch."""
+        return self._columns[self._fold_case(name)]
+
+    def cast_table(self, batch: Batch) -> "pa.Table | None":
+        """Return the `Columns` of a batch in the Arrow types of `schema`, without looking at single values.
+
+        Returns None if the batch has rows, or if a value needs a closer look: call `convert_batch` then. The table has
+        the fields of the batch only. It may contain any value that Arrow can hold, such as NaN. Raises Permanent.
+        """
+        if not isinstance(batch.records, Columns):
+            return None
+        from collect_node.plugin import arrow
+
+        table = batch.records.table
+        fields = self._adopt_declared_fields(batch.schema)
+        if any(name not in fields for name in table.column_names) or self._find_missing_columns(table.column_names):
+            return None
+        for index, name in enumerate(table.column_names):
+            column, own = self.get_column(name), fields[name].type
+            is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
+            cast = None if is_json_form else arrow.cast_column(table[name], column.type)
+            if cast is None or (cast.null_count and not column.nullable):
+                return None
+            table = table.set_column(index, name, cast)
+        return table
+
+    def convert_batch(self, batch: Batch) -> dict[str, list[Any]]:
+        """Return the values of each field of a batch, in the Python form of its column.
+
+        Raises:
+            RecordsRefused: Some records do not fit. Nothing was counted; call it again without them.
+            Permanent: The source has changed a type in a way that the destination cannot follow.
+
+        """
+        fields = self._adopt_declared_fields(batch.schema)
+        columns, errors = transpose_records(batch.records), dict[int, str]()
+        if len(columns) + len(self._columns) > MAX_FIELDS < len({*map(self._fold_case, columns), *self._columns}):
+            reason = f"there are more than {MAX_FIELDS} fields; collect those with changing names as a list"
+            raise RecordsRefused([RecordError(max(batch.records, key=len), reason, code="column")])
+        self._changed_values = {}
+        columns |= {name: [None] * len(batch.records) for name in self._find_missing_columns(columns)}
+        converted = {name: self._convert_field(name, fields.get(name), columns[name], errors) for name in columns}
+        if errors:
+            raise RecordsRefused([RecordError(batch.records[at], errors[at], code="type") for at in sorted(errors)])
+        for (name, reason), count in self._changed_values.items():
+            self._context.count_changed_values(name, reason, count)
+        return converted
+
+    def _find_missing_columns(self, names: Collection[str]) -> list[str]:
+        """Return the NOT NULL columns of the sink's own making that the fields do not fill."""
+        required = [column for column in self._columns.values() if not (column.nullable or column.name in self._fixed)]
+        present = set(map(self._fold_case, names)) if required else ()
+        return [column.name for column in required if self._fold_case(column.name) not in present]
+
+    # ---- the schema
+
+    def _adopt_declared_fields(self, declared: Schema) -> dict[str, Field]:
+        """Add and widen columns for the schema of a batch, and return its fields by name."""
+        if declared.fields and declared != self._declared:
+            for field in declared.fields:
+                self._adopt_field(field)
+            for name in self._find_missing_columns([field.name for field in declared.fields]):
+                self._change_column(replace(self.get_column(name), nullable=True), "is no longer in the source")
+            self._declared = declared
+        return declared.index_fields()
+
+    def _adopt_field(self, field: Field) -> None:
+        column = self._columns.get(self._fold_case(field.name))
+        if column is None:
+            self._add_column(field)
+            return
+        if column.name in self._fixed:
+            return
+        if field.nullable and not column.nullable:
+            column = self._change_column(replace(column, nullable=True), "may now be null")
+        if column.type != types.NULL and (field.inferred or self._context.legacy or field.name in self._overrides):
+            return
+        wanted = self._choose_field(field)
+        if types.widen_type(column.type, wanted.type) is None:
+            raise Permanent(
+                f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}. "
+                "To replace the copy with the new type, run the task with `collect run --full-refresh`. To keep the "
+                f'column, cast the field with the transform `fields`: cast = {{ {field.name} = "{column.type}" }}',
+                code="schema-changed",
+            )
+        self._widen_column(column, wanted)
+
+    def _add_column(self, field: Field) -> Field:
+        if (named := self._overrides.get(field.name)) is not None:
+            field = Field(field.name, named, field.nullable)
+        # The rows that the destination has already get null in the new column.
+        column = self._choose_field(replace(field, nullable=field.nullable or self._has_destination))
+        return self._change_column(column, "" if column.type == types.NULL else f"was added as {column.type}")
+
+    def _widen_column(self, column: Field, wanted: Field, wider: Type | None = None) -> Field:
+        """Make a column hold the type of `wanted` too. `wider`: the type to use instead of the common one."""
+        wider = wider or types.widen_type(column.type, wanted.type) or column.type
+        if wider == column.type:
+            return column
+        native = wanted.native if wider == wanted.type else None
+        widened = self._choose_field(replace(column, type=wider, native=native))
+        if types.widen_type(widened.type, wider) != widened.type or widened.type == column.type:
+            return column  # the sink has no such type, so the values that need it are refused
+        verb = "added as" if column.type == types.NULL else f"widened from {column.type} to"
+        return self._change_column(widened, f"was {verb} {widened.type}")
+
+    def _change_column(self, column: Field, change: str) -> Field:
+        self._columns[self._fold_case(column.name)] = column
+        self.schema = Schema(tuple(self._columns.values()), self.schema.key)
+        if change and self._has_destination:
+            self._context.report_schema_change(f"column {column.name} {change}")
+        return column
+
+    # ---- the values
+
+    def _convert_field(self, name: str, field: Field | None, values: list[Any], errors: dict[int, str]) -> list[Any]:
+        """Convert the values of one field. Adds the index and the reason of each misfit to `errors`."""
+        column = self._columns.get(self._fold_case(name))
+        if column is None:
+            column = self._add_column(Field(name, infer_type(values), inferred=True))
+        elif column.type == types.NULL and column.name not in self._fixed:
+            column = self._widen_column(column, self._choose_field(Field(name, infer_type(values), inferred=True)))
+        own = None if field is None or field.inferred else field.type
+        converted, misfits = self._convert_values(column, own, values)
+        while misfits and (own is None or self._context.legacy):
+            pinned = column.name in self._fixed or name in self._overrides
+            wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
+            if column == (column := self._widen_column(column, column, wider)):
+                break
+            converted, misfits = self._convert_values(column, own, values)
+        for index, reason in misfits.items():
+            remedy = "change the column" if column.name in self._fixed else "name another type in the sink's `types`"
+            shown = repr(values[index]) if isinstance(values[index], str) else str(values[index])
+            errors.setdefault(index, f"{name}: {shown[:100]} does not fit into {column.type}: {reason}; {remedy}")
+        if not column.nullable and column.name not in self._fixed and None in converted:
+            for index in (index for index, value in enumerate(converted) if value is None):
+                errors.setdefault(index, f"{name}: has no value that can be stored, and its column is NOT NULL")
+        return converted
+
+    def _convert_values(self, column: Field, own: Type | None, values: list[Any]) -> tuple[list[Any], dict[int, str]]:
+        """Return the converted values, and the reasons of the misfits by index. `own`: the type that was declared."""
+        self._changed_values = {key: count for key, count in self._changed_values.items() if key[0] != column.name}
+        if (own is None or own.kind == column.type.kind) and has_python_form(values, column.type):
+            return values, {}
+        convert = build_converter(column.type, lambda target, value: self._handle_special_value(column, target, value))
+        # A JSON form is ambiguous without its type: "1.50" may be a decimal, and 1.1 a float32.
+        is_plain = own in (None, column.type) or column.type.kind == "text"
+        decode = None if is_plain or own is None or own.kind in ("text", "json") else build_converter(own)
+        converted, misfits = list[Any](), dict[int, str]()
+        for value in values:
+            try:
+                decoded = value if value is None or decode is None else decode(value)
+                converted.append(None if decoded is None else convert(decoded))
+            except (ValueError, TypeError, LookupError, RecursionError) as error:
+                misfits[len(converted)] = str(error)
+                converted.append(value)
+        if own is None and column.type.kind == "text" and not self._is_text_intended(column):
+            others = sum(value is not None and not isinstance(value, str) for value in values)
+            self._count_changed_values(column, "a value that is not text was stored as text", others)
+        return converted, misfits
+
+    def _is_text_intended(self, column: Field) -> bool:
+        return column.name in self._overrides or column.name in self._fixed or self._context.legacy
+
+    def _handle_special_value(self, column: Field, target: Type, value: Any) -> Any:
+        if not (isinstance(value, str) and ZERO_DATE.fullmatch(value)):
+            return self._on_special(column, target, value)
+        with contextlib.suppress(ValueError):
+            return self._on_special(column, target, value)
+        self._count_changed_values(column, "a zero date was stored as null", 1)
+        return None
+
+    def _count_changed_values(self, column: Field, reason: str, count: int) -> None:
+        if count:
+            self._changed_values[column.name, reason] = self._changed_values.get((column.name, reason), 0) + count

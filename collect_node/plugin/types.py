@@ -1,0 +1,254 @@
+"""The one type system of all sources and sinks. docs/types.md shows how each system maps to it.
+
+    type                             Python form        JSON form
+    boolean                          bool               true
+    int8 to int64, uint8 to uint64   int                7
+    float32, float64                 float              0.5, "nan", "inf", "-inf"
+    decimal(p,s), decimal            Decimal            12.50 or "12.50"
+    text(n), text                    str                "text"
+    binary                           bytes              base64 text
+    date                             date               "2024-01-31"
+    time                             time               "10:00:00.5"
+    datetime                         naive datetime     "2024-01-31T10:00:00.5"
+    timestamp                        datetime in UTC    "2024-01-31T10:00:00.5Z"
+    duration                         timedelta          "838:59:59"
+    interval                         str                "P1M2DT3H", as in ISO 8601
+    uuid                             UUID               its usual text
+    json                             JsonText           the value itself
+    list<T>                          list               a list
+    struct<name: T, ...>             dict               an object
+    map<K, V>                        list of pairs      a list of pairs
+    null                             None               the type of a field that has had no value yet
+
+A record may hold each value in either form. A value that the Python class cannot hold, such as the date "infinity" or a
+time with nanoseconds, is text in both. The four types with a time of day have a unit: `timestamp(ms)`. The default is
+microseconds.
+"""
+
+import functools
+import re
+from collections.abc import Iterator
+from typing import Literal
+
+import msgspec
+
+TimeUnit = Literal["s", "ms", "us", "ns"]
+NANOSECONDS: dict[str, int] = {"s": 10**9, "ms": 10**6, "us": 10**3, "ns": 1}
+"""The length of each unit."""
+INTEGER_RANGES = {
+    name: limits
+    for bits in (8, 16, 32, 64)
+    for name, limits in (
+        (f"int{bits}", (-(2 ** (bits - 1)), 2 ** (bits - 1) - 1)),
+        (f"uint{bits}", (0, 2**bits - 1)),
+    )
+}
+"""The lowest and the highest value of each integer type, from narrow to wide."""
+FLOAT_KINDS = ("float32", "float64")
+TIMED_KINDS = ("time", "datetime", "timestamp", "duration")
+"""The kinds that have a unit."""
+NESTED_KINDS = ("list", "struct", "map")
+MAX_PRECISION = 1000
+"""Digits of a decimal. No supported system declares more."""
+TYPE_WORDS = (
+    "boolean, integer, int8 to int64, uint8 to uint64, number, float32, float64, decimal(p,s), text, text(n), binary, "
+    "date, time, datetime, timestamp, duration, interval, uuid, json, list<T>, struct<name: T>, map<K, V>"
+)
+"""What `parse_type` takes, for error messages and documentation."""
+
+_ALIASES = {"integer": "int64", "number": "float64", "instant": "timestamp"}
+_PLAIN_KINDS = {*INTEGER_RANGES, *FLOAT_KINDS, "null", "boolean", "binary", "date", "interval", "uuid", "json"}
+_TOKEN = re.compile(r'\s*("(?:[^"\\]|\\.)*"|\w+|\S)')
+_MAX_DEPTH = 100
+
+
+class Type(msgspec.Struct, frozen=True, cache_hash=True):
+    """The type of a field. `str` gives the text that `parse_type` reads.
+
+    Attributes:
+        kind: The name without parameters, such as "decimal" or "list".
+        precision: The digits of a decimal. None: any number of digits, before and after the point.
+        scale: The digits of a decimal after the point.
+        length: The most characters of a text. None: no limit.
+        unit: The resolution of the `TIMED_KINDS`.
+        children: The item of a list, the fields of a struct, or the key and the value of a map.
+
+    """
+
+    kind: str
+    precision: int | None = None
+    scale: int = 0
+    length: int | None = None
+    unit: TimeUnit = "us"
+    children: tuple["Field", ...] = ()
+
+    def __str__(self) -> str:
+        if self.kind == "struct":
+            return f"struct<{', '.join(f'{_quote_name(child.name)}: {child.type}' for child in self.children)}>"
+        if self.children:
+            return f"{self.kind}<{', '.join(str(child.type) for child in self.children)}>"
+        if self.precision is not None:
+            return f"decimal({self.precision},{self.scale})"
+        if self.length is not None:
+            return f"{self.kind}({self.length})"
+        return self.kind if self.unit == "us" else f"{self.kind}({self.unit})"
+
+
+class Field(msgspec.Struct, frozen=True, cache_hash=True):
+    """One column of a stream.
+
+    Attributes:
+        nullable: False if the source declares it NOT NULL.
+        native: The system and its own declaration, such as `("postgresql", "inet")`. A sink of the same system uses it,
+            so that a copy within one system is exact. Other sinks ignore it.
+        inferred: The type was chosen from a sample of the values, so later values may not fit.
+
+    """
+
+    name: str
+    type: Type
+    nullable: bool = True
+    native: tuple[str, str] | None = None
+    inferred: bool = False
+
+
+class Schema(msgspec.Struct, frozen=True, cache_hash=True):
+    """The `fields` of a stream, in order, and its primary `key`. Records may have further fields."""
+
+    fields: tuple[Field, ...] = ()
+    key: tuple[str, ...] = ()
+
+    def index_fields(self) -> dict[str, Field]:
+        """Return the fields by name."""
+        return {field.name: field for field in self.fields}
+
+
+NULL, BOOLEAN, INT64, FLOAT64 = Type("null"), Type("boolean"), Type("int64"), Type("float64")
+DECIMAL, TEXT, JSON = Type("decimal"), Type("text"), Type("json")
+
+
+def build_list_type(item: Type) -> Type:
+    """Return the type `list<item>`."""
+    return Type("list", children=(Field("item", item),))
+
+
+def build_map_type(key: Type, value: Type) -> Type:
+    """Return the type `map<key, value>`."""
+    return Type("map", children=(Field("key", key), Field("value", value)))
+
+
+def build_schema(key: tuple[str, ...] = (), /, **types: str) -> Schema:
+    """Build a schema from the words of its types: `build_schema(("id",), id="integer", price="decimal(10,2)")`."""
+    return Schema(tuple(Field(name, parse_type(text), nullable=name not in key) for name, text in types.items()), key)
+
+
+@functools.lru_cache(maxsize=1024)
+def parse_type(text: str) -> Type:
+    """Parse a type such as `decimal(10,2)` or `list<date>`. Raises ValueError, with a text that lists the types."""
+    tokens = iter([*_TOKEN.findall(text), ""])
+    try:
+        parsed, rest = _parse_tokens(tokens, _MAX_DEPTH)
+    except (ValueError, StopIteration):
+        rest = "?"
+    if rest:
+        raise ValueError(f"{text[:100]!r} is not a type; the types are {TYPE_WORDS}")
+    return parsed
+
+
+def _parse_tokens(tokens: Iterator[str], depth: int) -> tuple[Type, str]:
+    """Parse one type. Also returns the token after it."""
+    word, token = next(tokens), next(tokens)
+    kind = _ALIASES.get(word, word)
+    if kind in NESTED_KINDS and token == "<" and depth:  # noqa: S105 -- not a password
+        return _parse_children(kind, tokens, depth), next(tokens)
+    arguments: list[str] = []
+    if token == "(":  # noqa: S105
+        while not arguments or token == ",":  # noqa: S105
+            arguments.append(next(tokens))
+            token = next(tokens)
+        token = next(tokens) if token == ")" else "?"  # noqa: S105
+    return _build_flat_type(kind, arguments), token
+
+
+def _parse_children(kind: str, tokens: Iterator[str], depth: int) -> Type:
+    children, separator = [], ","
+    while separator == ",":
+        name = next(tokens) if kind == "struct" else "item"
+        if kind == "struct" and next(tokens) != ":":
+            raise ValueError
+        child, separator = _parse_tokens(tokens, depth - 1)
+        children.append(Field(msgspec.json.decode(name) if name.startswith('"') else name, child))
+    match kind, separator, [child.type for child in children]:
+        case "list", ">", [item]:
+            return build_list_type(item)
+        case "map", ">", [key, value]:
+            return build_map_type(key, value)
+        case "struct", ">", _:
+            return Type(kind, children=tuple(children))
+    raise ValueError
+
+
+def _build_flat_type(kind: str, arguments: list[str]) -> Type:
+    match kind, [int(word) if word.isascii() and word.isdigit() else word for word in arguments]:
+        case _, [] if kind in {*_PLAIN_KINDS, *TIMED_KINDS, "decimal", "text"}:
+            return Type(kind)
+        case "decimal", [int(precision)] if 0 < precision <= MAX_PRECISION:
+            return Type(kind, precision)
+        case "decimal", [int(precision), int(scale)] if 0 < precision <= MAX_PRECISION and scale <= precision:
+            return Type(kind, precision, scale)
+        case "text", [int(length)] if length:
+            return Type(kind, length=length)
+        case _, ["s" | "ms" | "us" | "ns" as unit] if kind in TIMED_KINDS:
+            return Type(kind, unit=unit)
+    raise ValueError
+
+
+def _quote_name(name: str) -> str:
+    return name if re.fullmatch(r"\w+", name) else msgspec.json.encode(name).decode()
+
+
+def widen_type(first: Type, second: Type) -> Type | None:
+    """Return the narrowest type that holds every value of both types exactly, and with the same meaning.
+
+    Returns None if there is no such type, as for a number and a text.
+    """
+    kinds = {first.kind, second.kind}
+    if second in (first, NULL):
+        return first
+    if first == NULL:
+        return second
+    if kinds <= {*INTEGER_RANGES, "decimal"}:
+        return _widen_exact_numbers(first, second)
+    if kinds <= {*FLOAT_KINDS, *INTEGER_RANGES} - {"int64", "uint64"}:
+        return FLOAT64
+    if kinds == {"text"}:
+        return Type("text", length=first.length and second.length and max(first.length, second.length))
+    if kinds == {"date", "datetime"}:
+        return first if first.kind == "datetime" else second
+    if kinds == {"duration", "interval"}:
+        return Type("interval")
+    if len(kinds) == 1 and first.kind in TIMED_KINDS:
+        return min(first, second, key=lambda timed: NANOSECONDS[timed.unit])
+    return _widen_children(first, second) if len(kinds) == 1 and first.kind in NESTED_KINDS else None
+
+
+def _widen_exact_numbers(*numbers: Type) -> Type:
+    if all(number.kind != "decimal" for number in numbers):
+        limits = [limit for number in numbers for limit in INTEGER_RANGES[number.kind]]
+        for kind, (low, high) in INTEGER_RANGES.items():
+            if low <= min(limits) and max(limits) <= high:
+                return Type(kind)
+    if DECIMAL in numbers:
+        return DECIMAL
+    scale = max(number.scale for number in numbers)
+    digits = [(number.precision or len(str(INTEGER_RANGES[number.kind][1]))) - number.scale for number in numbers]
+    return Type("decimal", max(digits) + scale, scale)
+
+
+def _widen_children(first: Type, second: Type) -> Type | None:
+    children = {child.name: child.type for child in first.children}
+    for child in second.children:
+        if (wider := widen_type(children.get(child.name, NULL), child.type)) is None:
+            return None
+        children[child.name] = wider
+    return Type(first.kind, children=tuple(Field(name, child) for name, child in children.items()))

@@ -1,0 +1,195 @@
+"""The type system: parsing, widening, exact conversion, and the evolution of a destination. pyarrow is the oracle."""
+
+import datetime as dt
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from collect_node.plugin import (
+    Batch,
+    Columns,
+    Field,
+    Permanent,
+    RecordsRefused,
+    Schema,
+    Type,
+    arrow,
+    build_schema,
+    parse_type,
+    values,
+)
+from collect_node.plugin.evolution import SchemaEvolution
+from collect_node.plugin.exact_json import from_json, to_json
+from collect_node.plugin.testing import make_context
+from collect_node.plugin.types import widen_type
+from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
+
+quick = settings(deadline=None, max_examples=200, database=None)
+COLUMNS = TYPES.flatmap(lambda kind: st.tuples(st.just(kind), st.lists(generate_values(kind), max_size=4)))
+ODD_TEXTS = (
+    st.text("0123456789-+.eEx :TZ", max_size=6)
+    | st.from_regex(
+        r"(0000|1970|2024|9999)-(00|02|12)-(00|28|30)"
+        r"([T ](00|23|24):(00|59):(00|60)(\.[019]{1,7})?(Z|\+02|-11:30|\+25:00)?)?",
+        fullmatch=True,
+    )
+    | st.sampled_from(["true", "N", "inf", "NaN", "0.12345678901234567891", "9007199254740993", "-0", "256", "٣"])
+)
+
+
+@quick
+@given(TYPES)
+def test_a_type_survives_its_text_and_arrow(kind: Type) -> None:
+    assert parse_type(str(kind)) == kind
+    assert arrow.from_arrow_type(arrow.to_arrow_type(kind)) == kind
+
+
+@pytest.mark.parametrize(
+    "text", ["", "int", "decimal(0)", "decimal(2,3)", "text(5", "list<>", "date; DROP", "map<text>"]
+)
+def test_an_unknown_type_lists_the_known_ones(text: str) -> None:
+    with pytest.raises(ValueError, match=r"is not a type; the types are boolean, "):
+        parse_type(text)
+
+
+@quick
+@given(COLUMNS)
+def test_values_survive_arrow_and_json(column: tuple[Type, list[Any]]) -> None:
+    kind, given_values = column
+    converted = [values.convert_value(value, kind) for value in given_values]
+    array = arrow.build_array(converted, kind)
+    array.validate(full=True)
+    assert repr(arrow.list_python_values(array)) == repr(converted)
+    if "json" not in str(kind):  # the JSON form of JSON's null is that of SQL's NULL
+        assert values.to_json_value(array.to_pylist()) == values.to_json_value(given_values)
+        for plain in (values.to_json_value(given_values), arrow.list_json_values(array)):
+            decoded = [values.convert_value(value, kind) for value in from_json(to_json(plain))]
+            assert values.to_json_value(decoded) == values.to_json_value(converted)
+
+
+@quick
+@given(FLAT_TYPES, FLAT_TYPES, st.data())
+def test_a_wider_type_holds_the_values_of_both(first: Type, second: Type, data: st.DataObject) -> None:
+    wider = widen_type(first, second)
+    assert wider == widen_type(second, first)
+    if wider is not None:
+        value = data.draw(generate_values(first))
+        assert repr(values.convert_value(values.convert_value(value, wider), first)) == repr(value)
+
+
+@quick
+@given(FLAT_TYPES, FLAT_TYPES, st.data())
+def test_a_cast_of_a_column_equals_that_of_its_values(own: Type, target: Type, data: st.DataObject) -> None:
+    given_values = data.draw(st.lists(generate_values(own), max_size=2))
+    _compare_casts(arrow.build_array(given_values, own), given_values, target)
+
+
+@settings(quick, max_examples=1500)
+@given(ODD_TEXTS, FLAT_TYPES)
+def test_arrow_parses_no_text_differently(text: str, target: Type) -> None:
+    _compare_casts(pa.array([text, None]), [text, None], target)
+
+
+def _compare_casts(array: pa.Array, given_values: list[Any], target: Type) -> None:
+    if (cast := arrow.cast_column(pa.chunked_array([array]), target)) is not None:
+        expected = [values.convert_value(value, target) for value in given_values]
+        assert values.to_json_value(arrow.list_python_values(cast)) == values.to_json_value(expected)
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        ("01067", "integer"), (1.5, "integer"), (128, "int8"), ("0x1F", "integer"), (2**53 + 1, "number"),
+        (Decimal("0.0049"), "decimal(10,2)"), (1000, "decimal(4,2)"), (0.1234567891, "float32"), ("abc", "text(2)"),
+        ("2024-01-31T10:00:00", "date"), ("2024-01-31T10:00:00.0000001Z", "timestamp"),
+        (2, "boolean"), ({"b": 1}, "struct<a: integer>"), ([1, "x"], "list<integer>"), ("1e999", "number"),
+    ],
+)  # fmt: skip
+def test_no_value_is_rounded_or_cut(value: Any, kind: str) -> None:
+    with pytest.raises(ValueError, match="it "):
+        values.convert_value(value, parse_type(kind))
+
+
+class Destination:
+    """A `SchemaEvolution`, and what it has told the user."""
+
+    def __init__(self, stored: Schema, *, legacy: bool = False, **options: Any) -> None:
+        self.changes: list[str] = []
+        self.changed_values: list[tuple[str, str, int]] = []
+        context = msgspec.structs.replace(
+            make_context(None),
+            legacy=legacy,
+            report_schema_change=self.changes.append,
+            count_changed_values=lambda *count: self.changed_values.append(count),
+        )
+        self.evolution = SchemaEvolution(context, stored, **options)
+
+    def write(self, *column: Any, declared: str = "") -> list[Any]:
+        schema = build_schema(a=declared) if declared else Schema()
+        return self.evolution.convert_batch(Batch("", [{"a": value} for value in column], 0, 1, schema=schema))["a"]
+
+    @property
+    def type(self) -> str:
+        return str(self.evolution.get_column("a").type)
+
+
+def test_a_declared_type_widens_its_column_and_says_so() -> None:
+    table = Destination(build_schema(a="decimal(10,2)"))
+    assert table.write(0.0049, declared="decimal(12,4)") == [Decimal("0.0049")]
+    assert table.changes == ["column a was widened from decimal(10,2) to decimal(12,4)"]
+
+
+def test_another_declared_type_stops_with_both_remedies() -> None:
+    with pytest.raises(Permanent, match=r"'a' is now text .* column is int32.*--full-refresh.*cast = \{ a = \"int32\""):
+        Destination(build_schema(a="int32")).write("01067", declared="text")
+
+
+def test_one_odd_value_is_refused_and_changes_no_type() -> None:
+    table = Destination(Schema())
+    with pytest.raises(RecordsRefused) as refused:
+        table.write(1, "high", 2)
+    assert [error.record for error in refused.value.errors] == [{"a": "high"}]
+    assert (table.write(1, 2), table.type) == ([1, 2], "int64")
+
+
+def test_an_inferred_column_follows_its_values() -> None:
+    table = Destination(Schema())
+    assert (table.write(None), table.type) == ([None], "null")
+    assert (table.write(1), table.type) == ([1], "int64")
+    assert (table.write(2, 2.5), table.type) == ([2.0, 2.5], "float64")
+
+
+@pytest.mark.parametrize("options", [{"fixed": {"a"}}, {"overrides": {"a": Type("int8")}}])
+def test_a_column_of_the_user_keeps_its_type(options: dict[str, Any]) -> None:
+    table = Destination(build_schema(a="int8"), **options)
+    assert table.write("7", declared="text") == [7]
+    with pytest.raises(RecordsRefused, match="a: 300 does not fit into int8: it is out of range"):
+        table.write(300, declared="integer")
+    assert (table.type, table.changes) == ("int8", [])
+
+
+def test_a_legacy_task_keeps_its_columns() -> None:
+    assert Destination(build_schema(a="number"), legacy=True).write(0.1, declared="decimal(12,2)") == [0.1]
+    assert Destination(build_schema(a="text"), legacy=True).write("/w==", declared="binary") == ["/w=="]
+
+
+def test_special_values_are_counted_or_refused() -> None:
+    table = Destination(Schema())
+    assert table.write("0000-00-00", "2024-01-31", declared="date") == [None, dt.date(2024, 1, 31)]
+    assert table.changed_values == [("a", "a zero date was stored as null", 1)]
+    with pytest.raises(RecordsRefused, match="'infinity' does not fit into date"):
+        table.write("infinity", declared="date")
+
+
+def test_columns_are_cast_without_rows_unless_a_value_is_doubtful() -> None:
+    evolution, schema = Destination(Schema()).evolution, Schema((Field("a", Type("int64"), inferred=True),))
+    plain, odd = (Batch("", Columns(pa.table({"a": ["1", text]})), 0, 1, schema=schema) for text in ("2", "0x1F"))
+    assert evolution.cast_table(plain) == pa.table({"a": [1, 2]})
+    assert evolution.cast_table(odd) is None
+    with pytest.raises(RecordsRefused, match="0x1F"):
+        evolution.convert_batch(odd)
