@@ -23,8 +23,10 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Protocol 2 is that of version 1.0.0. Protocol 1 was never published, and is not supported.
+Protocol 2 is that of version 1.0.0. Protocol 1 was never published, and is not supported. Protocol 3 adds typed
+streams: a task uses them if the mesh spoke it when the task was submitted or last reset.
 """
 
-PROTOCOL = 2
+PROTOCOL = 3
 OLDEST_PROTOCOL = 2
+TYPED_PROTOCOL = 3

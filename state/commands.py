@@ -68,6 +68,7 @@ class ChangeRetryPolicy(Command, frozen=True):
 class ReplaceSpec(Command, frozen=True):
     """`generation`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
     because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
+    `protocol`: set if the user resets the task: the protocol that the mesh speaks.
     """
 
     kind = "replace"
@@ -76,6 +77,7 @@ class ReplaceSpec(Command, frozen=True):
     rescheduled: bool = False
     edited: bool = False
     cursor: Any = msgspec.UNSET
+    protocol: int = 0
 
 
 class RunCommand(Command, frozen=True):

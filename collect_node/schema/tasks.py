@@ -102,6 +102,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `late_s`: the seconds by which a run is overdue.
     - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
     - `dead_letters`: the rejected records of all runs that still wait to be replayed or discarded.
+    - `legacy`: it keeps the types, keys and layout of version 1.0.0 until it is reset.
     """
 
     id: str
@@ -128,6 +129,7 @@ class Task(msgspec.Struct, kw_only=True):
     last_run: str | None = None
     last_error: str | None = None
     dead_letters: int = 0
+    legacy: bool = False
 
 
 def is_selected(task: Task, action: str, states: Collection[str]) -> bool:

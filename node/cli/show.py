@@ -318,6 +318,8 @@ def format_task(task: Task, names: NodeNames) -> str:
     if pruned := task.pruned:
         states = ", ".join(f"{count:,} {state}" for state, count in pruned.runs.items())
         head["pruned runs"] = f"{states}; {pruned.records.written:,} records written"
+    if task.legacy:
+        head["output"] = "types, keys and layout as in version 1.0.0, until `collect run --full-refresh`"
     return format_pairs(head | _describe_forecast(task), colour=should_use_colour())
 
 

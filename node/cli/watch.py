@@ -140,6 +140,9 @@ def format_task_line(task: Task, trouble: str | None) -> str:
         if run.eta_s is not None and task.state not in TERMINAL:
             parts.append(f"eta {timedelta(seconds=round(run.eta_s))}")
         parts.append(_format_count(run.records.dead, "dead letter") if run.records.dead else "")
+        changed = sum(run.records.changed_values.values())
+        parts.append(_format_count(changed, "changed value") if changed else "")
+        parts.append(_format_count(len(run.schema_changes), "schema change") if run.schema_changes else "")
     parts.append(sanitize_text(task.reason or (run and run.error) or ""))
     return "  ".join(filter(None, [*parts, trouble and f"({trouble})"]))
 

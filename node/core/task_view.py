@@ -297,6 +297,7 @@ class TaskReader:
             lag_s=self.live_task.measure_lag(self.wall_ms),
             late_s=self.live_task.measure_lateness(self.wall_ms),
             as_of=format_timestamp(self.wall_ms),
+            legacy=self.live_task.is_legacy,
             warnings=[self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits],
         )
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from gossip.versions import PROTOCOL
 from node.spec.schedule import format_run_instant
 from sharding.ids import TaskId, derive_batch_name, format_task_ids
 from sharding.slots import GROUP_LINES, SLOTS, digest_to_slot, hash_submit_group, hash_task_name, make_slot
@@ -25,12 +26,16 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 
 
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    """The node that accepts a submit: its id, its writer, and the fingerprints of the roots that the specs use."""
+    """The node that accepts a submit: its id, its writer, and the fingerprints of the roots that the specs use.
+
+    `protocol`: the protocol that the mesh speaks.
+    """
 
     node: str
     writer: Writer
     roots: Mapping[str, str] = {}
     slots: int = SLOTS
+    protocol: int = PROTOCOL
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,6 +85,7 @@ def build_submit_facts(
             content=submission.content,
             name=submission.name,
             roots=dict(origin.roots),
+            protocol=origin.protocol,
         )
         facts.append((submission.batch, model.make_fact_key("b", submission.batch, start, origin.writer), part))
         start += len(specs)

@@ -91,7 +91,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `past`: only for a job that plans or publishes. An older steward sends none.
-    `legacy`: see `PluginContext`. `schema`: the `Schema` that the plan has inferred, as JSON values.
+    `legacy`: see `PluginContext`; an older steward sends none.
+    `schema`: the `Schema` that the plan has inferred, as JSON values.
     """
 
     key: JobKey
@@ -125,7 +126,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     past: TaskPast | None = None
     positions: tuple[int, ...] = ()
     replaced: dict[str, Any] | None = None
-    legacy: bool = False
+    legacy: bool = True
     schema: Any = None
 
     @property

@@ -6,6 +6,7 @@ import msgspec
 
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
+from gossip.versions import TYPED_PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs
 from node.core.protocol.messages import NodeFacts
@@ -314,6 +315,7 @@ class Leasing:
             spec=specs[0],
             token=self.scheduler.ensure_claim(group.slot),
             shards=("0",),
+            legacy=ledger.batches[group.batch].protocol < TYPED_PROTOCOL,
             replaces=True,  # only tasks with mode "full" are queued in bulk
             past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
         )

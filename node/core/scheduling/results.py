@@ -371,7 +371,8 @@ class ResultRecorder:
         task.mark_run_ended(run.name)
         self.counters.runs[task.tenant, state] += 1
         self.ended.append(task)
-        self.scheduler.emit_notice(task, state, run=run.name, error=error or None)
+        changes = {"schema_changes": list(fact.totals.schema_changes)} if fact.totals.schema_changes else {}
+        self.scheduler.emit_notice(task, state, run=run.name, error=error or None, **changes)
 
     # ---- flushing
 

@@ -218,6 +218,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         least=run.min_records if run.solo else 0,
         notes=source_state,
         schema=run.schema,
+        legacy=task.is_legacy,
         replaced=_find_replaced_positions(task, run) if plans and spec.mode == "full" and not source_state else None,
     )
 

@@ -478,7 +478,7 @@ def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Regi
     _require_idle_task(reader)
     canonical = msgspec.json.encode(spec, order="deterministic")
     if encoded_cursor is None:
-        return ReplaceSpec(canonical, generation=1)
+        return ReplaceSpec(canonical, generation=1, protocol=reader.core.protocol)
     if len(encoded_cursor) > MAX_CURSOR_BYTES:
         raise build_refusal(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
     cursor = msgspec.json.decode(encoded_cursor)
@@ -502,7 +502,7 @@ def _build_reset_command(reader: TaskReader, registry: Registry) -> ReplaceSpec:
     _require_idle_task(reader)
     seen = [fact.sink_generation or 0 for run in reader.facts.runs.values() for fact in run.facts.values()]
     step = max([generation, *seen]) + 1 - generation
-    return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step)
+    return ReplaceSpec(msgspec.json.encode(spec, order="deterministic"), generation=step, protocol=reader.core.protocol)
 
 
 def _require_idle_task(reader: TaskReader) -> None:

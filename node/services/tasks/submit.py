@@ -292,6 +292,7 @@ class TaskCreator:
                 new.append(submission)
                 self._check_name_conflict(submission, call.tenant)
                 origin = SubmitOrigin(
+                    protocol=self._core.protocol,
                     node=call.origin,
                     writer=self._core.writer,
                     roots=call.roots,
@@ -374,9 +375,9 @@ class TaskCreator:
         commands: list[Command] = []
         if deleted:
             self._check_name_conflict(submission, call.tenant)
-            commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1)]
+            commands += [Undelete(), ReplaceSpec(submission.specs[0], generation=1, protocol=self._core.protocol)]
         elif anew or spec.range != submitted.range:
-            commands.append(ReplaceSpec(submission.specs[0], generation=int(anew)))
+            commands.append(ReplaceSpec(submission.specs[0], generation=int(anew), protocol=self._core.protocol))
         return [*commands, StartRun(name_run("submit", reader, key), force=force)]
 
 

@@ -78,5 +78,7 @@ def _list_run_events(reader: TaskReader) -> Iterator[LogEntry]:
             yield LogEntry(run.started_at, f"run {run.id} began")
         if run.finished_at:
             anomalies = [anomaly.text for anomaly in run.anomalies]
-            details = filter(None, (run.state, f"{run.records.written:,} records", run.error, *anomalies))
+            changed = [f"{count:,} in {reason}" for reason, count in run.records.changed_values.items()]
+            details = filter(None, (run.state, f"{run.records.written:,} records", run.error, *changed, *anomalies))
+            yield from (LogEntry(run.finished_at, f"run {run.id}: {change}") for change in run.schema_changes)
             yield LogEntry(run.finished_at, f"run {run.id} ended: {', '.join(details)}")
