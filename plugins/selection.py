@@ -36,11 +36,11 @@ class RecordFilter(msgspec.Struct):
     drop_reason: str = ""
     reports: bool = True
 
-    def find_max_cursor(self, records: Sequence[Record]) -> Any:
+    def find_max_cursor(self, records: Any, list_values: Callable[[Any, str], list[Any]] = ordering.get_column) -> Any:
         """Return the highest value of the field, or None if the values are in standard form."""
         if self.layout is formats.STANDARD:
             return None
-        keys = map(self.layout.read, ordering.get_column(records, self.field))
+        keys = map(self.layout.read, list_values(records, self.field))
         top = max((key for key in keys if key is not None), default=None)
         return None if top is None else ordering.from_sort_key(top)
 
@@ -48,12 +48,15 @@ class RecordFilter(msgspec.Struct):
         """Return the records that the shard keeps, and why it drops the others."""
         if self.keep is None:
             return records, []
-        values = ordering.get_column(records, self.field)
+        kept, dropped = self.filter_values(ordering.get_column(records, self.field))
+        return records if all(kept) else list(itertools.compress(records, kept)), dropped
+
+    def filter_values(self, values: Sequence[Any]) -> tuple[list[bool], list[Dropped]]:
+        """Return for each value of the field whether the shard keeps its record, and why it drops the others."""
+        assert self.keep is not None
         kept = list(map(self.keep, values))
-        if all(kept):
-            return records, []
         others = itertools.compress(values, map(operator.not_, kept))
-        return list(itertools.compress(records, kept)), self.count_dropped_records(others)
+        return kept, [] if all(kept) else self.count_dropped_records(others)
 
     def count_dropped_records(self, values: Iterable[Any]) -> list[Dropped]:
         """Count the dropped records with these values, by reason."""

@@ -5,4 +5,5 @@ shards      describes in a plan which parts of which files a shard reads
 seen_files  remembers what earlier runs have read, so that an incremental run reads only new data
 lines       reads whole lines with their exact byte offsets, and refuses files of another format
 casts       converts text to numbers, dates and other types
+columns     selects rows of Arrow tables and adds fields to them
 """

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 
@@ -28,20 +28,25 @@ from collect_node.plugin import (
     Batch,
     CollectContext,
     CollectRequest,
+    Columns,
     Dropped,
+    Field,
     Permanent,
     PluginContext,
     PluginOptions,
     Record,
     Rejected,
     Retryable,
+    Schema,
     ShardPlan,
     Source,
     Stream,
     ordering,
+    types,
 )
 from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node.plugin.tree import is_pattern
+from collect_node.plugin.values import infer_type as infer_value_type
 from plugins.files.reading.casts import infer_type
 from plugins.files.reading.lines import find_complete_end
 from plugins.files.reading.seen_files import find_unread_segments
@@ -74,6 +79,9 @@ from plugins.files.writing.partitions import (
 )
 from plugins.formats import check_layouts
 from plugins.selection import RecordFilter, Sample, build_record_filter, choose_layout, slice_range
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 DEFAULT_SHARD_BYTES = 32 << 20
 """Bytes of a shard if the run asks for no number of shards: a few seconds of work."""
@@ -172,7 +180,7 @@ FileOptionsT = TypeVar("FileOptionsT", bound=FileOptions)
 
 class ReadResult(msgspec.Struct):
     """What a reader returned. `scanned`: records read, 0 at the end. `size`: their bytes. `ignored`: the input that is
-    not a record, counted by reason.
+    not a record, counted by reason. `table`: the records as columns; `records` is then empty.
     """
 
     records: list[Record] = []
@@ -181,6 +189,7 @@ class ReadResult(msgspec.Struct):
     ignored: dict[str, int] = {}
     scanned: int = 0
     size: int = 0
+    table: "pa.Table | None" = None
 
     def count_ignored_records(self, reason: str, count: int = 1) -> None:
         self.ignored[reason] = self.ignored.get(reason, 0) + count
@@ -197,6 +206,10 @@ class SegmentReader:
     selection: RecordFilter | None = None
     structs = False
     """Whether records may be structs."""
+    columnar = False
+    """Whether records may be an Arrow table; see `_read_table`."""
+    schema = Schema()
+    """The fields of the records, as far as they are known. Batches carry it."""
     position = 0
     _end: int | None
     """Where the segment ends, if positions count records."""
@@ -216,9 +229,16 @@ class SegmentReader:
     def close(self) -> None:
         self._exit_stack.close()
 
+    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:  # noqa: ARG002 -- for subclasses
+        """Choose the form of the records before a shard reads them. Subclasses may set `schema` here."""
+        self.structs = context.accepts_structs and self.selection is None and not self.options.file_field
+        self.columnar = context.accepts_columns
+
     def read_chunk(self, max_records: int, size: int) -> ReadResult:
         """Read until about `max_records` records or `size` bytes, whichever comes first."""
         chunk = ReadResult()
+        if self.columnar and self._read_table(max_records, size, chunk):
+            return chunk
         while chunk.size < size and (left := max_records - len(chunk.records)) > 0:
             count = max(1, min(self.parse_rows, left, int((size - chunk.size) / self._mean_record_bytes)))
             if self._end is not None:
@@ -240,6 +260,19 @@ class SegmentReader:
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         """Add up to `count` records to the chunk, and move the position. Adds nothing at the end."""
         raise NotImplementedError
+
+    def _read_table(self, max_records: int, size: int, chunk: ReadResult) -> bool:  # noqa: ARG002 -- for subclasses
+        """Fill the empty chunk with `_set_selected_table`, and move the position. False: read rows instead."""
+        return False
+
+    def _set_selected_table(self, table: "pa.Table", chunk: ReadResult) -> None:
+        """Give the chunk the rows that the segment selects."""
+        if self.selection is not None:
+            from plugins.files.reading.columns import select_rows
+
+            table, dropped = select_rows(table, self.selection)
+            chunk.dropped += dropped
+        chunk.table = table
 
     def _add_selected_records(self, records: list[Record], chunk: ReadResult) -> None:
         """Add the records that the segment selects."""
@@ -282,9 +315,28 @@ class PartitionReader(SegmentReader):
     def close(self) -> None:
         self._reader.close()
 
+    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
+        self._reader.prepare_output(context, legacy=legacy)
+        self._reader.structs = False
+        self.schema = self._reader.schema
+        if self.schema.fields:
+            own, planned = self.schema.index_fields(), context.request.schema.index_fields()
+            for name, value in self._values.items():
+                own.setdefault(name, planned.get(name) or Field(name, infer_value_type([value]), inferred=True))
+            self.schema = Schema(tuple(own.values()), self.schema.key)
+
     def read_chunk(self, max_records: int, size: int) -> ReadResult:
         chunk = self._reader.read_chunk(max_records, size)
         self.position = self._reader.position
+        if chunk.table is not None:
+            from plugins.files.reading.columns import add_partition_columns
+
+            if (added := add_partition_columns(chunk.table, self._values)) is not None:
+                chunk.table, chunk.dropped = added[0], chunk.dropped + added[1]
+                if self._selects:
+                    self._set_selected_table(chunk.table, chunk)
+                return chunk
+            chunk.records, chunk.table = list(Columns(chunk.table)), None
         chunk.dropped += add_partition_values(chunk.records, self._values)
         if self._selects:
             records, chunk.records = chunk.records, []
@@ -372,14 +424,17 @@ class FileSource(Source[FileOptionsT]):
         while numbered := await self._call_blocking(next, segments, None):
             number, segment = numbered
             reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
-            reader.structs = context.accepts_structs and reader.selection is None and not self.options.file_field
             with contextlib.closing(reader):
+                reader.prepare_output(context, legacy=self.context.legacy)
+                reader.schema, first = self._add_file_field(reader.schema), position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
                     end = [number, reader.position] if is_bundle else reader.position
-                    yield self._build_batch(chunk, position, end, segment.input_file.label, reader.selection)
+                    yield self._build_batch(chunk, position, end, segment.input_file.label, reader)
                     position = end
                     del chunk  # the next one takes its place in the cache
                     await asyncio.sleep(0)
+            if position is first and reader.schema.fields:  # a file without records still has columns
+                yield Batch(self.options.stream, [], position, position, schema=reader.schema)
             await self._call_blocking(self._check_file_unchanged, segment)
             if (
                 context.request.mode == "incremental"
@@ -422,23 +477,34 @@ class FileSource(Source[FileOptionsT]):
         reports, new = context.request.range is None or "r" in flags, "n" in flags
         return lambda sample: build_record_filter(context, sample, self.options.formats, reports=reports, new=new)
 
-    def _build_batch(
-        self, chunk: ReadResult, start: Any, end: Any, label: str, selection: RecordFilter | None
-    ) -> Batch:
-        max_cursor = selection.find_max_cursor(chunk.records) if selection is not None else None
-        if field := self.options.file_field:
-            for record in chunk.records:
+    def _add_file_field(self, schema: Schema) -> Schema:
+        if not (schema.fields and (name := self.options.file_field)):
+            return schema
+        return Schema(tuple((schema.index_fields() | {name: Field(name, types.TEXT)}).values()), schema.key)
+
+    def _build_batch(self, chunk: ReadResult, start: Any, end: Any, label: str, reader: SegmentReader) -> Batch:
+        selection, field = reader.selection, self.options.file_field
+        records: Sequence[Record] = chunk.records
+        if chunk.table is None:
+            max_cursor = selection and selection.find_max_cursor(records)
+            for record in records if field else ():
                 record[field] = label
+        else:
+            from plugins.files.reading.columns import list_field_values, set_constant
+
+            max_cursor = selection and selection.find_max_cursor(chunk.table, list_field_values)
+            records = Columns(set_constant(chunk.table, field, label) if field else chunk.table)
         ignored = (Dropped(reason, count, expected=True) for reason, count in chunk.ignored.items())
         return Batch(
             stream=self.options.stream,
-            records=chunk.records,
+            records=records,
             start=start,
             end=end,
             bytes=chunk.size,
             rejected=chunk.rejected,
             dropped=[*chunk.dropped, *ignored],
             max_cursor=max_cursor,
+            schema=reader.schema,
         )
 
     # ---- planning

@@ -63,14 +63,19 @@ def add_partition_values(records: Sequence[Record], values: Mapping[str, Any]) -
     unused = []
     for name, value in values.items():
         in_file = Counter(to_text(record[name]) for record in records if record.get(name) is not None)
-        expected = ordering.to_sort_key(to_text(value))
-        if count := sum(count for text, count in in_file.items() if ordering.to_sort_key(text) != expected):
-            reason = "a partition folder's value was not used, because the file has another one"
-            unused.append(Dropped(reason, count, f"{name}={to_text(value)}", expected=True))
+        unused += report_unused_value(name, value, in_file)
         for record in records:
             if record.get(name) is None:
                 record[name] = value
     return unused
+
+
+def report_unused_value(name: str, value: Any, in_file: Counter[Any]) -> list[Dropped]:
+    """Report the records whose own value differs from that of their folder. `in_file`: counts their values."""
+    expected = ordering.to_sort_key(to_text(value))
+    count = sum(count for own, count in in_file.items() if ordering.to_sort_key(to_text(own)) != expected)
+    reason = "a partition folder's value was not used, because the file has another one"
+    return [Dropped(reason, count, f"{name}={to_text(value)}", expected=True)] if count else []
 
 
 def check_partition(partition_by: Sequence[str]) -> None:
