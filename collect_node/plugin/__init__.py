@@ -23,6 +23,7 @@ from collect_node.plugin.data import (
     Dropped,
     Effect,
     Erasure,
+    FirstRun,
     Position,
     Range,
     Record,
@@ -45,6 +46,6 @@ __all__ = [  # noqa: RUF022 -- by subject
     "Record", "Batch", "Position", "Rejected", "Dropped",
     "Type", "Field", "Schema", "parse_type", "build_schema", "Columns", "JsonText",
     "CollectRequest", "Range", "Since", "ShardPlan", "CollectContext", "Stream",
-    "SinkContext", "Checkpoint", "RunSummary", "SinkHistory", "Erasure",
+    "SinkContext", "Checkpoint", "RunSummary", "FirstRun", "SinkHistory", "Erasure",
     "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved",
 ]  # fmt: skip

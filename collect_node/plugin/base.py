@@ -27,6 +27,7 @@ from collect_node.plugin.data import (
     Effect,
     Erasure,
     ExportPiece,
+    FirstRun,
     FolderReport,
     OutputFiles,
     Position,
@@ -262,6 +263,7 @@ class Sink(Plugin[OptionsT]):
     Attributes:
         effect: How often a record is stored if nodes die.
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
+        first_run_modes: The modes in which the node offers small runs to `commit_first_run`.
         verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
 
     """
@@ -269,6 +271,7 @@ class Sink(Plugin[OptionsT]):
     modes: ClassVar[frozenset[str]] = frozenset({"append"})
     effect: ClassVar[Effect] = Effect.EXACTLY_ONCE
     refuses_at_commit: ClassVar[bool] = False
+    first_run_modes: ClassVar[frozenset[str]] = frozenset()
     verifiable: ClassVar[bool] = False
 
     def __init_subclass__(cls, **keywords: Any) -> None:
@@ -301,6 +304,15 @@ class Sink(Plugin[OptionsT]):
 
     async def publish(self, run: RunSummary) -> None:
         """Make the records of finished shards visible. Must be idempotent: it may run twice, on any node."""
+
+    async def commit_first_run(self, run: FirstRun) -> bool:
+        """Store and publish a small run in one atomic step, if the sink has no trace of its task. Called before `open`.
+
+        It may share a transaction with other tasks; see `PluginContext.shared`. If it returns True, the other methods
+        must afterwards answer as if the run had been opened, committed and published. To decline, for example because a
+        record is refused, store nothing and return False. The node then goes on to check and open this instance.
+        """
+        return False
 
     async def check_batch(self, batch: Batch) -> None:
         """Raise the same `RecordError` as `write`, but store nothing. Finds the dead letters of a node that died."""

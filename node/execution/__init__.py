@@ -16,6 +16,7 @@ delivery never depends on them.
     trial            reads the first records of a source, without a sink
     pipeline         runs one shard: source -> transforms -> sinks -> commit
     sinks            writes to the sinks of a shard and tracks the position of each
+    first_run        lets a sink store the first run of a small task in one step, together with other tasks
     sink_check       checks that a sink and the mesh agree about the earlier runs and the finished shards
     records          gives JSON values to the plugins that are not `typed`
     progress         counts records and reports the progress of a shard

@@ -38,6 +38,7 @@ from node.core.protocol.jobs import (
     explain_unusable_run,
     hash_position,
 )
+from node.execution.first_run import DeferredSinks, may_commit_first_run
 from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import Pipeline
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
@@ -220,11 +221,12 @@ class JobRun:
         return plan
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
-        self._pipeline = pipeline = Pipeline(self.plugins, self._host, self.control, self._emit)
+        sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
+        self._pipeline = pipeline = Pipeline(self.plugins, self._host, self.control, self._emit, sinks)
         await pipeline.run()
         if not pipeline.done:
             return self._describe_early_stop()
-        if publish:
+        if publish and not pipeline.published:
             await pipeline.close()
             progress, counts = pipeline.progress, pipeline.progress.counts
             if error := explain_unusable_run(counts.read, progress.records, counts.drops, min_records=self.job.least):

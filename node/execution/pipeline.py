@@ -63,7 +63,12 @@ class Pipeline:
     """
 
     def __init__(
-        self, plugins: JobPlugins, host: PluginHost, control: JobControl, emit: Callable[[JobReport], None]
+        self,
+        plugins: JobPlugins,
+        host: PluginHost,
+        control: JobControl,
+        emit: Callable[[JobReport], None],
+        sinks: ShardSinks | None = None,
     ) -> None:
         self._plugins = plugins
         self._host = host
@@ -76,7 +81,7 @@ class Pipeline:
         self._rate_limited = plugins.needs_rate_limit
         self._source_step = f"source {plugins.source}"
         self._step = ""
-        self._sinks = ShardSinks(plugins)
+        self._sinks = sinks or ShardSinks(plugins)
         self._source: Source | None = None
         self._transforms = ShardTransforms(plugins)
         self._background_commit: asyncio.Task[None] | None = None
@@ -92,6 +97,11 @@ class Pipeline:
     def step(self) -> str:
         """The plugin that is running, for error messages."""
         return self._step or self._transforms.step or self._sinks.step
+
+    @property
+    def published(self) -> bool:
+        """Whether the sinks have published the run together with their last commit."""
+        return self._sinks.published
 
     async def run(self) -> None:
         """Run until the source ends or the job must stop. Raises the errors of plugins."""
@@ -189,9 +199,20 @@ class Pipeline:
             await close_stream(stream)
         if self._exhausted:
             self._sinks.on_source_end(self._read_to, self.progress.letters)
+            await self._finish_run()
         await self._commit_last_writes()
         self._record_stage_time("sinks")
         await self._close_source()
+
+    async def _finish_run(self) -> None:
+        """Let the sinks publish the run with their last commit, if they can."""
+        if self._control.stop_reason is not StopReason.STOP:
+            await self._await_background_commit()
+            self._step, self._control.shielded = "", True
+            try:
+                await self._sinks.finish_run(self._read_to, publishable=self.progress.is_publishable)
+            finally:
+                self._control.shielded = False
 
     async def _fetch_batch(self, stream: AsyncIterator[Batch]) -> Batch | None:
         """Fetch the next batch within the rate limit. Returns None if the source ended, the job must stop, or a

@@ -131,6 +131,7 @@ class JobPlugins:
 
     def __init__(self, job: Job, host: PluginHost) -> None:
         self.job = job
+        self.registry = host.registry
         self.key = job.key
         """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.secret_values: set[str] = set()

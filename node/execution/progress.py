@@ -12,7 +12,7 @@ import msgspec
 from collect_node.plugin import Batch, Dropped, Position
 from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
-from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport
+from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_missing_cursor, explain_unusable_run
 from node.execution.dead_letters import DeadLetters, add_digests
 from node.execution.plugins import Cadence, JobPlugins
 from node.execution.records import list_cursor_values, list_first_records
@@ -75,6 +75,16 @@ class ShardProgress:
     def records(self) -> int:
         """Records in the sink, as far as is known."""
         return (self._initial_records or 0) + self.counts.written
+
+    @property
+    def is_publishable(self) -> bool:
+        """Whether the run could be published if it ended now, and no dead letter has to be stored first."""
+        live, job = self._live, self._job
+        records = (self._initial_records or 0) + live.written
+        unusable = explain_unusable_run(live.read, records, live.drops, min_records=job.least)
+        return not (
+            self.letters.uncommitted or unusable or explain_missing_cursor(job.since, self.pending_cursor, records)
+        )
 
     def on_sinks_opened(self, sink_records: int | None, max_cursor: Any) -> None:
         """Adopt the state that the sinks report when they are opened.

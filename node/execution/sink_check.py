@@ -196,12 +196,10 @@ async def verify_sink(plugins: JobPlugins, index: int, sink: Sink, *, task: str 
     facts = await _read_sink_facts(plugins, index, sink, task, past)
     if conflict := find_sink_conflict(job, plugins.spec, past, facts):
         raise _build_conflict_error(plugins, conflict, _find_newest_generation(facts))
-    identity = TaskIdentity(created_ms=past.created_ms[0], request=past.request, generation=job.generation)
-    if job.mode != "full":
-        identity = msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
+    identity = build_identity(job, past)
     if identity == facts.identity:
         return
-    await sink.write_identity(task, msgspec.json.encode(identity).decode())
+    await sink.write_identity(task, encode_identity(identity))
     history = facts.history
     repeats = job.mode != "full" and not facts.deduplicates and history.run != job.sink_run
     if repeats and _has_later_run(job, past, history):
@@ -231,6 +229,15 @@ async def _read_sink_facts(plugins: JobPlugins, index: int, sink: Sink, task: st
         deduplicates=spec.sink[index].get("mode") == "upsert" or not plugins.replayable,
         replayable=plugins.replayable,
     )
+
+
+def build_identity(job: Job, past: TaskPast) -> TaskIdentity:
+    identity = TaskIdentity(created_ms=past.created_ms[0], request=past.request, generation=job.generation)
+    return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
+
+
+def encode_identity(identity: TaskIdentity) -> str:
+    return msgspec.json.encode(identity).decode()
 
 
 def _decode_identity(text: str) -> TaskIdentity | None:

@@ -103,19 +103,31 @@ class ShardSinks:
         self.step = ""
         self.opened_at = Checkpoint()
         """What the last sink had committed when it was opened."""
+        self.published = False
+        """Whether the sinks have published the run together with their last commit."""
 
     async def open(self) -> None:
+        for index in range(len(self._plugins.spec.sink)):
+            await self._create_sink(index)
+            await self._open_sink(index)
+
+    async def _create_sink(self, index: int) -> None:
         spec, job = self._plugins.spec, self._plugins.job
-        for index, sink_spec in enumerate(spec.sink):
-            self.step = f"sink {sink_spec['plugin']}"
-            plugin = await self._plugins.create_sink(index)
-            earlier_rejects = DeadLetters(job.key.shard, allowed=job.dead_budget, secrets=self._plugins.secret_values)
-            sink = ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects)
-            self._sinks.append(sink)
-            if plugin.verifiable:
-                await verify_sink(self._plugins, index, plugin)
-            self.opened_at = await plugin.open(self._plugins.build_sink_context(index))
-            sink.position = self.opened_at.position
+        self.step = f"sink {spec.sink[index]['plugin']}"
+        plugin = await self._plugins.create_sink(index)
+        earlier_rejects = DeadLetters(job.key.shard, allowed=job.dead_budget, secrets=self._plugins.secret_values)
+        self._sinks.append(ShardSink(plugin, self.step, 1 + len(spec.transform) + index, earlier_rejects))
+
+    async def _open_sink(self, index: int) -> None:
+        sink = self._sinks[index]
+        self.step = sink.step
+        if sink.plugin.verifiable:
+            await verify_sink(self._plugins, index, sink.plugin)
+        self.opened_at = await sink.plugin.open(self._plugins.build_sink_context(index))
+        sink.position = self.opened_at.position
+
+    async def finish_run(self, position: Position, *, publishable: bool) -> None:
+        """Handle the end of the source, before the last commit. `publishable`: nothing is left to do but to publish."""
 
     @property
     def positions(self) -> list[Position]:

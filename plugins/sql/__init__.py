@@ -22,7 +22,8 @@ Writing. `columns` creates tables and changes them as records need it, with the 
 writes the records of a shard, `state` the positions of the shards, and `publish` publishes the rows of a finished run,
 which `transfer` moves into the user's tables. `ownership` knows which tables and columns are the task's own, and
 `constraints` respects the rules of the user's tables.
-`verify` reports which runs and rows the database still has.
+`verify` reports which runs and rows the database still has. `group_commit` stores the first runs of small tasks in
+shared transactions, and each of them leaves one row of `receipts`.
 
 The sink keeps its positions in the same database as the user's tables. So a commit is one transaction, and each record
 is stored exactly once.

@@ -37,23 +37,33 @@ def to_columns(records: Sequence[Record]) -> dict[str, Sequence[Any]]:
 
 
 class SchemaManager:
-    """Evolves the schema of tables to fit the records. `types`: the column kinds that the task names."""
+    """Evolves the schema of tables to fit the records. `types`: the column kinds that the task names.
 
-    def __init__(self, db: Database, schema: str | None, types: ColumnKinds) -> None:
+    Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table.
+    """
+
+    def __init__(self, db: Database, schema: str | None, types: ColumnKinds, *, may_alter: bool = True) -> None:
         self._db = db
+        self._may_alter = may_alter
         self.schema = schema
         self._types = types
         self._tables: dict[str, TableSchema] = {}
         self._rules: dict[str, WriteRules] = {}
+
+    def use_database(self, db: Database) -> None:
+        """Continue on another connection, with the descriptions that are cached."""
+        self._db = db
 
     def quote_table(self, name: str) -> str:
         return self._db.quote_table(self.schema, name)
 
     async def describe_table(self, name: str) -> TableSchema | None:
         """Return the cached description of a table, or None if it does not exist."""
-        if table := self._tables.get(name) or await self._db.describe_table(self.schema, name):
-            self._tables[name] = table
-        return table
+        if name not in self._tables:
+            async with self._db.combine_statements():
+                if table := await self._db.describe_table(self.schema, name):
+                    self._tables[name] = table
+        return self._tables.get(name)
 
     async def describe_columns(self, name: str) -> dict[str, Column]:
         """Return the columns of a table as `index_columns` does."""
@@ -66,7 +76,8 @@ class SchemaManager:
     async def read_write_rules(self, name: str) -> WriteRules:
         """Read the rules of a table. A table that does not exist has none."""
         if name not in self._rules and await self.describe_table(name) is not None:
-            self._rules[name] = await self._db.read_write_rules(self.schema, name)
+            async with self._db.combine_statements():
+                self._rules[name] = await self._db.read_write_rules(self.schema, name)
         return self._rules.get(name, WriteRules())
 
     async def find_foreign_keys(self, name: str, *, incoming: bool) -> list[ForeignKey]:
@@ -193,6 +204,8 @@ class SchemaManager:
             statements = plan_ddl(table)
             if table is not None and not statements:
                 return table
+            if not self._may_alter:
+                break
             self._tables.pop(name, None)
             try:
                 for statement in statements:

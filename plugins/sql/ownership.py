@@ -40,11 +40,14 @@ class TableOwnership(SinkPart):
     task: str
     _claims: dict[tuple[str, str], set[str]] = dataclasses.field(default_factory=dict)
 
-    async def load_claims(self) -> None:
-        """Read the claims, and adopt the tables that version 1.0.0 has written. Call it outside of transactions."""
+    async def ensure_claims_table(self) -> None:
+        """Create the table of claims if it is missing. Call it outside of transactions."""
         await self.schemas.ensure_table(
             CLAIMS_TABLE, {field: [] for field in _FIELDS}, dict.fromkeys(_FIELDS, "text"), _FIELDS
         )
+
+    async def load_claims(self) -> None:
+        """Read the claims, and adopt the tables that version 1.0.0 has written."""
         tables = await self.state.select_rows(TABLES, "name, staging")  # first, as `OPENED` is stored before these
         await self.refresh_claims()
         if unclaimed := [row for row in tables if not self.has_claim(row[0], TableClaim.OPENED)]:

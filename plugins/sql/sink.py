@@ -21,6 +21,7 @@ from collect_node.plugin import (
     Checkpoint,
     CollectError,
     Erasure,
+    FirstRun,
     Permanent,
     Position,
     PositionMoved,
@@ -37,9 +38,11 @@ from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import SchemaManager
 from plugins.sql.connection import SqlOptions, connect_database, list_database_files
 from plugins.sql.database import KIND_PATTERN, KINDS, Database
+from plugins.sql.group_commit import commit_in_group
 from plugins.sql.ownership import TableOwnership
 from plugins.sql.publish import SqlPublisher
-from plugins.sql.state import NEW_CHECKPOINT, POSITIONS, PUBLISHED, STAGED, TARGETS, StateTables
+from plugins.sql.receipts import expand_receipt
+from plugins.sql.state import IDENTITIES, NEW_CHECKPOINT, POSITIONS, PUBLISHED, STAGED, TARGETS, StateTables
 from plugins.sql.transfer import RowTransfer, erase_rows
 from plugins.sql.url import load_dialects
 from plugins.sql.verify import SqlVerifier
@@ -112,6 +115,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     modes = frozenset({"upsert", "append", "replace"})
     list_paths = staticmethod(list_database_files)
     refuses_at_commit = True
+    first_run_modes = frozenset({"upsert"})
     _writer: ShardWriter
 
     def __init__(self) -> None:
@@ -201,6 +205,10 @@ class SqlSink(Sink[SqlSinkOptions]):
                 self._clear_pending_records()
                 return
 
+    async def commit_first_run(self, run: FirstRun) -> bool:
+        simple = self.options.on_delete == "keep" and STREAM_PLACEHOLDER not in self.options.table
+        return simple and await commit_in_group(self.context, run)
+
     async def publish(self, run: RunSummary) -> None:
         db = await self._ensure_connected(run.task)
         transfer = RowTransfer(db, self._schemas, self._ownership)
@@ -209,10 +217,16 @@ class SqlSink(Sink[SqlSinkOptions]):
         ).publish()
 
     async def read_history(self, task: str) -> SinkHistory:
-        return await (await self._get_verifier(task)).read_history()
+        db = await self._ensure_connected(task)
+        async with db.combine_statements():
+            await expand_receipt(self._ownership, self.options.table)
+            return await self._verifier.read_history()
 
     async def write_identity(self, task: str, identity: str) -> None:
-        await (await self._get_verifier(task)).write_identity(identity)
+        async with (await self._ensure_connected(task)).transaction():
+            await self._state.upsert_row(IDENTITIES, {})  # so that there is a row to lock
+            await expand_receipt(self._ownership, self.options.table, lock=True)
+            await self._state.upsert_row(IDENTITIES, {"identity": identity})
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         return await (await self._get_verifier(task)).verify_published(accept=accept)
@@ -251,9 +265,21 @@ class SqlSink(Sink[SqlSinkOptions]):
             self._schemas = SchemaManager(self._db, options.schema, options.types)
             self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
             self._verifier = SqlVerifier(self._db, self._state, self._schemas)
-            await self._state.ensure_tables()
-            await self._ownership.load_claims()
+            try:
+                await self._load_state(self._db)
+            except Permanent as error:
+                if error.code != "source-missing":
+                    raise
+                await self._state.ensure_tables()
+                await self._ownership.ensure_claims_table()
+                await self._load_state(self._db)
         return self._db
+
+    async def _load_state(self, db: Database) -> None:
+        """Raise Permanent (code "source-missing") if the tables of the state do not exist yet."""
+        async with db.combine_statements():
+            await expand_receipt(self._ownership, self.options.table)
+            await self._ownership.load_claims()
 
     async def _try_commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
         """Store records and position in one transaction. `search`: find each row that the database refuses.

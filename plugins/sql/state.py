@@ -10,7 +10,8 @@ So records and position are stored in one transaction, and each record exactly o
     _collect_tables      (task, target, run, name): a table that the run fills, and the table that holds its records
                          until they are published; "": the run writes into the user's table itself
     _collect_counts      (task, target, name): how many rows a table must at least have; see `plugins.sql.verify`
-    _collect_identities  (task, target): the identity of the task, which tells it from others with the same name
+    _collect_identities  (task, target): the identity of the task, which tells it from others with the same name; or
+                         a receipt, which stands for all state of a small task; see `plugins.sql.receipts`
 
 Fencing. Once a newer run of a task has opened a target, older runs that still execute somewhere cannot commit.
 """

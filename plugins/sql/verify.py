@@ -38,10 +38,6 @@ class SqlVerifier(SinkPart):
         generation, run = targets[0] if targets else (None, None)
         return SinkHistory(identity=identities[0][0] if identities else "", generation=generation or 0, run=run or "")
 
-    async def write_identity(self, identity: str) -> None:
-        async with self.db.transaction():
-            await self.state.upsert_row(IDENTITIES, {"identity": identity})
-
     async def record_counts(self) -> None:
         """Record the present size of the task's tables. Needs a transaction."""
         await self.state.select_rows(COUNTS, "name", self.db.for_update)  # wait for an erasure that is deleting rows

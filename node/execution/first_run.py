@@ -1,0 +1,108 @@
+"""Lets a sink store the first run of a small task in one step, without opening it, checking it or publishing it.
+
+The batches wait in memory until the source has ended. If they are few, the sink gets them in `Sink.commit_first_run`.
+If there are too many, if a commit is due, or if the sink declines, it is checked and opened after all, and gets the
+batches as usual. So the source is read only once.
+
+Until then the shard assumes that the sink holds nothing of it. If that turns out to be wrong, because an earlier
+attempt has committed, the attempt starts over as after any `PositionMoved`.
+"""
+
+from collections.abc import Awaitable, Callable
+
+from collect_node.plugin import Batch, Checkpoint, FirstRun, Position, PositionMoved, Source
+from node.execution.dead_letters import DeadLetters
+from node.execution.plugins import JobPlugins
+from node.execution.records import to_json_batch
+from node.execution.sink_check import build_identity, encode_identity
+from node.execution.sinks import ShardSinks
+
+MAX_RECORDS, MAX_BYTES, MAX_BATCHES = 1000, 1 << 20, 20
+"""The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""
+
+
+def may_commit_first_run(plugins: JobPlugins) -> bool:
+    """Check whether the job begins the first full run of a task, and its only sink can store such a run in one step."""
+    job, spec, past = plugins.job, plugins.spec, plugins.job.past
+    if len(spec.sink) != 1 or past is None or past.last_run or past.later_runs or past.accept_sink:
+        return False
+    if job.mode != "full" or job.attempt > 1 or job.generation or job.origin or job.resume is not None or job.letters:
+        return False
+    sink, source = plugins.registry.get_sink(str(spec.sink[0]["plugin"])), plugins.registry.get_source(plugins.source)
+    rereadable = source.replayable and source.acknowledge is Source.acknowledge
+    return rereadable and spec.sink[0].get("mode") in sink.first_run_modes
+
+
+class DeferredSinks(ShardSinks):
+    """The only sink of a shard, which is opened as late as possible. `plan`: that of the run, if it has one."""
+
+    def __init__(self, plugins: JobPlugins, plan: Position = None) -> None:
+        super().__init__(plugins)
+        self._plan = plan
+        self._held: list[tuple[Batch, DeadLetters]] | None = None
+        """The batches that the sink has not seen. None: it is open."""
+        self._attempted = False
+        self._refused = 0
+        """Records of held batches that the sink has refused, and that the shard still counts as written."""
+
+    async def open(self) -> None:
+        if self._attempted:
+            await super().open()
+        else:
+            self._attempted, self._held, self.opened_at = True, [], Checkpoint(committed_records=0)
+            await self._create_sink(0)
+
+    async def write(self, batch: Batch, letters: DeadLetters) -> int:
+        if self._held is None:
+            return await super().write(batch, letters)
+        self._held.append((batch, letters))
+        records, size = sum(len(held.records) for held, _ in self._held), sum(held.bytes for held, _ in self._held)
+        if records > MAX_RECORDS or size > MAX_BYTES or len(self._held) > MAX_BATCHES:
+            await self._open_late()
+        refused, self._refused = self._refused, 0
+        return len(batch.records) - refused
+
+    async def commit(self, to: Checkpoint, on_refused: Callable[[int], Awaitable[None]]) -> None:
+        await self._open_late()
+        if refused := self._refused:
+            self._refused = 0
+            await on_refused(refused)
+        await super().commit(to, on_refused)
+
+    async def finish_run(self, position: Position, *, publishable: bool) -> None:
+        if (
+            self._held is not None
+            and publishable
+            and await self._offer_run([batch for batch, _ in self._held], position)
+        ):
+            self._sinks[0].position, self._held, self.published = position, None, True
+        await self._open_late()
+
+    async def _offer_run(self, batches: list[Batch], position: Position) -> bool:
+        plugins, sink = self._plugins, self._sinks[0]
+        assert plugins.job.past is not None
+        if not sink.plugin.typed:
+            changed: list[str] = []
+            batches = [to_json_batch(batch, lambda field, *_: changed.append(field)) for batch in batches]
+            if changed:  # they are counted when the sink is written as usual
+                return False
+        self.step, identity = sink.step, encode_identity(build_identity(plugins.job, plugins.job.past))
+        run = FirstRun(
+            context=plugins.build_sink_context(0),
+            identity=identity,
+            batches=batches,
+            position=position,
+            plan=self._plan,
+        )
+        return await sink.plugin.commit_first_run(run)
+
+    async def _open_late(self) -> None:
+        """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""
+        held, self._held = self._held, None
+        if held is None:
+            return
+        await self._open_sink(0)
+        if self.opened_at.position is not None:
+            raise PositionMoved(self.opened_at.position)
+        for batch, letters in held:
+            self._refused += len(batch.records) - await super().write(batch, letters)
