@@ -11,6 +11,8 @@
     server       deadlines and keepalive for the connections to servers
     mysql, postgresql, sqlite
                  the dialects: each implements `database` with its driver, and has an entry point
+    mysql_types, postgresql_types, sqlite_types
+                 the tables of each dialect's types, which `declarations` looks up
     values       turns values of databases into JSON values
 
 Reading. `relation` describes a table, a view or a query. `shards` cuts it into ranges of its key, `scan` reads a range

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Source, Stream
+from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Schema, Source, Stream
 from collect_node.plugin.options import Idle, InvalidOption, about, formerly
+from collect_node.plugin.types import TEXT, Field, Type
 from plugins.messages import to_idle_seconds
 from plugins.sql import relation
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
@@ -70,7 +71,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
     async def discover(self) -> list[Stream]:
         table = await self._describe_table(await self._open_connection())
         fields = {column.name: column.kind for column in table.columns.values()}
-        return [Stream(name=table.name, fields=fields, key=tuple(column.name for column in table.key))]
+        return [Stream(name=table.name, fields=fields, key=table.primary_key, schema=_build_change_schema(table))]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the existing rows if nothing was collected before, then the changes until there are no more."""
@@ -87,6 +88,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
                     end=end,
                     bytes=len(msgspec.json.encode(records)),
                     fields={**fields, CHANGED_AT: "timestamp"},
+                    schema=_build_change_schema(table),
                 )
                 position = end
 
@@ -139,6 +141,13 @@ class MysqlChanges(Source[MysqlChangesOptions]):
                 last_change_at = time.monotonic()
             elif not changes.behind and time.monotonic() - last_change_at >= to_idle_seconds(options.idle_timeout):
                 return
+
+
+def _build_change_schema(table: Relation) -> Schema:
+    """Return the schema of the records. A deleted row has only its key, so all other fields may be null."""
+    key = table.primary_key
+    fields = [msgspec.structs.replace(field, nullable=field.name not in key) for field in table.schema.fields]
+    return Schema((*fields, Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp"))), key)
 
 
 async def _fetch_current_rows(db: Mysql, table: Relation, rows: "Mapping[tuple[Any, ...], RowChange]") -> list[Record]:

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, NamedTuple, Self
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
+from collect_node.plugin.types import NULL, Field, Type
 
 PLACEHOLDER = "\0"
 """Marks a parameter in a statement. No database allows this character in a statement."""
@@ -57,6 +58,16 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     """What the dialect's `build_sort_key` has to know about the type."""
     members: int = 0
     """At least the number of members of a MySQL ENUM. 0 for other types, and if the number is unknown."""
+    value_type: Type = NULL
+    """What the dialect's `from_native_type` makes of its declaration."""
+    native: tuple[str, str] | None = None
+    """The system and the exact declaration, if it is known."""
+    inferred: bool = False
+    """Whether the database lets it hold values of other types."""
+
+    @property
+    def field(self) -> Field:
+        return Field(self.name, self.value_type, self.nullable, self.native, self.inferred)
 
 
 class SortKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +138,8 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
     indexes: Sequence[TableIndex] = ()
     prefix_indexes: Sequence[TableIndex] = ()
     """MySQL indexes that hold only the beginning of a column. They order nothing, but a unique one identifies rows."""
+    declared_key: tuple[str, ...] = ()
+    """The primary key, where `key` is SQLite's rowid instead."""
     inherited: bool = False
     """Whether a SELECT also returns rows of child tables, to which the indexes and constraints do not apply."""
 

@@ -20,6 +20,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.exact_json import from_json, to_json, to_text
+from plugins.sql import mysql_types
 from plugins.sql.database import (
     PLACEHOLDER,
     TIME_KINDS,
@@ -122,6 +123,16 @@ _LARGE_TYPES = {
     FieldType.JSON,
     FieldType.GEOMETRY,
 }
+_TYPE_NAMES = {
+    **dict(zip(_BITS, ("tinyint", "smallint", "mediumint", "int", "bigint"), strict=True)),
+    FieldType.FLOAT: "float",
+    FieldType.DOUBLE: "double",
+    FieldType.YEAR: "year",
+    FieldType.DATE: "date",
+    FieldType.JSON: "json",
+    FieldType.GEOMETRY: "geometry",
+}
+_TIMED_NAMES = {FieldType.TIME: "time", FieldType.DATETIME: "datetime", FieldType.TIMESTAMP: "timestamp"}
 _KINDS: dict[int, tuple[str, Callable[[Any], Any] | None]] = {
     **dict.fromkeys((*_BITS, FieldType.YEAR), ("integer", None)),
     FieldType.FLOAT: ("number", shorten_float32),
@@ -362,12 +373,13 @@ class Mysql(ServerDatabase):
             if _get_error_number(error.__cause__) == NO_TABLE:
                 return None
             raise
-        for column in await self._list_json_columns(schema, name):
-            columns[column] = msgspec.structs.replace(columns[column], kind="json", to_json=from_json)
-        if any(column.key_type == "enum" for column in columns.values()):
-            for column, declared, *_ in await self.fetch_rows(f"SHOW COLUMNS FROM {source}"):
-                if column in columns and columns[column].key_type == "enum":
-                    columns[column] = msgspec.structs.replace(columns[column], members=declared.count("','") + 1)
+        for column, declared, collation, *_ in await self.fetch_rows(f"SHOW FULL COLUMNS FROM {source}"):
+            if column in columns:
+                members = declared.count("','") + 1 if columns[column].key_type == "enum" else 0
+                declaration = f"{declared} COLLATE {collation}" if collation else declared
+                columns[column] = _declare_column(columns[column], declaration, members=members)
+        for column in columns.keys() & await self._list_json_columns(schema, name):
+            columns[column] = _declare_column(columns[column], "json", kind="json", to_json=from_json)
         indexes, prefix_indexes = _parse_indexes(await self.fetch_rows(f"SHOW INDEX FROM {source}"))
         primary = indexes.pop("PRIMARY", None)
         return TableSchema(
@@ -392,7 +404,7 @@ class Mysql(ServerDatabase):
             prepared = await self.connection.prepare(f"SELECT * FROM {source} LIMIT 0")
             result = await prepared.execute(())
             await prepared.close()
-        return [self._describe_column(field) for field in result.fields]
+        return [_declare_column(self._describe_column(field), _build_declaration(field)) for field in result.fields]
 
     def get_native_type(self, kind: str, *, in_key: bool = False) -> str:
         digits = [*map(int, re.findall(r"\d+", kind)), 0][:2] if "(" in kind else [65, 30]
@@ -591,6 +603,30 @@ def _format_utc_time(text: str) -> str:
         return text[:-1]
     has_offset = "+" in text or text.rfind("-") > DATE_LENGTH
     return str(ordering.to_canonical(text))[:-1] if has_offset and ordering.to_sort_key(text) else text
+
+
+def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
+    value_type, native = mysql_types.from_native_type(declaration), (mysql_types.SYSTEM, declaration)
+    return msgspec.structs.replace(column, value_type=value_type, native=native, **changes)
+
+
+def _build_declaration(field: Any) -> str:
+    """Return a declaration that holds the values of a column of a result."""
+    code, unsigned, binary = field.type_code, bool(field.flags & FieldFlag.UNSIGNED), field.charsetnr == BINARY_CHARSET
+    if code in (FieldType.DECIMAL, FieldType.NEWDECIMAL):
+        digits = max(field.length - (field.scale > 0) - (not unsigned), field.scale, 1)
+        return f"decimal({min(digits, 65)},{field.scale})"
+    if code in _TIMED_NAMES:
+        return f"{_TIMED_NAMES[code]}({min(field.scale, 6)})"
+    if code == FieldType.BIT:
+        return f"bit({field.length})"
+    if code == FieldType.TINY and field.length == 1 and not unsigned:
+        return "tinyint(1)"
+    if code in _TYPE_NAMES:
+        return _TYPE_NAMES[code] + " unsigned" * (unsigned and code in _BITS)
+    if 0 < (length := _get_max_length(field) or 0) <= 255:  # many longer ones would not fit into a row
+        return f"{'varbinary' if binary else 'varchar'}({length})"
+    return "longblob" if binary else "longtext"
 
 
 def _get_max_length(field: Any) -> int | None:

@@ -21,6 +21,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.exact_json import from_json, to_json, to_text
+from plugins.sql import postgresql_types
 from plugins.sql.database import (
     PLACEHOLDER,
     Column,
@@ -34,6 +35,7 @@ from plugins.sql.database import (
     WriteRules,
     build_lock_wait_error,
 )
+from plugins.sql.postgresql_wire import parse_type_modifiers, record_messages
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
 from plugins.sql.url import (
     ConnectionSettings,
@@ -289,9 +291,10 @@ class Postgresql(ServerDatabase):
         if oid is None:
             return None
         modifiers = await self.fetch_rows(
-            f"SELECT attname, atttypmod, attnotnull FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::int8::oid", oid
+            f"SELECT attname, atttypmod, attnotnull, attndims FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::oid",
+            oid,
         )
-        known = {column: (modifier, not_null) for column, modifier, not_null in modifiers}
+        known = {column: details for column, *details in modifiers}
         columns = [_add_catalog_details(column, *known[column.name]) for column in await self.describe_columns(source)]
         indexes = []
         for names, unique, primary, downwards, collations in await self.fetch_rows(_INDEXES, oid):
@@ -313,12 +316,18 @@ class Postgresql(ServerDatabase):
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
         async with self._ensure_transaction():
-            prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
+            with record_messages(self._connection._transport, self._connection._protocol) as messages:  # noqa: SLF001
+                prepared = await self._connection.prepare(f"SELECT * FROM {source}", name="")
         attributes = prepared.get_attributes()
+        oids = [attribute.type.oid for attribute in attributes]
+        declarations = await self.fetch_rows(_DECLARATIONS, oids, parse_type_modifiers(messages))
         if types := [attribute.type.oid for attribute in attributes if attribute.type.schema != "pg_catalog"]:
             for schema, name, operators in await self.fetch_rows(_OPERATORS, types):
                 self._operators[self.quote_name(schema, name)] = self.quote_name(operators)
-        return [self._describe_column(attribute.name, attribute.type) for attribute in attributes]
+        return [
+            _declare_column(self._describe_column(attribute.name, attribute.type), declaration)
+            for attribute, (declaration,) in zip(attributes, declarations, strict=True)
+        ]
 
     def build_alter_type(self, table: str, column: Column, kind: str) -> str:
         new = self.get_native_type(kind)
@@ -479,6 +488,17 @@ FROM pg_index, unnest(indkey[0:indnkeyatts - 1]) WITH ORDINALITY AS part(number,
 WHERE indrelid = {PLACEHOLDER}::int8::oid AND indisvalid AND indpred IS NULL AND indexprs IS NULL
   AND attrelid = indrelid AND attnum = number
 GROUP BY indexrelid, indisunique, indisprimary ORDER BY indexrelid"""
+_DECLARATIONS = f"""
+WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
+  SELECT *, 0, '' FROM unnest({PLACEHOLDER}::oid[], {PLACEHOLDER}::int4[]) WITH ORDINALITY
+  UNION ALL
+  SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END,
+         CASE typtype WHEN 'd' THEN typtypmod ELSE modifier END, place,
+         depth + 1, CASE typtype WHEN 'd' THEN suffix ELSE '[]' END
+  FROM resolved JOIN pg_type ON oid = type
+  WHERE typtype = 'd' AND (suffix = '' OR typcategory <> 'A') OR typtype <> 'd' AND typinput = 'array_in'::regproc)
+SELECT DISTINCT ON (place) format_type(type, modifier) || suffix FROM resolved ORDER BY place, depth DESC"""
+"""The declarations for some types and modifiers, with each domain replaced by its base type."""
 _TABLE_VERSION = f"""
 SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef, attidentity, attgenerated)::text, ''
                   ORDER BY attnum)
@@ -592,8 +612,15 @@ def _number_placeholders(statement: str) -> str:
     return first + "".join(f"${number}{part}" for number, part in enumerate(rest, 1))
 
 
-def _add_catalog_details(column: Column, modifier: int, not_null: bool) -> Column:  # noqa: FBT001 -- a row of the catalogue
+def _declare_column(column: Column, declaration: str) -> Column:
+    value_type = postgresql_types.from_native_type(declaration)
+    return msgspec.structs.replace(column, value_type=value_type, native=(postgresql_types.SYSTEM, declaration))
+
+
+def _add_catalog_details(column: Column, modifier: int, not_null: bool, dimensions: int) -> Column:  # noqa: FBT001 -- a row of the catalogue
     """Add the details that are known for a table's column but not for a query's."""
+    if column.native and dimensions > 1:
+        column = _declare_column(column, column.native[1] + "[]" * (dimensions - 1))
     if column.kind == "decimal" and modifier >= 0:
         kind, convert = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)
         column = msgspec.structs.replace(column, kind=kind, to_json=convert)

@@ -5,9 +5,9 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Permanent, Schema
 from plugins.option_decoding import find_nearest_name
-from plugins.sql.database import ALIAS, Column, Database, SortKey, TableIndex
+from plugins.sql.database import ALIAS, Column, Database, SortKey, TableIndex, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
 
 
@@ -15,6 +15,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     """`source`: the SQL after FROM. `key`: the columns that order the rows, and `order`: how they do it.
 
     `unique`: each row has its own key. `unique_with_nulls`: that is so even if the key has NULLs.
+    `primary_key`: the columns that are certain to identify a row, whatever orders the rows.
     """
 
     name: str
@@ -25,6 +26,11 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     unique: bool = False
     unique_with_nulls: bool = False
     indexes: Sequence[TableIndex] = ()
+    primary_key: tuple[str, ...] = ()
+
+    @property
+    def schema(self) -> Schema:
+        return Schema(tuple(column.field for column in self.columns.values()), self.primary_key)
 
     def get_column(self, name: str) -> Column:
         """Raise Permanent if there is no such column."""
@@ -105,11 +111,19 @@ async def describe_table(
         columns=described.columns,
         unique=unique,
         indexes=described.indexes,
+        primary_key=() if described.inherited and children else find_primary_key(described),
     )
     relation = _with_key_columns(db, relation, [_get_key_column(db, relation, part) for part in key])
     nullable = {column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable}
     not_null = nullable.isdisjoint(primary_key) or any({*columns} <= {*key} for columns in identifying)
     return replace(relation, unique_with_nulls=unique and not_null)
+
+
+def find_primary_key(table: TableSchema) -> tuple[str, ...]:
+    """Return the primary key, or else the columns of a unique index without nulls. A rowid is not a column."""
+    unique = [index.columns for index in (*table.indexes, *table.prefix_indexes) if index.unique and index.not_null]
+    keys = (table.declared_key, table.key, *unique)
+    return next((key for key in keys if key and {*key} <= table.columns.keys()), ())
 
 
 async def describe_query(db: Database, text: str, key: Sequence[str]) -> Relation:

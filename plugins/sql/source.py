@@ -28,6 +28,7 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     Record,
+    Schema,
     ShardPlan,
     Since,
     Source,
@@ -137,7 +138,10 @@ class SqlSource(Source[SqlSourceOptions]):
         for name, records in (await db.list_tables(schema)).items():
             if table := await db.describe_table(schema, name):
                 fields = {column.name: column.kind or "any" for column in table.columns.values()}
-                streams.append(Stream(name=name, fields=fields, key=table.key, records=records))
+                types = Schema(
+                    tuple(column.field for column in table.columns.values()), relation.find_primary_key(table)
+                )
+                streams.append(Stream(name=name, fields=fields, key=table.key, records=records, schema=types))
         return streams
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
@@ -220,11 +224,12 @@ class SqlSource(Source[SqlSourceOptions]):
                 dropped=filtered.dropped,
                 max_cursor=filtered.max_cursor,
                 fields=fields,
+                schema=table.schema,
             )
             position = chunk.end
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
             fields = {name: column.kind for name, column in table.columns.items()}
-            yield Batch(self.options.stream or table.name, [], None, None, fields=fields)
+            yield Batch(self.options.stream or table.name, [], None, None, fields=fields, schema=table.schema)
 
     async def shutdown(self) -> None:
         if self._db is not None:

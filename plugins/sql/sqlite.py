@@ -19,6 +19,7 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.exact_json import has_long_numbers
+from plugins.sql import sqlite_types
 from plugins.sql.database import (
     PLACEHOLDER,
     Column,
@@ -172,16 +173,20 @@ class Sqlite(Database):
                 collations = tuple((part, self.quote_name(collation)) for part, _, collation in parts if collated)
                 indexes.append(TableIndex(names, bool(unique), all(map(not_null.get, names)), descending, collations))
         columns = {column.name: column for column in await self.describe_columns(source)}
-        key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
+        for _, column, declaration, *_ in described:
+            if column in columns:
+                columns[column] = _declare_column(columns[column], declaration, nullable=not not_null[column])
+        declared_key = key = [row[1] for row in sorted(described, key=lambda row: row[5]) if row[5]]
         if len(key) == 1 and not any(origin == "pk" for _, _, _, origin, _ in listed):  # INTEGER PRIMARY KEY
-            columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID)
+            columns[key[0]] = msgspec.structs.replace(columns[key[0]], key_type=ROWID, nullable=False)
         elif len(key) != 1 and object_types[0][0] == "table" and await self._has_rowid(source):
             key = [ROWID]
-        return TableSchema(columns=columns, key=tuple(key), indexes=indexes)
+        return TableSchema(columns=columns, key=tuple(key), declared_key=tuple(declared_key), indexes=indexes)
 
     async def describe_columns(self, source: str) -> Sequence[Column]:
         described = await self._run_in_thread(lambda db: db.execute(f"SELECT * FROM {source} LIMIT 0").description)
-        return [Column(name=name, quoted=self.quote_name(name), select=self.quote_name(name)) for name, *_ in described]
+        names = [(name, self.quote_name(name)) for name, *_ in described]
+        return [Column(name=name, quoted=quoted, select=quoted, inferred=True) for name, quoted in names]
 
     def build_alter_type(self, table: str, column: Column, kind: str) -> str:
         raise NotImplementedError  # columns without types hold everything
@@ -328,6 +333,11 @@ class Sqlite(Database):
         if str(error).startswith("no such table"):
             return Permanent(text, code="source-missing")
         return Permanent(text, code="unusable" if code.startswith(_UNUSABLE_CODES) else "query")
+
+
+def _declare_column(column: Column, declaration: str, *, nullable: bool) -> Column:
+    value_type, native = sqlite_types.from_native_type(declaration), (sqlite_types.SYSTEM, declaration)
+    return msgspec.structs.replace(column, value_type=value_type, native=native, nullable=nullable)
 
 
 def _decode_key(value: Any) -> Any:
