@@ -1,7 +1,8 @@
 """MongoDB as source and sink.
 
     connection   the options that all MongoDB plugins share; connects, and explains errors
-    values       BSON values as JSON values, and back
+    values       BSON values as JSON values
+    types        maps BSON values to typed values, and back
     queries      the filters that cut a collection into shards and select documents
     source       reads a collection by ranges of `_id`
     incremental  fixes the upper bound of an incremental run

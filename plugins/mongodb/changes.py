@@ -10,20 +10,22 @@ A position has the resume token of the change stream. During the snapshot, it al
 import asyncio
 import datetime as dt
 import functools
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from typing import Annotated, Any, NamedTuple
 
 from bson.codec_options import CodecOptions
 from bson.min_key import MinKey
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Batch, CollectContext, Permanent, Record, Rejected
+from collect_node.plugin import Batch, CollectContext, Field, Permanent, Record, Rejected, Schema, Type
 from collect_node.plugin.options import Idle, about, formerly
+from collect_node.plugin.values import to_json_value
 from plugins.messages import to_idle_seconds
 from plugins.mongodb.connection import Collection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.queries import match_id_range
 from plugins.mongodb.source import MongoBaseSource, find_max_id, read_pages
-from plugins.mongodb.values import decode_documents, find_non_json_kinds, from_position, to_position
+from plugins.mongodb.types import TYPED_OPTIONS
+from plugins.mongodb.values import JSON_OPTIONS, decode_documents, find_non_json_fields, from_position, to_position
 
 CHANGE_KINDS = {"insert": "insert", "update": "update", "replace": "update", "delete": "delete"}
 """MongoDB's name of a change -> the name in a record."""
@@ -51,7 +53,7 @@ class _ChangeChunk(NamedTuple):
     records: list[Record]
     rejected: list[Rejected]
     size: int = 0
-    fields: Mapping[str, str] = {}
+    fields: tuple[Field, ...] = ()
 
 
 class MongoChanges(MongoBaseSource[MongoChangesOptions]):
@@ -77,7 +79,7 @@ class MongoChanges(MongoBaseSource[MongoChangesOptions]):
                     end=end,
                     bytes=chunk.size,
                     rejected=chunk.rejected,
-                    fields={**chunk.fields, "_changed_at": "timestamp"},
+                    schema=Schema((*chunk.fields, Field("_changed_at", Type("timestamp")))),
                 )
                 position = end
 
@@ -96,10 +98,11 @@ async def _read_chunks(
     if "after" in checkpoint and (last := await find_max_id(collection)) is not None:
         build_filter = functools.partial(match_id_range, end=last)
         async for page, document in read_pages(collection, build_filter, checkpoint["after"], context):
-            decoded, rejected = decode_documents(page)
+            decoded, rejected = decode_documents(page, _choose_options(context))
             documents = [{**document, "_change": "read"} for document in decoded]
             checkpoint = {"token": token, "after": document["_id"]}
-            yield _ChangeChunk(checkpoint, documents, rejected, len(page), find_non_json_kinds(document))
+            fields = () if context.accepts_columns else find_non_json_fields(document).fields
+            yield _ChangeChunk(checkpoint, documents, rejected, len(page), fields)
     async for chunk in _stream_changes(collection, token, context, idle):
         yield chunk
 
@@ -117,7 +120,7 @@ async def _stream_changes(
             change = await stream.try_next()
             if change is not None:
                 last_change_at = clock()
-                chunk = _add_change(chunk, change)
+                chunk = _add_change(chunk, change, _choose_options(context))
             elif clock() - last_change_at >= idle:
                 break
             full = len(chunk.records) >= context.batch_records or chunk.size >= context.batch_bytes
@@ -127,8 +130,12 @@ async def _stream_changes(
         yield chunk._replace(end={"token": stream.resume_token})
 
 
-def _add_change(chunk: _ChangeChunk, change: RawBSONDocument) -> _ChangeChunk:
-    events, rejected = decode_documents(bytes(change.raw))
+def _choose_options(context: CollectContext) -> CodecOptions[Record]:
+    return TYPED_OPTIONS if context.accepts_columns else JSON_OPTIONS
+
+
+def _add_change(chunk: _ChangeChunk, change: RawBSONDocument, options: CodecOptions[Record]) -> _ChangeChunk:
+    events, rejected = decode_documents(bytes(change.raw), options)
     chunk.rejected.extend(rejected)
     chunk = chunk._replace(size=chunk.size + len(change.raw))
     if not events:
@@ -150,6 +157,6 @@ def _add_change(chunk: _ChangeChunk, change: RawBSONDocument) -> _ChangeChunk:
 def _get_change_time(event: dict[str, Any]) -> str:
     """Return when the change happened. Servers before 6.0 report only whole seconds."""
     if "wallTime" in event:
-        return str(event["wallTime"])
+        return str(to_json_value(event["wallTime"]))
     moment = dt.datetime.fromtimestamp(event["clusterTime"]["$timestamp"]["t"], dt.UTC)
     return moment.strftime("%Y-%m-%dT%H:%M:%S.000Z")

@@ -11,6 +11,7 @@ Positions are in the collection `_collect_positions`, one document for each shar
 
 import contextlib
 import datetime as dt
+import uuid
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -23,6 +24,7 @@ from collect_node.plugin import (
     Batch,
     Checkpoint,
     Erasure,
+    Field,
     PluginContext,
     Position,
     PositionMoved,
@@ -33,11 +35,11 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.options import about
+from collect_node.plugin.options import InvalidOption, about
 from plugins.mongodb import verify
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
-from plugins.mongodb.values import ENCODE_OPTIONS, BsonKind, apply_bson_types
+from plugins.mongodb.types import OBJECT_ID, BsonTypeName, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
 if TYPE_CHECKING:
@@ -49,21 +51,33 @@ MAX_DOCUMENT_BYTES = 16_000_000
 
 
 class MongoSinkOptions(MongoOptions, kw_only=True):
-    """`types` are the types that JSON does not have."""
-
     types: Annotated[
-        dict[str, BsonKind],
+        dict[str, BsonTypeName],
         about(
-            "Fields to store with a type that JSON lacks. A dot leads into objects and lists.",
+            "The [types](../types.md) to store fields with, or `objectid`. A dot leads into objects and lists.",
             {"_id": "objectid", "paid_at": "date", "items.price": "decimal"},
         ),
     ] = msgspec.field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for field, name in self.types.items():
+            try:
+                check_type_name(name)
+            except ValueError as error:
+                raise InvalidOption("types", f"{field}: {error}, {OBJECT_ID}") from None
 
 
 class MongoSink(Sink[MongoSinkOptions]):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
     modes = frozenset({"upsert", "append", "replace"})
+    typed = True
+
+    @staticmethod
+    def choose_column(options: MongoSinkOptions, field: Field) -> Field:
+        """MongoDB has no columns; this names the type that the values of a field get."""
+        return choose_bson_field(field, options.types.get(field.name))
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -89,7 +103,7 @@ class MongoSink(Sink[MongoSinkOptions]):
             return await self._load_checkpoint()
 
     async def write(self, batch: Batch) -> None:
-        documents = [self._encode_record(record, batch.fields) for record in batch.records]
+        documents = self._encode_batch(batch)
         if self._staging is not None:
             with translate_mongo_errors(self.options):
                 await self._staging.write(documents)
@@ -102,8 +116,7 @@ class MongoSink(Sink[MongoSinkOptions]):
         self._buffer.add(batch.end, writes, sum(map(len, documents)))
 
     async def check_batch(self, batch: Batch) -> None:
-        for record in batch.records:
-            self._encode_record(record, batch.fields)
+        self._encode_batch(batch)
 
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps, self._max_cursor = self._buffer.take_batches(), to.max_cursor
@@ -189,16 +202,21 @@ class MongoSink(Sink[MongoSinkOptions]):
         position, max_cursor = (msgspec.json.decode(stored[name]) for name in ("position", "high"))
         return Checkpoint(position, stored["records"], max_cursor)
 
-    def _encode_record(self, record: Record, source_kinds: Mapping[str, str]) -> bytes:
-        """Encode the record as BSON. Raises RecordError if MongoDB cannot hold it."""
+    def _encode_batch(self, batch: Batch) -> list[bytes]:
+        """Encode the records as BSON. Raises RecordError if MongoDB cannot hold one."""
+        encoder = DocumentEncoder(batch.schema, batch.records, self.options.types, legacy=self.context.legacy)
+        documents = [self._encode_record(record, encoder) for record in batch.records]
+        for (field, reason), count in encoder.changed.items():
+            self.context.count_changed_values(field, reason, count)
+        return documents
+
+    def _encode_record(self, record: Record, encoder: DocumentEncoder) -> bytes:
         for field in self._context.key:
             if record.get(field) is None:
                 raise RecordError(record, f"the key field {field!r} is missing or null", code="key")
         try:
-            types = self.options.types
-            typed = apply_bson_types(record, types, source_kinds) if types or source_kinds else record
-            data = bson.encode(typed, codec_options=ENCODE_OPTIONS)
-        except (BSONError, ValueError, OverflowError, TypeError) as error:
+            data = encoder.encode_record(record)
+        except ValueError as error:
             raise RecordError(record, str(error), code="value") from None
         if len(data) > MAX_DOCUMENT_BYTES:
             raise RecordError(record, f"the record has more than {MAX_DOCUMENT_BYTES} bytes", code="value")
@@ -261,7 +279,8 @@ def _build_erase_conditions(erasure: Erasure) -> list[dict[str, Any]]:
     for text in erasure.values:
         with contextlib.suppress(ValueError):
             values += [int(text)] if str(int(text)) == text and int(text).bit_length() < 64 else []
-        for kind in ("objectid", "uuid"):
-            with contextlib.suppress(ValueError):
-                values += apply_bson_types({"value": text}, {"value": kind}, {}).values()
+        with contextlib.suppress(BSONError):
+            values.append(bson.ObjectId(text))
+        with contextlib.suppress(ValueError):
+            values.append(bson.Binary.from_uuid(uuid.UUID(text)))
     return [{"$in": values}]

@@ -13,7 +13,7 @@ for its field; see `plugins.mongodb.incremental`.
 import functools
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 import msgspec
 from bson import json_util
@@ -25,6 +25,8 @@ from collect_node.plugin import (
     CollectRequest,
     Dropped,
     PluginContext,
+    Record,
+    Schema,
     ShardPlan,
     Since,
     Source,
@@ -35,11 +37,12 @@ from plugins.boundary import BoundaryState, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_upper_bound
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
+from plugins.mongodb.types import TYPED_OPTIONS, infer_schema, mark_native_fields
 from plugins.mongodb.values import (
-    TYPE_NAMES,
+    JSON_OPTIONS,
     decode_documents,
     decode_native_document,
-    find_non_json_kinds,
+    find_non_json_fields,
     from_position,
     read_document_size,
     to_position,
@@ -54,8 +57,8 @@ FIRST_BATCH_SIZE = 100
 ID_ORDER = [("_id", 1)]
 FIRST_SHARD = "0000"
 """The shard that reports the documents that no shard can select."""
-DISCOVER_SAMPLE_SIZE = 100
-"""Documents of a collection whose fields `discover` lists."""
+SAMPLE_DOCUMENTS, SAMPLE_BYTES = 1000, 4 << 20
+"""The types of a collection are inferred from a random sample of at most this size."""
 OptionsT = TypeVar("OptionsT", bound=MongoOptions)
 
 
@@ -102,6 +105,7 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
             collection = await self._mongo.require_collection()
             if (selector := request.range or request.since) is not None:
                 await _check_field_exists(collection, selector.field)
+            self.schema = Schema() if self.context.legacy else await _sample_schema(collection, self._user_filter)
             if request.range is not None:
                 slices = enumerate(slice_range(request))
                 return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
@@ -144,6 +148,9 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
         grouped = window is not None and window.group is not None
         selection = None if grouped else build_record_filter(context, reports=context.shard.key == FIRST_SHARD)
         position, stream = context.resume, self.options.stream
+        schema = mark_native_fields(context.request.schema) if context.accepts_columns else context.request.schema
+        # Documents are selected by their JSON forms, whichever form the sinks get.
+        selects = within is not None or (selection is not None and selection.keep is not None)
         with translate_mongo_errors(self.options):
             collection = await self._mongo.get_collection()
             if selection is not None and selection.keep and position is None and context.shard.key == FIRST_SHARD:
@@ -157,13 +164,15 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
             build_filter = functools.partial(self._build_filter, context)
             async for page, last in read_pages(collection, build_filter, low, context):
                 end = to_position(last["_id"])
-                decoded, rejected = decode_documents(page)
+                is_typed = context.accepts_columns and not selects
+                decoded, rejected = decode_documents(page, TYPED_OPTIONS if is_typed else JSON_OPTIONS)
                 kept, dropped = (decoded, ()) if selection is None else selection.filter_records(decoded)
-                batch = Batch(
-                    stream, kept, position, end, len(page), rejected, dropped, fields=find_non_json_kinds(last)
-                )
+                known = schema if schema.fields else find_non_json_fields(last)
+                batch = Batch(stream, kept, position, end, len(page), rejected, dropped, schema=known)
                 if within is not None:
                     within.filter_batch(batch)
+                if context.accepts_columns and selects and batch.records:
+                    batch.records = _decode_typed_documents(page, decoded, batch.records)
                 yield batch
                 position = end
 
@@ -273,12 +282,25 @@ async def _count_missing_values(collection: Collection, field: str, *, expected:
     return [Dropped(f"no value in {field!r}", count, expected=expected)] if count else []
 
 
+def _decode_typed_documents(page: bytes, decoded: Sequence[Record], kept: Sequence[Record]) -> list[Record]:
+    """Return the Python forms of the `kept` ones among the `decoded` documents of a page."""
+    typed = dict(zip(map(id, decoded), decode_documents(page, TYPED_OPTIONS)[0], strict=True))
+    return [typed[id(document)] for document in kept]
+
+
+async def _sample_schema(collection: Collection, user_filter: MongoFilter) -> Schema:
+    """Infer the schema from random documents. With a filter these are the first ones, which needs no full scan."""
+    sample, cursor = b"", cast("Any", collection.find_raw_batches(user_filter, limit=SAMPLE_DOCUMENTS))
+    if not user_filter:
+        steps = [{"$sample": {"size": SAMPLE_DOCUMENTS}}]
+        cursor = await collection.aggregate_raw_batches(steps, batchSize=FIRST_BATCH_SIZE, allowDiskUse=True)
+    async with cursor:
+        async for data in cursor:
+            if len(sample := sample + data) > SAMPLE_BYTES:
+                break
+    return infer_schema(decode_documents(sample, TYPED_OPTIONS)[0], ("_id",))
+
+
 async def _describe_collection(collection: Collection) -> Stream:
-    fields: dict[str, str] = {}
-    async for document in collection.find(limit=DISCOVER_SAMPLE_SIZE):
-        for name, value in document.items():
-            if value is not None:
-                fields.setdefault(name, TYPE_NAMES.get(type(value), "other"))
-    return Stream(
-        name=collection.name, fields=fields, key=("_id",), records=await collection.estimated_document_count()
-    )
+    schema, records = await _sample_schema(collection, {}), await collection.estimated_document_count()
+    return Stream(name=collection.name, key=("_id",), schema=schema, records=records)

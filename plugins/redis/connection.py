@@ -5,6 +5,7 @@ Redis stores bytes. A record gets them as text if they are UTF-8, and otherwise 
 
 import asyncio
 import base64
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
@@ -26,6 +27,7 @@ URL_OPTIONS = frozenset({
 })  # fmt: skip
 SOCKET_TIMEOUT = 30.0
 """Seconds to wait for any response from the server."""
+BASE64_PREFIX = b"base64:"
 
 
 class RedisOptions(PluginOptions, kw_only=True):
@@ -163,8 +165,23 @@ def decode_value(value: bytes) -> str:
         return base64.b64encode(value).decode()
 
 
-def decode_fields(fields: dict[bytes, bytes]) -> dict[str, Any]:
-    return {decode_value(name): decode_value(value) for name, value in fields.items()}
+def decode_fields(fields: dict[bytes, bytes], decode: Callable[[bytes], str] = decode_value) -> dict[str, Any]:
+    return {decode(name): decode(value) for name, value in fields.items()}
+
+
+def build_decoder(context: PluginContext) -> Callable[[bytes], str]:
+    """Return the function that turns the bytes of a record into text. Different bytes never give the same text."""
+
+    def decode_bytes(value: bytes) -> str:
+        if not value.startswith(BASE64_PREFIX):
+            try:
+                return value.decode()
+            except UnicodeDecodeError:
+                pass
+        context.count_changed_values("any field", 'bytes were stored as text that begins with "base64:"', 1)
+        return (BASE64_PREFIX + base64.b64encode(value)).decode()
+
+    return decode_value if context.legacy else decode_bytes
 
 
 def encode_fields(record: Record) -> dict[str, str | bytes]:

@@ -12,7 +12,7 @@ import msgspec
 from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Stream
 from collect_node.plugin.options import about
 from plugins.messages import decode_message
-from plugins.redis.connection import Client, RedisBaseSource, RedisOptions, decode_fields, decode_value
+from plugins.redis.connection import Client, RedisBaseSource, RedisOptions, build_decoder, decode_fields
 
 END_POSITION = "end"
 """The position after the last page."""
@@ -47,7 +47,9 @@ class RedisSource(RedisBaseSource[RedisKeysOptions]):
         async with self._connection as redis:
             while position != END_POSITION:
                 cursor, keys = await redis.scan(int(position or 0), match=self.options.keys, count=count)
-                items = await _read_keys(redis, list(dict.fromkeys(keys)), json=self.options.json)
+                items = await _read_keys(
+                    redis, list(dict.fromkeys(keys)), build_decoder(self.context), json=self.options.json
+                )
                 records = [item for item in items if isinstance(item, dict)]
                 size = len(msgspec.json.encode(records))
                 end = str(cursor) if cursor else END_POSITION
@@ -73,7 +75,9 @@ _COMMANDS: dict[bytes, Callable[[Any, bytes], Any]] = {
 }
 
 
-async def _read_keys(redis: Client, keys: list[Any], *, json: bool) -> list[Record | Rejected | Dropped]:
+async def _read_keys(
+    redis: Client, keys: list[Any], decode: Callable[[bytes], str], *, json: bool
+) -> list[Record | Rejected | Dropped]:
     """Read the values of the keys. A key that has expired in the meantime is left out."""
     async with redis.pipeline(transaction=False) as pipeline:
         for key in keys:
@@ -88,22 +92,24 @@ async def _read_keys(redis: Client, keys: list[Any], *, json: bool) -> list[Reco
         if kind in _COMMANDS:
             value = next(values)
             if value or value == b"":  # only a string can exist and be empty
-                items.append(_build_record(decode_value(key), kind, value, json=json))
+                items.append(_build_record(decode(key), kind, value, decode, json=json))
         elif kind != b"none":
-            items.append(Dropped(f"the type {decode_value(kind)} is not read", example=decode_value(key)))
+            items.append(Dropped(f"the type {decode(kind)} is not read", example=decode(key)))
     return items
 
 
-def _build_record(key: str, kind: bytes, value: Any, *, json: bool) -> Record | Rejected:
+def _build_record(
+    key: str, kind: bytes, value: Any, decode: Callable[[bytes], str], *, json: bool
+) -> Record | Rejected:
     match kind:
         case b"hash":
-            return {"_key": key, **decode_fields(value)}
+            return {"_key": key, **decode_fields(value, decode)}
         case b"string" if json:
             record = decode_message(value, "json")
             return record if isinstance(record, Rejected) else {"_key": key, **record}
         case b"string":
-            return {"_key": key, "value": decode_value(value)}
+            return {"_key": key, "value": decode(value)}
         case b"zset":
-            return {"_key": key, "value": {decode_value(member): score for member, score in value}}
-    members = [decode_value(member) for member in value]
+            return {"_key": key, "value": {decode(member): score for member, score in value}}
+    members = [decode(member) for member in value]
     return {"_key": key, "value": members if kind == b"list" else sorted(members)}

@@ -18,6 +18,7 @@ from plugins.redis.connection import (
     Client,
     RedisBaseSource,
     RedisOptions,
+    build_decoder,
     decode_fields,
     decode_value,
 )
@@ -80,7 +81,8 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
                     cancellation.raise_if_cancelled()
                     continue
                 entries = reply[0][1]
-                records = [{"_id": decode_value(name), **decode_fields(fields)} for name, fields in entries]
+                decode = build_decoder(self.context)
+                records = [{"_id": decode_value(name), **decode_fields(fields, decode)} for name, fields in entries]
                 current = _StreamPosition(records[-1]["_id"], current.number + len(records))
                 size = len(msgspec.json.encode(records))
                 yield Batch(options.stream, records, position, list(current), size)

@@ -30,6 +30,7 @@ from collect_node.plugin import (
     ShardPlan,
     Since,
     SinkContext,
+    build_schema,
 )
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
 from plugins.mongodb import staging
@@ -141,9 +142,13 @@ async def test_collections_and_their_fields_are_discovered(mongodb: str) -> None
     await source.initialize(context(url=f"{mongodb}/found"))
     empty, people = await source.discover()
     await source.shutdown()
-    assert (empty.name, empty.fields, empty.records) == ("empty", {}, 0)
-    assert (people.name, people.key, people.records) == ("people", ("_id",), 2)
-    assert people.fields == {"_id": "id", "name": "text", "born": "date"}
+    assert (empty.name, empty.schema.fields, empty.records) == ("empty", (), 0)
+    assert (people.name, people.schema.key, people.records) == ("people", ("_id",), 2)
+    assert {field.name: str(field.type) for field in people.schema.fields} == {
+        "_id": "text",
+        "name": "text",
+        "born": "timestamp",
+    }
 
 
 VALUES = [
@@ -240,14 +245,14 @@ async def test_upsert_replaces_the_document_with_the_key(collection: SinkCollect
 
 async def test_types_that_the_source_names(collection: SinkCollection) -> None:
     """Another value in such a field stays as it is."""
-    fields = {"at": "timestamp", "data": "binary", "price": "decimal(10,2)", "day": "date"}
+    schema = build_schema(at="timestamp", data="binary", price="decimal(10,2)", day="date")
     row = {"id": 1, "at": "2024-01-31T10:00:00.123Z", "data": "YWI=", "price": "1.50", "day": "2024-01-31"}
     async with collection.start_sink() as sink:
         await sink.open(SinkContext(task="t", run=R1, shard="0", mode="upsert", key=("id",)))
         rows = [row, {"id": 2, "at": "soon"}]
-        await sink.write(Batch(stream="", records=rows, start=None, end=1, fields=fields))
+        await sink.write(Batch(stream="", records=rows, start=None, end=1, schema=schema))
         await sink.commit(None, Checkpoint(1))
-    typed = {"id": 1, "at": DAY, "data": b"ab", "price": Decimal128("1.50"), "day": "2024-01-31"}
+    typed = {"id": 1, "at": DAY, "data": b"ab", "price": Decimal128("1.50"), "day": DAY.replace(hour=0, microsecond=0)}
     assert collection.read_stored() == [typed, {"id": 2, "at": "soon"}]
 
 
@@ -268,9 +273,12 @@ async def test_types_that_json_does_not_have(collection: SinkCollection) -> None
     ("row", "reason"),
     [
         ({"v": 1}, "key: the key field 'id' is missing or null"),
-        ({"id": 2**64}, "value: MongoDB can only handle up to 8-byte ints"),
+        ({"id": 1, "a\0": 2}, "value: Invalid document: Key names must not contain the NULL byte"),
         ({"id": 1, "$set": 2}, "column: a field name starts with $"),
-        ({"id": 1, "at": "soon"}, "value: at is 'soon', which cannot become the type date: it is not a time"),
+        (
+            {"id": 1, "at": "soon"},
+            "value: at is 'soon', which cannot become the type date: it is not a date or time in ISO 8601",
+        ),
         ({"id": 1, "v": "x" * 16_000_000}, "value: the record has more than 16000000 bytes"),
     ],
 )

@@ -100,7 +100,7 @@ async def test_values_of_all_types_become_records(redis: str, client: Any) -> No
     batches = await collect_batches(RedisSource, redis)
     by_key = {record.pop("_key"): record for batch in batches for record in batch.records}
     assert by_key == {
-        "hash": {"a": "1", "b": "/wA="},
+        "hash": {"a": "1", "b": "base64:/wA="},
         "string": {"value": "ü"},
         "empty": {"value": ""},
         "list": {"value": ["b", "a"]},

@@ -1,0 +1,241 @@
+"""Maps BSON values to the Python forms of `collect_node.plugin.types`, and back.
+
+Typed sinks get these forms from the source. A value that has no type of its own there, such as an ObjectId, is a
+subclass of its JSON form that remembers the original. So a copy from MongoDB to MongoDB is exact at any depth, also
+after a transform.
+"""
+
+import contextlib
+import datetime as dt
+import functools
+import uuid
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
+from typing import Annotated, Any
+
+import bson
+from bson.binary import UUID_SUBTYPE, Binary
+from bson.datetime_ms import DatetimeMS
+from bson.decimal128 import Decimal128
+from bson.errors import BSONError
+from bson.int64 import Int64
+from bson.objectid import ObjectId
+
+from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
+from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
+from collect_node.plugin.options import formerly
+from collect_node.plugin.types import NESTED_KINDS
+from collect_node.plugin.values import convert_value, infer_type, to_json_value
+from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, to_extended_json
+
+NATIVE = ("mongodb", "bson")
+"""Marks a field whose values already have their types, so that the sink must not parse its texts."""
+OBJECT_ID = "objectid"
+BsonTypeName = Annotated[str, formerly(objectid="id")]
+TO_TYPE = {
+    "bool": "boolean",
+    "int, long": "int64",
+    "double": "float64",
+    "decimal": "decimal(p,s)",
+    "string, objectId": "text",
+    "binData": "binary, or uuid for subtype 4",
+    "date": "timestamp",
+    "object, array, all others": "json",
+}
+FROM_TYPE = {
+    "boolean": "bool",
+    **dict.fromkeys(("int8", "int16", "int32", "uint8", "uint16"), "int"),
+    **dict.fromkeys(("int64", "uint32"), "long"),
+    **dict.fromkeys(("uint64", "decimal"), "decimal"),
+    **dict.fromkeys(("float32", "float64"), "double"),
+    **dict.fromkeys(("text", "time", "duration", "interval"), "string"),
+    **dict.fromkeys(("binary", "uuid"), "binData"),
+    **dict.fromkeys(("date", "datetime", "timestamp"), "date"),
+    **dict.fromkeys(("list", "map"), "array"),
+    "struct": "object",
+    **dict.fromkeys(("json", "null"), "that of each value"),
+}
+"""The BSON type of each kind, as docs/types.md and `collect try` show it."""
+_LEGACY_KINDS = ("timestamp", "binary", "decimal")
+"""The only kinds that version 1.0.0 did not store in their JSON form."""
+_PLAIN_CLASSES = {str, float, bool, bytes, Int64, type(None)}
+
+
+class BsonText(str):
+    """The JSON form of an `original` that only MongoDB has."""
+
+    __slots__ = ("original",)
+    original: Any
+
+
+class BsonObject(dict[str, Any]):
+    """The extended JSON of an `original` that only MongoDB has."""
+
+    original: Any
+
+
+def _remember_original(plain: Any, original: Any) -> Any:
+    marked = BsonText(plain) if isinstance(plain, str) else BsonObject(plain)
+    marked.original = original
+    return marked
+
+
+def _decode_other_value(value: Any) -> Any:
+    return _remember_original(to_extended_json(value), value)
+
+
+TYPED_OPTIONS = build_codec_options(
+    {
+        **dict.fromkeys(EXTENDED_TYPES, _decode_other_value),
+        ObjectId: lambda value: _remember_original(str(value), value),
+        dt.datetime: lambda value: value.replace(tzinfo=dt.UTC),
+        DatetimeMS: lambda value: _remember_original(f"{times.format_instant(int(value) * 10**6)}Z", value),
+        Decimal128: Decimal128.to_decimal,
+        Binary: lambda value: value.as_uuid() if value.subtype == UUID_SUBTYPE else _decode_other_value(value),
+    }
+)
+"""Decodes documents to Python forms."""
+
+
+def infer_schema(documents: Sequence[Record], key: tuple[str, ...] = ()) -> Schema:
+    """Infer the fields of documents that were decoded with `TYPED_OPTIONS`. Empty if the names seem to be data."""
+    if len({name for document in documents for name in document}) > MAX_FIELDS:
+        return Schema(key=key)
+    columns = transpose_records(documents).items()
+    return Schema(
+        tuple(Field(name, infer_type(values), name not in key, inferred=True) for name, values in columns), key
+    )
+
+
+def mark_native_fields(schema: Schema) -> Schema:
+    """Return the schema for documents in Python form."""
+    return Schema(tuple(Field(f.name, f.type, f.nullable, NATIVE, inferred=True) for f in schema.fields), schema.key)
+
+
+def check_type_name(name: str) -> None:
+    """Raise ValueError unless the sink's option `types` can have this value."""
+    if name != OBJECT_ID:
+        parse_type(name)
+
+
+def choose_bson_field(field: Field, named: str | None) -> Field:
+    """Return the field with the BSON type that its values get. `named`: its entry in the option `types`."""
+    if named == OBJECT_ID:
+        return Field(field.name, Type("text"), native=("mongodb", "objectId"))
+    stored = parse_type(named) if named else field.type
+    kind = "json" if field.native == NATIVE and not named else stored.kind
+    return Field(field.name, stored, native=("mongodb", FROM_TYPE[kind]))
+
+
+class DocumentEncoder:
+    """Encodes records as BSON. `changed` counts the values that were not stored exactly, by field and reason."""
+
+    def __init__(self, schema: Schema, records: Sequence[Record], types: Mapping[str, str], *, legacy: bool) -> None:
+        self._types = types
+        self._declared = {
+            field.name: field.type
+            for field in schema.fields
+            if field.name not in types and _needs_conversion(field, records, legacy=legacy)
+        }
+        self.changed: Counter[tuple[str, str]] = Counter()
+
+    def encode_record(self, record: Record) -> bytes:
+        """Raises ValueError if MongoDB cannot hold the record, or if a value does not fit the option `types`."""
+        for path, name in self._types.items():
+            record = _convert_at_path(record, path.split("."), functools.partial(convert_named_value, path, name))
+        try:
+            return bson.encode({name: self._encode_field(name, value) for name, value in record.items()})
+        except (BSONError, OverflowError, TypeError, RecursionError) as error:
+            raise ValueError(str(error)) from None
+
+    def _encode_field(self, name: str, value: Any) -> Any:
+        declared = self._declared.get(name)
+        if declared is None or value is None:
+            return value if type(value) in _PLAIN_CLASSES else self._encode_value(name, value)
+        try:
+            typed = convert_value(value, declared)
+        except ValueError:  # a document can hold the value as it is
+            return self._encode_value(name, value)
+        if isinstance(typed, str) and declared.kind in ("date", "datetime", "timestamp"):
+            with contextlib.suppress(ValueError):
+                return self._encode_instant(name, times.parse_instant(typed))
+            self.changed[name, "a date that MongoDB does not have was stored as text"] += 1
+        return self._encode_value(name, _INTEGER_CLASSES.get(declared.kind, _keep_value)(typed))
+
+    def _encode_value(self, name: str, value: Any) -> Any:
+        match value:
+            case BsonText() | BsonObject():
+                return value.original
+            case JsonText():
+                return self._encode_value(name, to_json_value(value))
+            case dict():
+                return {key: self._encode_value(name, item) for key, item in value.items()}
+            case list() | tuple():
+                return [self._encode_value(name, item) for item in value]
+            case int() if not -(2**63) <= value < 2**63:
+                return self._encode_decimal(name, Decimal(value))
+            case Decimal():
+                return self._encode_decimal(name, value)
+            case dt.date():
+                return self._encode_instant(name, times.count_nanoseconds(value))
+            case dt.time() | dt.timedelta():
+                return to_json_value(value)
+            case uuid.UUID():
+                return Binary.from_uuid(value)
+        return value
+
+    def _encode_decimal(self, name: str, value: Decimal) -> Decimal128 | str:
+        try:
+            return Decimal128(value)
+        except ArithmeticError:
+            self.changed[name, "a number with more than 34 digits was stored as text"] += 1
+            return str(value)
+
+    def _encode_instant(self, name: str, nanoseconds: int) -> DatetimeMS:
+        if nanoseconds % 10**6:
+            self.changed[name, "a time was cut to milliseconds"] += 1
+        return DatetimeMS(nanoseconds // 10**6)
+
+
+def _keep_value(value: Any) -> Any:
+    return value
+
+
+_INTEGER_CLASSES: dict[str, Callable[[Any], Any]] = {"int64": Int64, "uint32": Int64, "uint64": Decimal}
+
+
+def _needs_conversion(field: Field, records: Sequence[Record], *, legacy: bool) -> bool:
+    """Check whether the values of a field may be in JSON form. An inferred type counts only if they are all texts."""
+    if legacy:
+        return field.type.kind in _LEGACY_KINDS
+    if field.native == NATIVE or field.type.kind in ("text", "json", "null"):
+        return False
+    if field.inferred:
+        return field.type.kind not in NESTED_KINDS and all(
+            isinstance(row.get(field.name) or "", str) for row in records
+        )
+    return True
+
+
+def convert_named_value(path: str, name: str, value: Any) -> Any:
+    """Convert a value to a type of the option `types`. A "date" of MongoDB has a time. Raises ValueError."""
+    try:
+        if name == OBJECT_ID:
+            return ObjectId(value)
+        target = Type("timestamp", unit="ns") if name == "date" else parse_type(name)
+        typed = convert_value(value, target)
+        if name == "date" and isinstance(typed, str):
+            typed = times.EPOCH + dt.timedelta(microseconds=times.parse_instant(typed) // 1000)
+        return _INTEGER_CLASSES.get(target.kind, _keep_value)(typed)
+    except (ValueError, TypeError, ArithmeticError, BSONError) as error:
+        raise ValueError(f"{path} is {value!r}, which cannot become the type {name}: {error}") from None
+
+
+def _convert_at_path(value: Any, path: Sequence[str], convert: Callable[[Any], Any]) -> Any:
+    value = to_json_value(value) if path and isinstance(value, JsonText) else value
+    if isinstance(value, list):
+        return [_convert_at_path(item, path, convert) for item in value]
+    if path and isinstance(value, dict) and path[0] in value:
+        return {**value, path[0]: _convert_at_path(value[path[0]], path[1:], convert)}
+    return value if path or value is None else convert(value)
