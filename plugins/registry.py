@@ -12,7 +12,7 @@ import functools
 import importlib.metadata
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -63,6 +63,14 @@ class _Registration(msgspec.Struct):
     package_version: str | None
     loaded: type[Any] | None = None
     error: str | None = None
+
+
+class PluginRegistry(Protocol):
+    """Finds plugin classes by name. Raises Permanent for a plugin that this node does not have."""
+
+    def get_source(self, name: str) -> type[Source]: ...
+    def get_sink(self, name: str) -> type[Sink]: ...
+    def get_transform(self, name: str) -> type[Transform]: ...
 
 
 class Registry:

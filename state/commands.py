@@ -88,13 +88,14 @@ class RunCommand(Command, frozen=True):
 
 class StartRun(RunCommand, frozen=True):
     """`force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
-    generation that this full refresh begins.
+    generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
     """
 
     kind = "run"
     force: bool = False
     accept_sink: bool = False
     refreshes: int | None = None
+    streams: tuple[str, ...] = ()
 
 
 class RetryRun(RunCommand, frozen=True):

@@ -20,7 +20,7 @@ MessagePack array of the struct named next to the key. New fields are added at t
 import builtins
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 import xxhash
@@ -235,6 +235,78 @@ class PlannedShard(Fact, frozen=True, array_like=True):
     covers: tuple[Any, Any] | None = None
 
 
+def make_shard_key(stream: str, shard: str) -> str:
+    """Return the key of a shard in a run of several streams. `shard`: the key that the source has given it."""
+    return f"{stream}/{shard}"
+
+
+def make_publish_key(stream: str) -> str:
+    """Return the key of the shard that publishes a stream. A source cannot use brackets in its keys."""
+    return f"{stream}/(publish)"
+
+
+def split_shard_key(key: str) -> tuple[str, str]:
+    """Return the stream of a shard, and the key by which source and sinks know it. The stream is "" if there is one."""
+    stream, _, shard = key.rpartition("/")
+    return stream, shard
+
+
+class SinkSettings(Fact, frozen=True, array_like=True):
+    """The `mode` and `key` of a sink for one stream. Without a mode, a full run replaces and any other appends."""
+
+    mode: str = ""
+    key: list[str] = []
+
+
+class StreamPlan(Fact, frozen=True, array_like=True):
+    """How a run collects one stream. name: "" if the task has only one.
+
+    label: stands for `{stream}` if the name cannot.
+    status: "" if the run collects the stream; otherwise skipped, missing, or failed with `error`.
+    cursor: the cursor before the run. since: where the run starts reading, as (value, inclusive).
+    generation: the one that its sinks see. task_generation, identity, reset: the stream starts over if one of them
+    changes. They are the task's generation, a hash of its `[streams]` settings, and the revision of its last refresh.
+    refreshes: the user has asked for this generation, so it replaces whatever the sinks hold.
+    sink_generation: the newest generation in a sink that has stopped the stream.
+    source_state: values that later runs pass to the source. schema: the inferred types, as JSON text to save memory.
+    """
+
+    name: str
+    label: str = ""
+    status: str = ""
+    mode: Literal["full", "incremental", "range"] = "full"
+    cursor_field: str = ""
+    sinks: list[SinkSettings] = []
+    cursor: Any = None
+    since: tuple[Any, bool] | None = None
+    generation: BoundedInt = 0
+    task_generation: BoundedInt = 0
+    identity: str = ""
+    reset: BoundedInt = 0
+    refreshes: bool = False
+    sink_generation: BoundedInt = 0
+    source_state: dict[str, Any] = {}
+    error: str = ""
+    warnings: list[str] = []
+    schema: str = ""
+
+
+class StreamState(Fact, frozen=True, array_like=True):
+    """What the runs of a stream's newest generation pass on. plan: that of `run`, the last run that had the stream.
+
+    published, published_with_records: the last runs that published it, by the id under which the sinks know them.
+    attempted: the runs since then that may have written to its sinks.
+    """
+
+    plan: StreamPlan
+    run: str = ""
+    cursor: Any = None
+    source_state: dict[str, Any] = {}
+    published: str = ""
+    published_with_records: str = ""
+    attempted: list[str] = []
+
+
 class RunPlan(Fact, frozen=True, array_like=True):
     """The shards of a run. If there are two plans, the one with the lower token counts.
 
@@ -247,6 +319,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
     node: str = ""
     notes: dict[str, Any] = {}
     schema: Any = None
+    streams: list[StreamPlan] = []
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):
@@ -374,6 +447,7 @@ class RunSummary(Fact, frozen=True, array_like=True):
     totals: Totals = Totals()
     collected: list[CarriedState] = []
     samples: list[RunSample] = []
+    streams: list[StreamState] = []
 
     @property
     def name(self) -> str:

@@ -50,6 +50,7 @@ from state.facts import (
     ShardProgress,
     Totals,
     merge_fields,
+    split_shard_key,
 )
 
 TERMINAL = frozenset({"succeeded", "partial", "cancelled", "failed"})
@@ -71,6 +72,7 @@ class RunRequest(msgspec.Struct, frozen=True):
     force: bool = False
     accept_sink: bool = False
     refreshes: int | None = None
+    streams: tuple[str, ...] = ()
 
 
 class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
@@ -266,8 +268,18 @@ def collect_letter_ids(task: TaskFacts) -> set[str]:
 
 
 def _collect_cleared_ids(task: TaskFacts, replay: str) -> set[str]:
-    runs = [run for name, run in task.runs.items() if run.cleared and (name == replay or _is_run_published(run))]
-    return {i for run in runs for i in run.cleared} | task.erased
+    cleared = set(task.erased)
+    for name, run in task.runs.items():
+        if run.cleared and (name == replay or _is_run_published(run)):
+            cleared |= run.cleared - _find_undelivered_ids(task, run)
+    return cleared
+
+
+def _find_undelivered_ids(task: TaskFacts, run: RunFacts) -> set[str]:
+    """Return the ids of the dead letters of the streams that a run has failed to publish."""
+    failed = {split_shard_key(key)[0] for key, ended in run.ended.items() if ended.state != "succeeded"} - {""}
+    letters = task.collect_letters().values() if failed else ()
+    return {letter.id for letter in letters if split_shard_key(letter.shard)[0] in failed}
 
 
 def _is_run_published(run: RunFacts) -> bool:

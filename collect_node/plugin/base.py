@@ -126,6 +126,8 @@ class Source(Plugin[OptionsT]):
         default_batch_records: Records per batch, unless the task sets `limits.batch_records`.
         columnar: It yields `Columns` if `context.accepts_columns`. Its batches are then much larger by default.
         schema: The types that `plan` has inferred from a sample. All shards find them in `CollectRequest.schema`.
+        stream_options: The options that name the only stream of a task. The first that is set stands for `{stream}`.
+        stream_filters: The options that only select among several streams. Changing them restarts no stream.
         source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
             Once the run is published, later plans find them in `CollectRequest.source_state`.
 
@@ -143,6 +145,8 @@ class Source(Plugin[OptionsT]):
     default_batch_records: ClassVar[int] = 2000
     columnar: ClassVar[bool] = False
     schema: Schema = Schema()
+    stream_options: ClassVar[tuple[str, ...]] = ("stream",)
+    stream_filters: ClassVar[tuple[str, ...]] = ()
     source_state: Mapping[str, Any] = MappingProxyType({})
 
     def __init_subclass__(cls, **keywords: Any) -> None:
@@ -174,6 +178,30 @@ class Source(Plugin[OptionsT]):
     async def discover(self) -> list[Stream]:
         """List the tables, collections or queues that the source offers."""
         return []
+
+    @staticmethod
+    def has_streams(options: OptionsT) -> bool:
+        """Tell whether these options select several streams, such as all tables of a schema.
+
+        The node then calls `list_streams`, and plans each stream with its own cursor and `source_state`: it calls
+        `plan` of the same instance once for each, and names the stream in `CollectRequest.stream`.
+        """
+        return False
+
+    async def list_streams(self) -> list[str]:
+        """Name the streams that the options select. Default: all that `discover` finds."""
+        return [stream.name for stream in await self.discover()]
+
+    async def describe_stream(self, name: str) -> Stream:
+        """Return the fields and the primary key of a stream; of the only one if `name` is empty.
+
+        Override it so that sinks can upsert without a `key` in the task file. Default: nothing is known.
+        """
+        return Stream(name=name)
+
+    async def has_field(self, stream: Stream, field: str) -> bool:
+        """Tell whether the field can be the cursor of a stream. If not, the node copies the stream in full."""
+        return not stream.schema.fields or field in stream.schema.index_fields()
 
     async def warm_up(self) -> None:
         """Load drivers, sign in and fill the cache, but read no records. Another instance starts a run in seconds."""
@@ -264,6 +292,8 @@ class Sink(Plugin[OptionsT]):
         effect: How often a record is stored if nodes die.
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
         first_run_modes: The modes in which the node offers small runs to `commit_first_run`.
+        separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
+        stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
         verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
 
     """
@@ -272,6 +302,8 @@ class Sink(Plugin[OptionsT]):
     effect: ClassVar[Effect] = Effect.EXACTLY_ONCE
     refuses_at_commit: ClassVar[bool] = False
     first_run_modes: ClassVar[frozenset[str]] = frozenset()
+    separates_streams: ClassVar[bool] = False
+    stream_options: ClassVar[tuple[str, ...]] = ()
     verifiable: ClassVar[bool] = False
 
     def __init_subclass__(cls, **keywords: Any) -> None:
@@ -459,6 +491,15 @@ class Transform(Plugin[OptionsT]):
         Raises:
             LookupError: No record has the field afterwards. The text gives the reason, such as "a transform drops".
 
+        """
+        return ""
+
+    @staticmethod
+    def trace_key(options: OptionsT, stream: str, field: str, /) -> str:
+        """Return the name that a column of the primary key has after this transform.
+
+        Return "" if the column may no longer identify a record: it is dropped or masked, or one record becomes several.
+        This is the default. Sinks then upsert only with a `key` from the task file.
         """
         return ""
 

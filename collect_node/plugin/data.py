@@ -211,6 +211,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
             published run that it will replace. That run may have had other options. Empty if it was pruned; None if
             nothing was published since the task last started over.
         schema: Set for the shards of a run: what its plan has left in `Source.schema`.
+        stream: The one to plan or collect, if the source `has_streams`. Empty: all of them, as a single stream.
 
     """
 
@@ -224,6 +225,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     source_state: Mapping[str, Any] = {}
     replaced_positions: Mapping[str, Any] | None = None
     schema: Schema = Schema()
+    stream: str = ""
 
 
 class CollectContext(msgspec.Struct, frozen=True, kw_only=True):

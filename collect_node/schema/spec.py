@@ -82,6 +82,40 @@ class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, 
     ] = None
 
 
+class StreamSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """The settings of one stream, such as a table of a schema. The name may have wildcards: `[streams."audit_*"]`."""
+
+    cursor: Annotated[
+        str | None, about("The field that grows in this stream. By default `incremental.field`.", "id")
+    ] = None
+    key: Annotated[
+        list[str] | None,
+        about(
+            "The fields that identify a record, as they are named after the transforms. By default the primary key.",
+            ["tenant", "id"],
+        ),
+    ] = None
+    mode: Annotated[
+        Literal["full", "incremental", "append", "upsert", "replace"] | None,
+        about(
+            "`full` and `incremental` say how the stream is read. `append` and `upsert` say how the sinks write it. "
+            "`replace` reads it in full and replaces the earlier result.",
+            "full",
+        ),
+    ] = None
+    transform: Annotated[
+        list[PluginTable],
+        about(
+            "Transforms for this stream only. They run after those of the task.",
+            [{"plugin": "fields", "mask": {"email": "redact"}}],
+            max_length=64,
+        ),
+    ] = []
+    skip: Annotated[bool | None, about("`true` leaves the stream out. It keeps its cursor and its result.", True)] = (
+        None
+    )
+
+
 class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """How fast the task may run, and how much at once."""
 
@@ -261,6 +295,14 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     placement: PlacementSpec = PlacementSpec()
     errors: ErrorPolicy = ErrorPolicy()
     expect: Expectations = Expectations()
+    streams: Annotated[
+        dict[str, StreamSpec],
+        about("A table of settings for each stream that needs its own.", {"countries": {"mode": "full"}}),
+    ] = {}
+    combine_streams: Annotated[
+        bool,
+        about("`true` collects all streams as one: with one cursor, key and mode, and published together.", True),
+    ] = False
 
 
 class NewTask(TaskSpec, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

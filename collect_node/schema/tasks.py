@@ -92,6 +92,31 @@ class PrunedRuns(msgspec.Struct):
     bytes: int
 
 
+class StreamStatus(msgspec.Struct, kw_only=True):
+    """One stream of a task, such as a table, in the last run that was planned. `name` is "" if the task has only one.
+
+    - `state`: that of a run, or "skipped", or "missing" if the source does not have the stream.
+    - `mode`, `write_modes`: how it is read ("full" or "incremental"), and how each sink writes it.
+    - `key`: the fields by which the sinks recognise its records.
+    - `cursor_field`, `cursor`: the field that grows, and the value after which the next run continues.
+    - `warnings`: why it is collected differently from the rest of the task.
+    - `dead_letters`: its rejected records of all runs that still wait to be replayed or discarded.
+    """
+
+    name: str
+    state: str
+    mode: str | None = None
+    write_modes: list[str] = []
+    key: list[str] = []
+    cursor_field: str | None = None
+    cursor: Any = None
+    records: RecordCounts = msgspec.field(default_factory=RecordCounts)
+    bytes: int = 0
+    dead_letters: int = 0
+    error: str | None = None
+    warnings: list[str] = []
+
+
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
@@ -103,6 +128,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
     - `dead_letters`: the rejected records of all runs that still wait to be replayed or discarded.
     - `legacy`: it keeps the types, keys and layout of version 1.0.0 until it is reset.
+    - `streams`: one entry for each table or collection. It is filled only when a single task is read.
     """
 
     id: str
@@ -130,6 +156,7 @@ class Task(msgspec.Struct, kw_only=True):
     last_error: str | None = None
     dead_letters: int = 0
     legacy: bool = False
+    streams: list[StreamStatus] = []
 
 
 def is_selected(task: Task, action: str, states: Collection[str]) -> bool:

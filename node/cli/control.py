@@ -113,6 +113,7 @@ def cancel_tasks(
 def run_tasks(
     *ids: Ids,
     full_refresh: Flag = False,
+    stream: RepeatedOption = (),
     accept_sink: Flag = False,
     selection: TaskSelection = NO_SELECTION,
     output: Output = "table",
@@ -128,13 +129,17 @@ def run_tasks(
     Args:
         full_refresh: Forget the cursor and the collected ranges, collect everything again, and replace the records in
             the sinks. This also takes over a sink from an earlier task with the same name.
+        stream: With --full-refresh: refresh only this stream, such as a table. Wildcards are allowed. The other streams
+            run as usual.
         accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
             records stay missing, and a sink without a key may get records twice.
     """
     if full_refresh and accept_sink:
         raise UsageError("use --full-refresh or --accept-sink, but not both")
-    options = {"full_refresh": full_refresh, "accept_sink": accept_sink}
-    given = {name: True for name, chosen in options.items() if chosen}
+    if stream and not full_refresh:
+        raise UsageError("--stream needs --full-refresh; to leave a stream out, set skip = true in [streams.NAME]")
+    options = {"full_refresh": full_refresh, "accept_sink": accept_sink, "streams": list(stream)}
+    given = {name: chosen for name, chosen in options.items() if chosen}
     return _control_tasks(ids, ControlRequest("run", given, selection, output, endpoint))
 
 

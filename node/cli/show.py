@@ -16,6 +16,7 @@ from collect_node.schema.tasks import (
     ForecastRange,
     Run,
     Shard,
+    StreamStatus,
     Task,
     TaskPage,
 )
@@ -320,7 +321,33 @@ def format_task(task: Task, names: NodeNames) -> str:
         head["pruned runs"] = f"{states}; {pruned.records.written:,} records written"
     if task.legacy:
         head["output"] = "types, keys and layout as in version 1.0.0, until `collect run --full-refresh`"
-    return format_pairs(head | _describe_forecast(task), colour=should_use_colour())
+    pairs = format_pairs(head | _describe_forecast(task), colour=should_use_colour())
+    return f"{pairs}\n\n{format_streams(task.streams)}" if task.streams else pairs
+
+
+def format_streams(streams: Sequence[StreamStatus]) -> str:
+    """Format a row for each stream, followed by their errors and warnings in full."""
+    notes = (
+        sanitize_text(f"{stream.name or 'the stream'}: {text}")
+        for stream in streams
+        for text in filter(None, (stream.error, *stream.warnings))
+    )
+    return "\n".join([format_table([*map(_build_stream_row, streams)], colour=should_use_colour()), *notes])
+
+
+def _build_stream_row(stream: StreamStatus) -> dict[str, Any]:
+    ran = stream.state not in ("pending", "skipped", "missing")
+    cursor = stream.cursor_field if stream.cursor is None else f"{stream.cursor_field} = {stream.cursor}"
+    return {
+        "stream": stream.name or None,
+        "state": stream.state,
+        "mode": ", ".join(filter(None, (stream.mode, *dict.fromkeys(stream.write_modes)))) or None,
+        "key": ", ".join(stream.key) or None,
+        "cursor": cursor,
+        "read": stream.records.read if ran else None,
+        "written": stream.records.written if ran else None,
+        "dead letters": stream.dead_letters or None,
+    }
 
 
 def _describe_forecast(task: Task) -> dict[str, str | None]:

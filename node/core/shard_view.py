@@ -9,7 +9,8 @@ from collections import Counter
 from collections.abc import Iterable
 from itertools import islice
 
-from node.core.scheduling.run import OPEN_STATES, LiveRun, interpolate_weight
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.shards import OPEN_STATES, interpolate_weight
 from state import merge
 from state.entries import RunFacts
 from state.facts import EndedShard, PlannedShard, ShardProgress, Totals

@@ -26,8 +26,9 @@ from collect_node.schema.tasks import (
 from gossip.identity import NodeId
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
-from node.core.scheduling.run import OPEN_STATES, LiveRun
+from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor, list_covered_range_parts
+from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
 from node.spec.effective import EffectiveSpec, apply_spec_changes

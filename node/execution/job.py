@@ -9,29 +9,22 @@ from a sink; they belong to no run.
 import asyncio
 import contextlib
 import errno
-import re
 import traceback
-import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
 
 from collect_node.plugin import (
-    Checkpoint,
     CollectError,
-    Effect,
     Erasure,
     Permanent,
-    PositionMoved,
     RecordError,
     Retryable,
-    ShardPlan,
     Sink,
     Source,
 )
 from node.core.protocol.jobs import (
-    FixedPlan,
     Job,
     JobReport,
     explain_missing_cursor,
@@ -41,6 +34,7 @@ from node.core.protocol.jobs import (
 from node.execution.first_run import DeferredSinks, may_commit_first_run
 from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import Pipeline
+from node.execution.planning import PlanInterrupted, RunPlanner
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.secrets import mask_secrets, replace_surrogates
 from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
@@ -51,13 +45,9 @@ MAX_MESSAGE_LENGTH = 1000
 """Characters of an error text that are kept, because every replica stores it."""
 COMMIT_GRACE_SECONDS = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""
-MAX_SHARDS = 120_000
-MAX_PLAN_BYTES, MAX_COMPRESSED_BYTES = 24 << 20, 7 << 20
-"""Bytes. The plan and history of a larger run would not fit into a message between nodes."""
 WARMUP_TIMEOUT = 60.0
 """Seconds."""
 _ERRNO_CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
-_SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 class JobRun:
@@ -75,7 +65,7 @@ class JobRun:
         self._emit = emit
         self._pipeline: Pipeline | None = None
         self._sinks: tuple[Sink, ...] = ()
-        """The sinks that this job plans with or publishes. A pipeline has its own."""
+        """The sinks that this job publishes. A pipeline has its own."""
         self._started = self._host.monotonic()
         timeout = plugins.spec.limits.timeout
         self._deadline = None if timeout is None else self._started + timeout
@@ -178,47 +168,25 @@ class JobRun:
             await sink.shutdown()
 
     async def _plan_shards(self) -> dict[str, Any]:
-        self._step = f"source {self.plugins.source}"
-        source = await self.plugins.create_source()
+        def describe_error(error: BaseException, step: str) -> tuple[str, bool]:
+            fields = build_failure_fields(error, step, self.plugins, self._host)
+            return fields["error"], fields["retryable"]
+
+        planner = RunPlanner(self.plugins, self.control, describe_error)
         try:
-            plans = await self.control.wait_interruptibly(lambda: source.plan(self.plugins.build_request()))
-        finally:
-            await source.shutdown()
-        if plans is None:
+            plan = await planner.plan_run()
+        except PlanInterrupted:
             return self._describe_early_stop()
-        _check_shard_plans(plans)
-        schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
-        plan = FixedPlan(tuple(plans), self.job.since, dict(source.source_state), schema)
-        await self._create_verified_sinks()
-        plan = await self._agree_on_plan(plan)
+        finally:
+            self._step = planner.step
         return {
             "state": "planned",
             "plans": plan.shards,
             "since": plan.since,
             "notes": plan.notes,
             "schema": plan.schema,
+            "stream_plans": plan.streams,
         }
-
-    async def _agree_on_plan(self, plan: FixedPlan) -> FixedPlan:
-        """Return the plan of this run. The first plan stored in the sink wins.
-
-        On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may
-        look different there, so the plans may differ. Each side would then publish its own shards, duplicating rows. So
-        the plan is stored in the sink as the position of a shard named "plan", which only one side can move from
-        null.
-        """
-        for index, sink in enumerate(self._sinks):
-            if sink.effect is not Effect.EXACTLY_ONCE:
-                continue
-            self._step = f"sink {self.plugins.spec.sink[index]['plugin']}"
-            stored = (await sink.open(self.plugins.build_sink_context(index, shard="plan"))).position
-            if stored is None:
-                try:
-                    await sink.commit(None, Checkpoint(msgspec.to_builtins(plan)))
-                except PositionMoved as moved:
-                    stored = moved.position
-            return plan if stored is None else msgspec.convert(stored, FixedPlan)
-        return plan
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
         sinks = DeferredSinks(self.plugins) if publish and may_commit_first_run(self.plugins) else None
@@ -315,28 +283,6 @@ def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] 
     """Build the final report of a job that could not start."""
     fault = classify_error(error, "", secrets)
     return build_report(job, "failed", error=fault.message, code=fault.code, retryable=fault.retryable)
-
-
-def _is_plan_within_limits(encoded_plan: bytes) -> bool:
-    return len(encoded_plan) <= MAX_PLAN_BYTES and len(zlib.compress(encoded_plan, 1)) <= MAX_COMPRESSED_BYTES
-
-
-def _check_shard_plans(plans: Sequence[ShardPlan]) -> None:
-    if len(plans) > MAX_SHARDS or not _is_plan_within_limits(msgspec.msgpack.encode(plans, enc_hook=repr)):
-        raise Permanent(
-            f"the plan of {len(plans):,} shards is too large: at most {MAX_SHARDS:,} shards and "
-            f"{MAX_PLAN_BYTES >> 20} MiB, or {MAX_COMPRESSED_BYTES >> 20} MiB when compressed; "
-            "lower limits.shards, choose a larger step, or divide the source among tasks",
-            code="plan",
-        )
-    keys = [plan.key for plan in plans]
-    for key in keys:
-        if not _SHARD_KEY.fullmatch(key):
-            raise Permanent(
-                f"faulty plugin: {key!r} is not a valid shard key ([A-Za-z0-9._-], 1 to 64 characters)", code="plugin"
-            )
-    if len(set(keys)) != len(keys):
-        raise Permanent("faulty plugin: two shards have the same key", code="plugin")
 
 
 class JobFailure(msgspec.Struct, frozen=True):

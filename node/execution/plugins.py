@@ -1,10 +1,11 @@
 """Creates and initializes the plugins that a task names, with their options and their context."""
 
 import functools
+import shlex
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -38,9 +39,11 @@ from node.execution.secrets import Secrets, mask_record, mask_secrets, replace_s
 from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.problems import Refused
 from node.spec.effective import has_keys_in_all_sinks
+from node.spec.streams import narrow_spec
 from node.spec.tenant_grants import explain_grant, may_use_secret
 from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
-from state.facts import merge_drop_counts, merge_schema_changes
+from plugins.registry import PluginRegistry
+from state.facts import merge_drop_counts, merge_schema_changes, split_shard_key
 
 _Secret = tuple[str, tuple[str, ...] | None]
 """A value, and the hosts that it is bound to."""
@@ -69,14 +72,6 @@ def decode_job_spec(spec: bytes) -> TaskSpec:
         return _decode(spec)
     except msgspec.MsgspecError as error:
         raise Permanent(f"the stored task is damaged: {error}; submit it again", code="spec") from None
-
-
-class PluginRegistry(Protocol):
-    """Finds plugin classes by name. Raises Permanent for a plugin that this node does not have."""
-
-    def get_source(self, name: str) -> type[Source]: ...
-    def get_sink(self, name: str) -> type[Sink]: ...
-    def get_transform(self, name: str) -> type[Transform]: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,12 +131,30 @@ class JobPlugins:
         """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.secret_values: set[str] = set()
         self.spec = decode_job_spec(job.spec)
+        if job.stream is not None or (b"{stream}" in job.spec and not job.legacy):
+            self.spec = narrow_spec(self.spec, job.stream, host.registry)
+        self.registry, self._shared_host = host.registry, host
         self._host = host.isolate_for(job) if self.spec.isolated else host
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.source = str(self.spec.source["plugin"])
-        self.stream = str(self.spec.source.get("stream", ""))
         self.notices = JobCounts()
         """The `changed` values and the `schema_changes` that the plugins have reported since `take_notices`."""
+        self.stream_name = job.stream.name if job.stream else ""
+        """The one of several streams to which the job is narrowed."""
+        self.stream = self.stream_name or str(self.spec.source.get("stream", ""))
+
+    def derive_plugins(self, job: Job) -> "JobPlugins":
+        """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
+        plugins = JobPlugins(job, self._shared_host)
+        plugins.secret_values = self.secret_values
+        return plugins
+
+    def format_run_command(self, option: str, stream: str = "") -> str:
+        """Return the command that runs the task with an option, for error messages."""
+        spec = self.spec
+        tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant != "default" else ""
+        only = f" --stream {shlex.quote(stream)}" if stream else ""
+        return f"collect run {spec.name or self.job.key.task}{tenant} {option}{only}"
 
     async def create_source(self) -> Source:
         if self.job.letters:
@@ -237,6 +250,7 @@ class JobPlugins:
             source_state=job.notes,
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
+            stream=self.stream_name,
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
@@ -304,7 +318,7 @@ class JobPlugins:
         return SinkContext(
             task=job.key.task,
             run=job.sink_run,
-            shard=job.key.shard if shard is None else shard,
+            shard=split_shard_key(job.key.shard)[1] if shard is None else shard,
             token=job.token,
             stream=self.stream,
             generation=job.generation,

@@ -26,7 +26,7 @@ from node.execution.bundle import BundleProgress, BundleQueue, BundleRun, can_sk
 from node.execution.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_report
 from node.execution.loop import JobLoop, StopReason
 from node.execution.plugin_context import PluginCounters
-from node.execution.plugins import Cadence, JobPlugins, PluginHost, PluginRegistry, decode_job_spec
+from node.execution.plugins import Cadence, JobPlugins, PluginHost, decode_job_spec
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets
@@ -36,6 +36,7 @@ from node.execution.worker_process import Worker, WorkerOwner
 from node.execution.worker_protocol import WorkerSetup
 from plugins.http.session import SessionPool
 from plugins.net import NetworkRules
+from plugins.registry import PluginRegistry
 
 TICK_INTERVAL = 0.25
 """Seconds between two checks of deadlines and slow sources."""

@@ -281,15 +281,12 @@ def explain_lost_commits(plugins: JobPlugins) -> SinkConflict:
 
 def _build_conflict_error(plugins: JobPlugins, conflict: ConflictReason, generation: int) -> SinkConflict:
     spec = plugins.spec
-    command = f"collect run {spec.name or plugins.job.key.task}"
-    if spec.name and spec.tenant != "default":
-        command += f" --tenant {spec.tenant}"
     sentences = [conflict.reason]
     if plugins.replayable:
         refresh = "collect everything again and replace its records"
         if spec.mode == "range":
             refresh = "collect the task's current range again and delete the records of all other ranges"
-        sentences.append(f"To {refresh}, run `{command} --full-refresh`")
+        sentences.append(f"To {refresh}, run `{plugins.format_run_command('--full-refresh', plugins.stream_name)}`")
     if conflict.acceptance:
-        sentences.append(f"To {conflict.acceptance}, run `{command} --accept-sink`")
+        sentences.append(f"To {conflict.acceptance}, run `{plugins.format_run_command('--accept-sink')}`")
     return SinkConflict(". ".join(sentences), code=conflict.code, generation=generation)

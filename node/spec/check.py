@@ -13,12 +13,12 @@ from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_
 
 import msgspec
 
-from collect_node.plugin import PluginOptions, Source, Transform
+from collect_node.plugin import PluginOptions, Sink, Source, Transform
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.access import TenantPolicy
-from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, PluginTable, TaskSpec
+from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, PluginTable, StreamSpec, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
 from node.spec.effective import SpecShape
@@ -28,6 +28,8 @@ from node.spec.plugins import MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_rules, require_mode_section
 from node.spec.sinks import split_sinks
+from node.spec.stream_rules import check_streams
+from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, restrict_context
 from node.spec.units import parse_amounts
 from plugins.option_renames import to_stored_spelling
@@ -43,6 +45,7 @@ only their folders are compared.
 """
 MAX_DEPTH = 100
 """Maximum nesting of tables and lists. Stewards and plugins walk through options recursively."""
+_STREAMS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if field.name == "streams")
 _ENCODER = msgspec.json.Encoder(order="deterministic")
 _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
@@ -155,7 +158,7 @@ class SpecChecker:
             or b'"secret"' in checked.data
             or b'"program"' in checked.data
         )
-        if checked.name is not None or has_references:
+        if checked.name is not None or has_references or knows_keys(source_class) or b"{stream}" in checked.data:
             return None
         can_ignore = source_class.Options.find_ignored is not PluginOptions.find_ignored
         usage = describe_plugin_usage(checked.spec) if can_ignore else None
@@ -235,6 +238,7 @@ class SpecChecker:
 
     def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> None:
         placed, plugins = spec.placement != PlacementSpec(), self.get_plugin_checker(spec)
+        source = None
         if not problems.has_error_at("/source"):
             source = plugins.check_source(spec.source, describe_plugin_usage(spec), problems, placed=placed)
             _check_cursor(spec, source, problems)
@@ -242,11 +246,12 @@ class SpecChecker:
         steps = _check_transforms(spec, plugins, problems, placed=placed)
         if problems.has_error_at("/sink"):
             return
+        source_keys = knows_keys(source or Source)
         if not spec.sink:
             problems.add("/sink", "a task needs at least one sink", remedy="add [[sink]] with its plugin")
         for index, table in enumerate(spec.sink):
             pointer = "/sink" if single else f"/sink/{index}"
-            plugins.check_sink(table, spec.mode, pointer, problems, placed=placed)
+            plugins.check_sink(table, spec.mode, pointer, problems, placed=placed, source_keys=source_keys)
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
@@ -257,6 +262,25 @@ class SpecChecker:
                     value=table["path"],
                     remedy="write into another folder",
                 )
+        _check_lag(spec, plugins.registry, problems, source_keys=source_keys)
+        if source is not None and not problems.has_error_at("/source"):
+            check_streams(spec, source, plugins, problems, placed=placed, single=single)
+
+
+def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, source_keys: bool) -> None:
+    """Require a key in every sink. A sink that upserts may take it from the source."""
+
+    def has_key(table: PluginTable) -> bool:
+        modes = (registry.find_plugin("sink", str(table.get("plugin"))) or Sink).modes
+        return bool(table.get("key")) or (source_keys and "upsert" in modes and table.get("mode", "upsert") == "upsert")
+
+    if spec.incremental is not None and spec.incremental.lag is not None and not all(map(has_key, spec.sink)):
+        problems.add(
+            "/incremental/lag",
+            "lag reads recent records again, so every sink needs a key to recognise them",
+            value=spec.incremental.lag,
+            remedy='give each sink key = ["..."], or leave out lag',
+        )
 
 
 def _check_transforms(
@@ -321,7 +345,8 @@ def _check_cursor(spec: TaskSpec, source: type[Source] | None, problems: SpecPro
             "has no meaning for this source: each run continues where the last one ended",
             remedy="remove [incremental]",
         )
-    if spec.mode == "incremental" and spec.incremental is None and not (continues or (source or Source).tracks_changes):
+    has_cursor = spec.incremental is not None or any(rule.cursor for rule in spec.streams.values())
+    if spec.mode == "incremental" and not (has_cursor or continues or (source or Source).tracks_changes):
         require_mode_section("incremental", problems)
 
 
@@ -378,6 +403,12 @@ def convert_fields(
 
 
 def convert_value(type_: Any, value: Any, pointer: str, problems: SpecProblems) -> tuple[bool, Any]:
+    if type_ == _STREAMS_TYPE and isinstance(value, dict):
+        rules = {
+            name: convert_fields(StreamSpec, rule, f"{pointer}/{escape_pointer(name)}", problems)
+            for name, rule in value.items()
+        }
+        return True, {name: rule for name, rule in rules.items() if rule is not None}
     section = next(filter(is_struct, walk_type(type_)), None)
     if section is not None and value is not None:
         converted = convert_fields(section, value, pointer, problems)

@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Source, ordering
+from collect_node.plugin import Plugin, Source, ordering
 from collect_node.schema.spec import ErrorPolicy, Expectations, Limits, PlacementSpec, PluginTable, Retry, TaskSpec
 from plugins.option_decoding import build_converter
-from plugins.option_renames import has_renames
+from plugins.option_renames import has_renames, to_current_spelling
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, SubmitPart
 from state.merge import DesiredState
@@ -61,7 +61,7 @@ def decode_spec(raw: bytes) -> TaskSpec:
 
 def cache_checked_spec(raw: bytes, checked: TaskSpec) -> None:
     """Cache the checked spec for `decode_spec`. Options are sorted as they are in `raw`."""
-    if b"null" not in raw:  # it may stand for nan or inf
+    if b"null" not in raw and not checked.streams:  # null may stand for nan or inf
         tables = {"source": checked.source, "sink": checked.sink, "transform": checked.transform}
         fields = msgspec.structs.asdict(checked) | msgspec.to_builtins(tables, order="deterministic")
         _cache_spec(raw, TaskSpec(**fields))
@@ -90,6 +90,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and spec.errors.max == ErrorPolicy().max
         and b'"secret"' not in text
         and b'"program"' not in text
+        and b"{stream}" not in text
         and b'"on_partition"' not in text  # the default is left out of the spec
     )
     sinks = tuple(str(sink.get("plugin")) for sink in spec.sink)
@@ -164,6 +165,22 @@ def _merge_section(base: Any, changes: dict[str, Any]) -> Any:
 
 def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
     return bool(spec.sink) and all(sink.get("key") for sink in spec.sink)
+
+
+def to_legacy_form(spec: TaskSpec) -> TaskSpec:
+    """Return the spec as version 1.0.0 stored it: without `mode = "append"`, which was the default of partial runs."""
+    if spec.mode == "full":
+        return spec
+    sinks = [{name: value for name, value in sink.items() if (name, value) != ("mode", "append")} for sink in spec.sink]
+    return msgspec.structs.replace(spec, sink=sinks)
+
+
+def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) -> PluginTable:
+    """Return the options of a plugin, without those that do not affect the result."""
+    if plugin is None:
+        return table
+    options, _ = to_current_spelling(plugin.Options, table)
+    return {name: value for name, value in options.items() if name not in plugin.operational_options}
 
 
 def get_program_name(table: PluginTable) -> str | None:

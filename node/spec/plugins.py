@@ -125,13 +125,21 @@ class PluginChecker:
             problems.add("/mode", message, value=usage.mode, allowed=sorted(plugin.modes))
         return plugin
 
-    def check_sink(self, table: Any, mode: str, pointer: str, problems: SpecProblems, *, placed: bool) -> None:
+    def check_sink(
+        self, table: Any, mode: str, pointer: str, problems: SpecProblems, *, placed: bool, source_keys: bool = False
+    ) -> None:
+        """Check the table of a sink. `source_keys`: the source knows the primary keys of its streams."""
         given = table if isinstance(table, dict) else {}
-        usage = PluginUsage(str(given.get("mode") or ("upsert" if given.get("key") else "append")))
+        usage = PluginUsage(
+            str(
+                given.get("mode")
+                or ("upsert" if given.get("key") or (source_keys and mode == "incremental") else "append")
+            )
+        )
         plugin = self.check_table("sink", table, pointer, problems, placed=placed, usage=usage)
         if plugin is None:
             return
-        _check_sink_keys(plugin, table, pointer, problems, full=mode == "full")
+        _check_sink_keys(plugin, table, pointer, problems, full=mode == "full", source_keys=source_keys)
         appends = table.get("key") and table.get("mode", "append") == "append"
         if mode == "incremental" and appends and not problems.has_error_at(f"{pointer}/key"):
             # With a key, a run reads from the cursor inclusive, so that records with equal values are not lost.
@@ -313,12 +321,12 @@ def _report_option_problem(problem: OptionProblem, pointer: str, problems: SpecP
 
 
 def _check_sink_keys(
-    plugin: type[Plugin], table: PluginTable, pointer: str, problems: SpecProblems, *, full: bool
+    plugin: type[Plugin], table: PluginTable, pointer: str, problems: SpecProblems, *, full: bool, source_keys: bool
 ) -> None:
     """Check `key` and `mode` of a sink.
 
     The mode is stored unless it is append. For a full run, an explicit append is stored too, because without a mode the
-    run replaces the previous one.
+    run replaces the previous one. So it is if the sink would otherwise upsert with the key of the source.
     """
     key, modes = table.get("key"), plugin.modes
     if key is not None and not (isinstance(key, list) and all(isinstance(name, str) and name for name in key)):
@@ -339,14 +347,14 @@ def _check_sink_keys(
             value=key,
             remedy="leave out key, or take a sink that can upsert, such as sqlite",
         )
-    elif mode == "upsert" and not key:
+    elif mode == "upsert" and not (key or source_keys):
         problems.add(
             f"{pointer}/key",
             "upsert needs a key",
             remedy='add key = ["..."], the fields that identify a record',
         )
     given = table.pop("mode", None)
-    if mode != "append" or (full and given is not None):
+    if mode != "append" or (given is not None and (full or (source_keys and "upsert" in modes))):
         table["mode"] = mode
 
 

@@ -3,13 +3,13 @@
 A rule replaces bounds by their canonical form, instants in UTC. Fields with a reported error are skipped.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import msgspec
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import IncrementalSpec, PluginTable, RangeSpec, TaskSpec
+from collect_node.schema.spec import IncrementalSpec, RangeSpec, TaskSpec
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
@@ -29,7 +29,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     if spec.range is not None:
         _check_range(spec.range, problems)
     if spec.incremental is not None:
-        _check_incremental(spec.incremental, spec.sink, problems)
+        _check_incremental(spec.incremental, problems)
     if spec.on_partition == "pause":
         _check_voters(spec, context(), problems)
     if spec.placement.nodes or spec.placement.region is not None:
@@ -138,17 +138,10 @@ def _check_range(section: RangeSpec, problems: SpecProblems) -> None:
     section.from_, section.to = ordering.to_canonical(section.from_), ordering.to_canonical(section.to)
 
 
-def _check_incremental(section: IncrementalSpec, sinks: Sequence[PluginTable], problems: SpecProblems) -> None:
+def _check_incremental(section: IncrementalSpec, problems: SpecProblems) -> None:
     if section.start is not None:
         _check_bound("/incremental/start", section.start, problems)
         section.start = ordering.to_canonical(section.start)
-    if section.lag is not None and not all(sink.get("key") for sink in sinks):
-        problems.add(
-            "/incremental/lag",
-            "lag reads recent records again, so every sink needs a key to recognise them",
-            value=section.lag,
-            remedy='give each sink key = ["..."], or leave out lag',
-        )
 
 
 def _check_bound(pointer: str, value: Any, problems: SpecProblems) -> None:

@@ -51,13 +51,13 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
                         _handle_log_or_trace(message, process)
         return entries
 
-    def describe_stream(self, entry: Record) -> Stream:
+    def parse_catalog_stream(self, entry: Record) -> Stream:
         key = tuple(".".join(path) for path in entry.get("source_defined_primary_key") or ())
         return Stream(name=entry["name"], fields=parse_field_kinds(entry.get("json_schema", {})), key=key)
 
     async def build_invocation(self, state: Any) -> Invocation:
         entries = self.match_streams(await self.load_catalog(), "streams", self.options.streams or ["*"])
-        self.fields = {stream.name: stream.fields for stream in map(self.describe_stream, entries)}
+        self.fields = {stream.name: stream.fields for stream in map(self.parse_catalog_stream, entries)}
         self._full_refresh = {entry["name"] for entry in entries if _choose_sync_mode(entry) == "full_refresh"}
         self._incomplete: list[str] = []
         self._states: dict[str, Record] = state or {}

@@ -62,7 +62,7 @@ class TapSource(CatalogSource[TapOptions]):
         catalog = parse_message(text[text.find(b"{") :])
         return [] if isinstance(catalog, Rejected) else list(catalog["streams"])
 
-    def describe_stream(self, entry: Record) -> Stream:
+    def parse_catalog_stream(self, entry: Record) -> Stream:
         key = _get_stream_metadata(entry).get("table-key-properties") or entry.get("key_properties") or ()
         name = entry.get("tap_stream_id") or entry["stream"]
         return Stream(name=name, fields=parse_field_kinds(entry.get("schema", {})), key=tuple(key))

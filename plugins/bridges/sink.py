@@ -44,6 +44,8 @@ OptionsT = TypeVar("OptionsT", bound=ProgramSinkOptions)
 class ProgramSink(AppendSink[OptionsT]):
     """The base class of all sink bridges. A protocol adds `write` and `build_invocation`."""
 
+    separates_streams = True
+
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._file: IO[bytes] | None = None

@@ -209,10 +209,10 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
         """Read the entries of the catalog. May raise LookupError, TypeError or ValueError."""
 
     @abc.abstractmethod
-    def describe_stream(self, entry: Record) -> Stream: ...
+    def parse_catalog_stream(self, entry: Record) -> Stream: ...
 
     async def discover(self) -> list[Stream]:
-        return [self.describe_stream(entry) for entry in await self.load_catalog()]
+        return [self.parse_catalog_stream(entry) for entry in await self.load_catalog()]
 
     async def warm_up(self) -> None:
         """Discover the catalog. The run's second start of the program cannot happen early, because it reads records."""
@@ -245,7 +245,7 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
 
     def match_streams(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> list[Record]:
         """Return the entries whose names match. Raises Permanent if a pattern of this option matches none."""
-        named = {self.describe_stream(entry).name: entry for entry in entries}
+        named = {self.parse_catalog_stream(entry).name: entry for entry in entries}
         chosen: set[str] = set()
         for pattern in patterns:
             if not (names := fnmatch.filter(named, pattern)):

@@ -54,6 +54,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
 
     modes = frozenset({"incremental"})
     resumes_last_run = True
+    stream_options = ("stream", "table")
     operational_options = OPERATIONAL_OPTIONS | {"idle_timeout"}
 
     async def initialize(self, context: PluginContext) -> None:

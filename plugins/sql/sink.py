@@ -116,6 +116,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     list_paths = staticmethod(list_database_files)
     refuses_at_commit = True
     first_run_modes = frozenset({"upsert"})
+    stream_options = ("table",)
     _writer: ShardWriter
 
     def __init__(self) -> None:

@@ -7,7 +7,7 @@ An incremental run also leaves out rows whose field has risen above the highest 
 changed while the run was reading, and the next run collects them. Otherwise the cursor could pass rows that changed
 after they were read.
 
-Shard keys begin with a number. If the run reads several tables, the table follows: `0003-orders`. Letters after the
+Shard keys begin with a number. If several tables are one stream, the table follows: `0003-orders`. Letters after the
 number record how the plan ordered the rows (see `Relation.adapt_order`), because all shards must use that same order:
 `n` if the key is irregular, and `i` if it follows the directions and collations of its index.
 """
@@ -116,7 +116,13 @@ class SqlSource(Source[SqlSourceOptions]):
     modes = frozenset({"full", "incremental", "range"})
     operational_options = OPERATIONAL_OPTIONS
     default_batch_records = 500  # more do not fit into the cache of a core
+    stream_options = ("stream", "table")
+    stream_filters = ("exclude",)
     list_paths = staticmethod(list_database_files)
+
+    @staticmethod
+    def has_streams(options: SqlSourceOptions) -> bool:
+        return options.is_whole_schema and not options.stream
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -128,8 +134,8 @@ class SqlSource(Source[SqlSourceOptions]):
         await self._ensure_connected()
 
     async def check_connection(self) -> None:
-        """Connect, and look for the tables and columns."""
-        await self._describe_relations()
+        """Connect, and look for the tables and columns. Each table of a schema is checked when it is planned."""
+        await (self.list_streams() if self.has_streams(self.options) else self._describe_relations())
 
     async def discover(self) -> list[Stream]:
         """List the tables of the schema."""
@@ -144,9 +150,22 @@ class SqlSource(Source[SqlSourceOptions]):
                 streams.append(Stream(name=name, fields=fields, key=table.key, records=records, schema=types))
         return streams
 
+    async def list_streams(self) -> list[str]:
+        options, db = self.options, await self._ensure_connected()
+        names = [name for name in await db.list_tables(options.schema) if not options.excludes_table(name)]
+        if not names:
+            raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
+        return names
+
+    async def describe_stream(self, name: str) -> Stream:
+        if self.options.is_whole_schema and not name:
+            return Stream(name=self.options.stream)
+        (table,) = await self._describe_relations(name)
+        return Stream(name=self.options.stream or table.name, schema=table.schema)
+
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        relations = await self._describe_relations()
-        if self.options.is_whole_schema:
+        relations, combined = await self._describe_relations(request.stream), self._combines_tables(request)
+        if combined:
             _check_multi_table_request(relations, request)
         db = await self._ensure_connected()
         bound = None if request.since is None else await self._find_upper_bound(relations, request, request.since)
@@ -154,7 +173,7 @@ class SqlSource(Source[SqlSourceOptions]):
         for table in relations:
             irregular, index_order = await has_irregular_key(db, table), table.key_index is not None
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
-            label = f"-{_make_table_label(table.name)}" if self.options.is_whole_schema else ""
+            label = f"-{_make_table_label(table.name)}" if combined else ""
             for plan in await self._plan_relation(adapted, request, bound):
                 key = f"{len(plans):04d}{IRREGULAR if irregular else plan.key}{INDEX_ORDER * index_order}{label}"
                 plans.append(msgspec.structs.replace(plan, key=key))
@@ -206,7 +225,7 @@ class SqlSource(Source[SqlSourceOptions]):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the batches. If the shard selects rows, a batch may have no records and only move the position."""
         flags = context.shard.key.partition("-")[0]
-        table = await self._describe_shard_relation(context.shard.key)
+        table = await self._describe_shard_relation(context)
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
         rows, end, filter_rows = prepare_scan(await self._ensure_connected(), table, context)
         fields = {name: column.kind for name, column in table.columns.items() if column.kind}
@@ -241,27 +260,30 @@ class SqlSource(Source[SqlSourceOptions]):
             self._db = await connect_database(self.context, pooled=self.options.query is None)
         return self._db
 
-    async def _describe_relations(self) -> list[Relation]:
-        """Describe the query or the tables that the options name."""
+    def _combines_tables(self, request: CollectRequest) -> bool:
+        """Tell whether the run reads all tables of a schema as one stream."""
+        return self.options.is_whole_schema and not request.stream
+
+    async def _describe_relations(self, stream: str = "") -> list[Relation]:
+        """Describe the query or the tables that the options name. `stream`: only this table of the schema."""
         options, db = self.options, await self._ensure_connected()
         if options.query is not None:
             return [await relation.describe_query(db, options.query, options.key_columns)]
         if options.table is not None:
             return [await relation.describe_table(db, options.schema, options.table, options.key_columns)]
-        names = [name for name in await db.list_tables(options.schema) if not options.excludes_table(name)]
-        if not names:
-            raise Permanent(f"{db.label}: the schema {options.schema!r} has no tables", code="source-missing")
+        names = [stream] if stream else await self.list_streams()
         return [await self._describe_schema_table(db, name) for name in names]
 
     async def _describe_schema_table(self, db: Database, name: str) -> Relation:
         """Describe a table without the rows of its child tables, which are collected on their own."""
         return await relation.describe_table(db, self.options.schema, name, self.options.key_columns, children=False)
 
-    async def _describe_shard_relation(self, shard: str) -> Relation:
-        """Describe the table or query that the shard with this key reads."""
+    async def _describe_shard_relation(self, context: CollectContext) -> Relation:
+        """Describe the table or query that a shard reads."""
         options, db = self.options, await self._ensure_connected()
-        if not options.is_whole_schema:
-            return (await self._describe_relations())[0]
+        if not self._combines_tables(context.request):
+            return (await self._describe_relations(context.request.stream))[0]
+        shard = context.shard.key
         label = shard.partition("-")[2]
         for name in await db.list_tables(options.schema):
             if _make_table_label(name) == label:

@@ -124,6 +124,14 @@ class FieldsOptions(PluginOptions, kw_only=True):
             raise LookupError(f"a transform renames to {new_name!r}" if new_name else "a transform drops")
         return name
 
+    def trace_key(self, stream: str, name: str) -> str:
+        """Return the new name of a column of the primary key; see `Transform.trace_key`."""
+        if self.stream not in ("", stream):
+            return name
+        new_name = self.get_new_name(name) or ""
+        overwritten = new_name in self.set or any(old != name and new == new_name for old, new in self.rename.items())
+        return "" if overwritten or name in self.mask else new_name
+
     def _check_new_names(self) -> None:
         taken = {*self.set}
         for old, new in self.rename.items():
@@ -147,6 +155,7 @@ class FieldsTransform(Transform[FieldsOptions]):
     """Renames, drops, converts and masks fields, and filters records."""
 
     source_field = staticmethod(FieldsOptions.source_field)
+    trace_key = staticmethod(FieldsOptions.trace_key)
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

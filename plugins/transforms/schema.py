@@ -45,6 +45,11 @@ class SchemaTransform(Transform[SchemaOptions]):
 
     operational_options = frozenset({"new_fields", "fields", "required"})
 
+    @staticmethod
+    def trace_key(options: SchemaOptions, stream: str, field: str, /) -> str:
+        discards = options.new_fields == "discard" and options.stream in ("", stream)
+        return "" if discards and options.fields and field not in options.fields else field
+
     def apply(self, batch: Batch) -> Batch:
         options, stream = self.options, batch.stream
         if options.stream not in ("", stream):

@@ -16,7 +16,8 @@ from node.core.scheduling.executor import Executor
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
-from node.core.scheduling.run import LiveRun, LiveShard
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.steward import Steward
 from node.core.scheduling.task import LiveTask
 from node.execution import job as failures

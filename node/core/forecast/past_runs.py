@@ -60,7 +60,12 @@ def select_run_samples(old_runs: TaskFacts, desired: merge.DesiredState) -> list
     by_time = {item.scheduled_ms: item for summary in old_runs.summaries for item in summary.samples}
     partial = {request.run for request in desired.requests if request.kind != "run"}
     for name, run in old_runs.runs.items():
-        if (fact := merge.pick_run_fact(run.facts)) and fact.state in GOOD_STATES and name not in partial:
+        if (
+            (fact := merge.pick_run_fact(run.facts))
+            and fact.state in GOOD_STATES
+            and not fact.error
+            and name not in partial
+        ):
             streams = {stream: item.records for stream, item in fact.streams.items() if len(fact.streams) > 1}
             by_time[fact.scheduled_ms] = RunSample(
                 fact.generation, fact.scheduled_ms, fact.started_ms, fact.finished_ms,
@@ -140,7 +145,12 @@ class PastRuns:
                 del self.recent[next(iter(self.recent))]
 
     def _learn_run(self, fact: RunFact, errors: int, kind: str | None, *, judge: bool) -> list[Anomaly]:
-        if fact.state not in GOOD_STATES or kind == "letters" or fact.generation != self.effective.generation:
+        if (
+            fact.state not in GOOD_STATES
+            or fact.error
+            or kind == "letters"
+            or fact.generation != self.effective.generation
+        ):
             return []
         spec, first = self.effective.spec, self.last_good is None
         self.last_good, self.metrics = fact, measure_run(fact, errors)

@@ -13,7 +13,7 @@ import msgspec
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.schema.access import TenantPolicy
-from state.facts import Drops, Fields, StageTimes, StreamProfile
+from state.facts import Drops, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
 
 UNLEASED_KINDS = ("try", "erase")
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
@@ -24,7 +24,7 @@ WORKER_DIED = "worker-died"
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True):
     """`kind`: "plan", "shard", "publish", or "solo" (runs the only shard of an unsharded source, then publishes).
 
-    `shard`: the shard's key; "" for plan and publish, "0" for solo.
+    `shard`: the shard's key; "" for plan and publish, "0" for solo. The publish job of a stream has one.
     """
 
     task: str
@@ -40,6 +40,7 @@ class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
     since: Since | None = None
     notes: dict[str, Any] = {}
     schema: Any = None
+    streams: tuple[StreamPlan, ...] = ()
 
 
 class TaskPast(msgspec.Struct, frozen=True, array_like=True):
@@ -93,6 +94,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `past`: only for a job that plans or publishes. An older steward sends none.
     `legacy`: see `PluginContext`; an older steward sends none.
     `schema`: the `Schema` that the plan has inferred, as JSON values.
+    `stream`: the stream to which the job is narrowed; see `node.core.protocol.streams`.
+    `stream_states`, `stream_resets`: only for a job that plans: what earlier runs have left of each stream, and the
+    revision at which the user last refreshed the streams of each name or pattern.
     """
 
     key: JobKey
@@ -128,6 +132,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     replaced: dict[str, Any] | None = None
     legacy: bool = True
     schema: Any = None
+    stream: StreamPlan | None = None
+    stream_states: dict[str, StreamState] = {}
+    stream_resets: dict[str, int] = {}
 
     @property
     def sink_run(self) -> str:
@@ -269,6 +276,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     sink_generation: int | None = None
     blamed: bool = False
     schema: Any = None
+    stream_plans: tuple[StreamPlan, ...] = ()
 
 
 class BundleReport(msgspec.Struct, frozen=True):

@@ -4,7 +4,8 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 
 - `steward`: decides what to do next for each slot and task of this node, and hands slots over
 - `state`: what the parts of a steward share: slots, live tasks, timers, facts to write
-- `task`, `run`: a live task; its current run and the run's shards
+- `task`, `run`, `shards`: a live task, its current run, and the run's shards
+- `streams`, `stream_state`: when each of several streams is published; its cursor and state
 - `timing`: the rate limit and the retry delay of a shard; the measured speed of a run and of a node
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
 - `past`: what an executor needs to know of earlier runs to check the sinks
@@ -27,6 +28,7 @@ Runs
   range is always planned, because the plan says what the run covers.
 - A run is partial if it set records aside. A replay of dead letters is partial while any dead letter of the task is
   left.
+- Each of several streams is published as soon as its shards are done. The run is partial if some of them failed.
 - The positions in the ledger are hints. The end of a shard or run in the ledger is final.
 - If the job that publishes finds that a sink has lost finished shards, the steward runs them again.
 

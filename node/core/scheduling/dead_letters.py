@@ -11,7 +11,7 @@ from node.core.protocol.jobs import DeadLetter
 from state import merge
 from state.entries import TaskFacts
 from state.envelope import chunk_by_size
-from state.facts import LetterFact
+from state.facts import LetterFact, split_shard_key
 from state.merge import RunRequest
 
 MAX_LETTER_BYTES = 256 << 10
@@ -63,34 +63,53 @@ def get_stored_letters(facts: TaskFacts, run: str) -> Collection[LetterFact]:
     return facts.runs[run].letters.values() if run in facts.runs else ()
 
 
-def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str) -> list[str]:
+def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str, streams: Collection[str]) -> list[str]:
     """Return the ids of the dead letters that a full run makes obsolete: those of other runs, except its retries.
 
     `root`: the run that `run` retries, or `run` itself. A full run replaces what earlier runs wrote, and has read the
-    same records again. Replaying their dead letters too would write these records twice.
+    same records again. Replaying their dead letters too would write these records twice. `streams`: those that it
+    has replaced.
     """
     roots = {
         name: (fact.origin if (fact := merge.pick_run_fact(run.facts)) else "") or name
         for name, run in facts.runs.items()
     }
     return [
-        letter.id for name, letter in merge.list_dead_letters(facts) if name != run and roots.get(name, name) != root
+        letter.id
+        for name, letter in merge.list_dead_letters(facts)
+        if name != run and roots.get(name, name) != root and split_shard_key(letter.shard)[0] in streams
     ]
 
 
-def list_pending_letters(request: RunRequest, facts: TaskFacts) -> list[dict[str, object]]:
-    """Return the dead letters of a replay that are still listed. Another replay may have cleared some of them."""
-    listed = {letter.id for _, letter in merge.list_dead_letters(facts)}
-    return [item for item in request.letters if item.get("id") in listed]
+def list_pending_letters(request: RunRequest, facts: TaskFacts, stream: str = "") -> list[dict[str, object]]:
+    """Return the dead letters of a replay that are still listed. Another replay may have cleared some of them.
+
+    `stream`: only those of this one of several streams.
+    """
+    listed = _map_letter_streams(facts)
+    return [item for item in request.letters if item.get("id") in listed and stream in ("", listed[item["id"]])]
 
 
-def list_replay_records(request: RunRequest, facts: TaskFacts) -> tuple[object, ...]:
+def list_replayed_streams(request: RunRequest, facts: TaskFacts) -> set[str]:
+    """Return the streams that have dead letters in a replay."""
+    listed = _map_letter_streams(facts)
+    return {listed[item["id"]] for item in request.letters if item.get("id") in listed}
+
+
+def _map_letter_streams(facts: TaskFacts) -> dict[str, str]:
+    """Map the id of each dead letter to its stream. One from before the streams were separated names its table."""
+    return {
+        letter.id: split_shard_key(letter.shard)[0] or letter.stream for _, letter in merge.list_dead_letters(facts)
+    }
+
+
+def list_replay_records(request: RunRequest, facts: TaskFacts, stream: str = "") -> tuple[object, ...]:
     """Return the records to replay, in the order of the request, with None for each dead letter that was cleared.
 
     So each dead letter keeps its number, which is its position, in every attempt. A record that is null is sent as the
     text "null".
     """
-    waiting = {item["id"] for item in list_pending_letters(request, facts)}
+    waiting = {item["id"] for item in list_pending_letters(request, facts, stream)}
     return tuple(_get_record(letter) if letter.get("id") in waiting else None for letter in request.letters)
 
 

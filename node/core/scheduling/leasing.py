@@ -15,8 +15,9 @@ from node.core.scheduling.eligibility import TaskRequirements, explain_ineligibl
 from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.queue import BacklogItem, BulkGroup
-from node.core.scheduling.run import LEASED_STATES, LiveRun, LiveShard
+from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import build_job, set_starting_point
+from node.core.scheduling.shards import LEASED_STATES, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
 from node.core.scheduling.timing import NodeSpeeds
@@ -363,14 +364,17 @@ class Leasing:
 
     # ---- taking back
 
-    def revoke_leases(self, task: LiveTask, *, drain: bool) -> None:
-        """Take back every lease of the run. The last reports of the executors say what the sinks hold."""
+    def revoke_leases(self, task: LiveTask, *, drain: bool, keep_publishing: bool = False) -> None:
+        """Take back every lease of the run. The last reports of the executors say what the sinks hold.
+
+        `keep_publishing`: let the streams that are being published finish.
+        """
         run = task.run
         if run is None:
             return
         by_node: dict[NodeId, list[JobKey]] = {}
         for shard in run.list_leased_shards():
-            if shard.node is not None:
+            if shard.node is not None and not (keep_publishing and run.is_stream_publish(shard)):
                 by_node.setdefault(shard.node, []).append(run.make_job_key(str(task.id), shard))
         for node, keys in by_node.items():
             self.scheduler.effects.append(Send(node, messages.RevokeJobs(keys, run.token, drain)))

@@ -47,7 +47,7 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
         last_run_with_records=with_records,
         checked=not with_records or published[with_records][1],
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),
-        accept_sink=_is_sink_accepted(task, run),
+        accept_sink=is_sink_accepted(task, run),
     )
 
 
@@ -60,7 +60,7 @@ def is_refresh_pending(task: LiveTask, generation: int) -> bool:
     return requested and not any(run.published for run in merge.list_carried_state(task.facts, generation))
 
 
-def _is_sink_accepted(task: LiveTask, run: LiveRun) -> bool:
+def is_sink_accepted(task: LiveTask, run: LiveRun) -> bool:
     """Tell whether the user has accepted the sinks for the run, or for the run that it retries."""
     retried = (request for request in task.desired.requests if request.run == run.request.origin)
     return any(request.accept_sink for request in (run.request, *retried))

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import ordering
 from node.core.forecast.past_runs import GOOD_STATES, select_run_samples
+from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import LiveTask
 from state import coverage, merge
 from state.entries import TaskFacts
@@ -80,6 +81,7 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         last=max([*names, *(earlier.last for earlier in before)]),
         unfinished=_find_late_unfinished_runs(task_facts),
         collected=list(_merge_carried_state(live_task, old)),
+        streams=[*collect_stream_states(old).values()],
         samples=select_run_samples(old, live_task.desired),
     )
     key = make_fact_key("s", live_task.id.batch, live_task.id.group_index, summary.name, writer)

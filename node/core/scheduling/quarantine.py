@@ -8,7 +8,8 @@ A quarantine is a pause that the steward requests, with a reason. The run stays 
 """
 
 from node.core.protocol.jobs import WORKER_DIED, JobReport
-from node.core.scheduling.run import LiveRun, LiveShard
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from state import merge

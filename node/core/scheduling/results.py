@@ -23,9 +23,11 @@ from node.core.scheduling.dead_letters import (
 )
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.run import OPEN_STATES, LiveRun, LiveShard
+from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor
+from node.core.scheduling.shards import OPEN_STATES, LiveShard
 from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.core.scheduling.timing import compute_retry_delay
 from sharding.ids import parse_task_id, parse_task_indices
@@ -42,6 +44,7 @@ from state.facts import (
     RunPlan,
     RunProgress,
     Totals,
+    split_shard_key,
 )
 from state.ledger import CHUNK_BYTES
 
@@ -189,6 +192,9 @@ class ResultRecorder:
                 self._handle_shard_success(task, run, shard)
             case "failed" if report.lost_shards and shard is run.step:
                 self._rerun_lost_shards(task, run, report)
+            case "failed" if report.lost_shards and run.stream_runs and shard.attempt <= MAX_REPEATS:
+                run.stream_runs.repeat_shards(shard, report.lost_shards)
+                self._advance_run(task, run)
             case "failed":
                 self._update_progress(task, run, shard, report)
                 self._handle_failure(task, run, shard, report)
@@ -219,7 +225,7 @@ class ResultRecorder:
 
     def _store_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         if run.request.kind == "letters":
-            self._clear_replayed_letters(task, run, report)
+            self._clear_replayed_letters(task, run, shard, report)
             return
         if report.letters:
             letters = build_letter_facts(run.origin or run.name, report.letters, shard.attempt, self.scheduler.wall_ms)
@@ -229,9 +235,9 @@ class ResultRecorder:
         if report.state == "done":  # its dead letters may still be on their way from another replica
             run.letter_count = max(run.letter_count, report.counts.dead)
 
-    def _clear_replayed_letters(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
+    def _clear_replayed_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         """Clear the dead letters that were replayed successfully. They leave the list when the run is published."""
-        originals = list_pending_letters(run.request, task.facts)
+        originals = list_pending_letters(run.request, task.facts, split_shard_key(shard.key)[0])
         # A resumed attempt does not report the dead letters that the previous attempt set aside again.
         if report.state != "done" or report.counts.read < len(originals):
             return
@@ -245,7 +251,7 @@ class ResultRecorder:
         if run.phase != "plan":
             return
         shards = [PlannedShard(p.key, p.start, p.end, p.affinity, p.weight, p.covers) for p in report.plans]
-        plan = RunPlan(run.token, shards, run.step.node or "", report.notes, report.schema)
+        plan = RunPlan(run.token, shards, run.step.node or "", report.notes, report.schema, [*report.stream_plans])
         self.scheduler.queue_plan(task, run.name, plan)
         if report.since is not None:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True
@@ -288,12 +294,14 @@ class ResultRecorder:
             else:
                 self.finish_run(task, run, _pick_success_state(task, run))
             return
+        if run.stream_runs is not None and run.is_stream_publish(shard):
+            shard.max_cursor = run.stream_runs.compute_cursor(split_shard_key(shard.key)[0])
         run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
         if run.solo:
             run.published = True
             self.finish_run(task, run, _pick_success_state(task, run))
         else:
-            self._advance_run(task, run)
+            self._advance_run(task, run, shard)
 
     def _rerun_lost_shards(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
         if run.repeats >= MAX_REPEATS:
@@ -326,33 +334,42 @@ class ResultRecorder:
             self.finish_run(task, run, "failed", error=report.error)
             return
         run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
-        self._advance_run(task, run)
+        self._advance_run(task, run, shard)
 
-    def _advance_run(self, task: LiveTask, run: LiveRun) -> None:
+    def _advance_run(self, task: LiveTask, run: LiveRun, ended: LiveShard | None = None) -> None:
         """After a shard has ended, publish the run if that is possible; fail it if no shard is left to run."""
-        run.advance_phase()
+        run.advance_phase(ended)
         self.scheduler.rates_changed[task.id] = task
         if run.phase == "shards" and not run.shards.open_count:
-            self.finish_run(task, run, "failed", error=_describe_failure(run))
+            self.finish_run_if_complete(task)
         else:
             self.scheduler.schedule_wakeup(task, self.scheduler.now)
 
     def finish_run_if_complete(self, task: LiveTask) -> None:
-        """End a run whose last steward was lost between the end of the last shard and the end of the run."""
+        """End a run that has no job left. Its last steward may have been lost after the end of the last shard."""
         run = task.run
         if run is None or run.phase != "shards" or run.shards.open_count:
             return
-        if run.list_failed_shards() or (not run.solo and run.explain_publish_blocker()):
+        if run.stream_runs is not None:
+            self._finish_streams(task, run, run.stream_runs)
+        elif run.list_failed_shards() or (not run.solo and run.explain_publish_blocker()):
             self.finish_run(task, run, "failed", error=_describe_failure(run))
         elif run.solo:
             run.published = True
             self.finish_run(task, run, _pick_success_state(task, run))
 
+    def _finish_streams(self, task: LiveTask, run: LiveRun, stream_runs: RunStreams) -> None:
+        """End a run of several streams. It is partial if some of them have failed, and failed if all have."""
+        error, run.published = stream_runs.describe_failures(), bool(stream_runs.list_published_streams())
+        run.sink_generation = None  # each stream has its own generations
+        failure_state = "partial" if run.published else "failed"
+        self.finish_run(task, run, failure_state if error else _pick_success_state(task, run), error=error)
+
     def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "") -> None:
         """End the run. If it has succeeded, the task's cursor moves now."""
         cursor = None
         good = state in GOOD_STATES
-        if good and run.effective.spec.incremental is not None:
+        if good and run.effective.spec.incremental is not None and run.stream_runs is None:
             before = find_cursor(task, run.generation)  # not `since`: no record may have the first run's value
             cursor = advance_cursor(before, (shard.max_cursor for shard in run.shards.values()))
         elif good and run.resumes_by_position:
@@ -360,8 +377,8 @@ class ResultRecorder:
         self._record_ended_shards(task, run)
         if state == "partial":
             _add_unreported_letters(task, run)
-        if good and run.replaces_output:
-            old = find_superseded_letter_ids(task.facts, run.name, run.origin or run.name)
+        if good and (replaced := run.list_replaced_streams()):
+            old = find_superseded_letter_ids(task.facts, run.name, run.origin or run.name, replaced)
             for start in range(0, len(old), MAX_CLEARED_PER_FACT):
                 ids = old[start : start + MAX_CLEARED_PER_FACT]
                 self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)

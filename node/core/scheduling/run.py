@@ -1,196 +1,27 @@
 """A run in the memory of its steward. The next steward rebuilds it from the facts in the ledger."""
 
-import functools
-from collections import OrderedDict, defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from msgspec.structs import replace
-
 from collect_node.plugin import Since
-from gossip.identity import NodeId
 from node.core.forecast.streams import trim_profiles
 from node.core.protocol.jobs import JobKey, explain_missing_cursor, explain_unusable_run
+from node.core.scheduling.shards import LEASED_STATES, LiveShard, ShardSet
+from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.timing import ThroughputMeter
 from node.spec.effective import EffectiveSpec
 from sharding.ownership import Token
 from state import facts as model
 from state import merge
 from state.entries import RunFacts
-from state.facts import EndedShard, Fields, PlannedShard, ShardProgress, Totals
+from state.facts import EndedShard, Fields, PlannedShard, StreamPlan, Totals, make_publish_key, split_shard_key
 from state.merge import RunRequest
 
-LEASED_STATES = ("leased", "running")
-OPEN_STATES = ("pending", *LEASED_STATES)
-_BEGUN = "begun"
-_ZERO_TOTALS = Totals()
 ADDITIVE_MODES = ("append", "upsert")
 """Modes of a sink in which even a full run keeps what earlier runs have written."""
 CANCEL_PUBLISH_TIMEOUT = 30.0
 """Seconds for which a cancelled run tries to complete a publish that may have begun."""
-
-
-@dataclass(slots=True, eq=False, repr=False)
-class LiveShard:
-    """One shard of a run: its plan, its progress, and the node that runs it."""
-
-    plan: PlannedShard
-    key: str
-    _by_state: "ByState | None" = None
-    _state: str = "pending"
-    node: NodeId | None = None
-    rate: float | None = None
-    """The last rate that its executor was told."""
-    attempt: int = 1
-    stalled_attempts: int = 0
-    """Failed attempts in a row that did not advance the position."""
-    throttled_attempts: int = 0
-    """Attempts since the last progress that ended because the source asked to wait."""
-    stuck_since: float = 0.0
-    _failed_position: Any = None
-    position: Any = None
-    reached: Any = None
-    """How far the current attempt has read, committed or not."""
-    base: Totals = _ZERO_TOTALS
-    """Totals of the attempts before the current lease."""
-    totals: Totals = _ZERO_TOTALS
-    error: str = ""
-    code: str = ""
-    max_cursor: Any = None
-    retry_at: float = 0.0
-    retry_ms: int = 0
-    leased_at: float = 0.0
-    at_ms: int = 0
-    spent: model.StageTimes = ()
-
-    @property
-    def state(self) -> str:
-        return self._state
-
-    @state.setter
-    def state(self, state: str) -> None:
-        if self._by_state is not None:
-            del self._by_state[self._state][self.key]
-            self._by_state[state][self.key] = self
-        self._state = state
-        self._mark_begun()
-
-    def _mark_begun(self) -> None:
-        if self._by_state is not None:
-            self._by_state[_BEGUN][self.key] = self
-
-    def to_progress(self, token: Token) -> ShardProgress:
-        return ShardProgress(
-            token, self.state, self.node or "", self.attempt, self.position, self.totals, self.error, self.code,
-            self.at_ms, self.retry_ms, self.max_cursor, self.spent,
-        )  # fmt: skip
-
-    def to_ended_shard(self, token: Token, at_ms: int) -> EndedShard:
-        return EndedShard(
-            self.key, token, self.state, self.position, self.totals, self.node or "", self.attempt, self.error,
-            self.code, self.max_cursor, at_ms, self.spent,
-        )  # fmt: skip
-
-    def count_failure(self, now: float, *, throttled: bool) -> None:
-        """Count a failed attempt. If it has advanced the position, the count starts again, because the next one may
-        get further too.
-        """
-        if self.position != self._failed_position or not self.stalled_attempts + self.throttled_attempts:
-            self.stalled_attempts, self.throttled_attempts, self.stuck_since = 0, 0, now
-        self._failed_position = self.position
-        if throttled:
-            self.throttled_attempts += 1
-        else:
-            self.stalled_attempts += 1
-
-    def release(self) -> None:
-        """End the lease of a shard that is not done. It can be leased again, from its last known position."""
-        self.state = "pending"
-        self.node = self.reached = None
-        self.base = self.totals = _trim_to_committed_totals(self.totals)
-
-    def resume_from_shard(self, ended: EndedShard) -> None:
-        """Continue where the shard of an earlier run has stopped."""
-        self.position, self.max_cursor = ended.position, ended.high
-        self.base = self.totals = ended.totals
-        if ended.position is not None or ended.totals != _ZERO_TOTALS:
-            self._mark_begun()
-
-    def restore_progress(self, progress: ShardProgress) -> None:
-        self._mark_begun()
-        self.attempt, self.position = progress.attempt, progress.position
-        self.stalled_attempts = 0 if progress.position is not None else progress.attempt - 1
-        self._failed_position = progress.position
-        self.base = self.totals = _trim_to_committed_totals(progress.totals)
-        self.error, self.code, self.max_cursor, self.at_ms = (
-            progress.error,
-            progress.code,
-            progress.high,
-            progress.at_ms,
-        )
-
-    def restore_outcome(self, ended: EndedShard) -> None:
-        self.state, self.position, self.attempt = ended.state, ended.position, ended.attempt
-        self.base = self.totals = ended.totals
-        self.error, self.code, self.max_cursor = ended.error, ended.code, ended.high
-        self.node = NodeId(ended.node) if ended.node else None
-        self.at_ms, self.spent = ended.at_ms, ended.spent
-
-
-ByState = defaultdict[str, dict[str, LiveShard]]
-"""State -> key -> shard, in the order in which the shards entered the state. `_BEGUN`: see
-`ShardSet.list_begun_shards`.
-"""
-
-
-class ShardSet(dict[str, LiveShard]):
-    """The shards of a run by key, with an index by state, because there may be a hundred thousand of them."""
-
-    def __init__(self, plans: Iterable[PlannedShard] = ()) -> None:
-        self._by_state: ByState = defaultdict(OrderedDict)  # a dict is slow to find its first item after deletions
-        super().__init__((plan.key, LiveShard(plan, plan.key, self._by_state)) for plan in plans)
-        self._by_state["pending"].update(self)
-        self.weight = sum(shard.plan.weight for shard in self.values())
-        self._ended, self._succeeded = _ZERO_TOTALS, 0.0
-
-    def list_begun_shards(self) -> list[LiveShard]:
-        """Return the open shards on which work has begun. Those that ended since the last call go into the sums."""
-        begun = self._by_state[_BEGUN]
-        for shard in [shard for shard in begun.values() if shard.state not in OPEN_STATES]:
-            del begun[shard.key]
-            self._ended = self._ended.add(shard.totals)
-            self._succeeded += shard.plan.weight * (shard.state == "succeeded")
-        return list(begun.values())
-
-    def sum_totals(self) -> Totals:
-        running = [shard.totals for shard in self.list_begun_shards()]
-        return functools.reduce(Totals.add, running, self._ended)
-
-    def add_totals(self, unreported: Totals) -> None:
-        self._ended = self._ended.add(unreported)
-
-    def sum_weight_done(self) -> float:
-        running = sum(
-            interpolate_weight(shard.plan, shard.reached or shard.position) for shard in self.list_begun_shards()
-        )
-        return self._succeeded + running
-
-    def list_shards_in_states(self, *states: str) -> list[LiveShard]:
-        return [shard for state in states for shard in self._by_state[state].values()]
-
-    @property
-    def open_count(self) -> int:
-        """How many shards have not ended."""
-        return sum(len(self._by_state[state]) for state in OPEN_STATES)
-
-    def find_leasable_shard(self, now: float) -> LiveShard | None:
-        """Return the first shard that waits for a node, and not for its retry."""
-        return next((shard for shard in self._by_state["pending"].values() if shard.retry_at <= now), None)
-
-    def count_states(self) -> dict[str, int]:
-        """Count the shards in each state, leaving out the states that no shard has."""
-        return {state: len(shards) for state, shards in self._by_state.items() if shards and state != _BEGUN}
 
 
 @dataclass(slots=True, eq=False, repr=False, kw_only=True)
@@ -240,6 +71,10 @@ class LiveRun:
     sink_generation: int | None = None
     schema: Any = None
     """The types that the plan has inferred."""
+    only_stream: StreamPlan | None = None
+    """The key and the mode that the plan has chosen for the sinks of a task with a single stream."""
+    stream_runs: RunStreams | None = None
+    """Set if the run has several streams. It then stays in the phase "shards" until it ends."""
 
     def restore_from_facts(self, facts: RunFacts) -> None:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
@@ -249,7 +84,7 @@ class LiveRun:
             self.generation, self.crashes = fact.generation, fact.crashes
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
-            self.adopt_plan(plan.shards, plan.schema)
+            self.adopt_plan(plan.shards, plan.schema, plan.streams)
         for key, ended in facts.ended.items():
             if key in self.shards:
                 self.shards[key].restore_outcome(ended)
@@ -260,14 +95,26 @@ class LiveRun:
         self.advance_phase()
         self.maybe_published = self.phase == "publish"
 
-    def adopt_plan(self, shards: list[PlannedShard], schema: Any = None) -> None:
+    def adopt_plan(self, shards: list[PlannedShard], schema: Any = None, streams: Sequence[StreamPlan] = ()) -> None:
         self.shards, self.schema = ShardSet(shards), schema
         self.phase = "shards"
+        if streams and streams[0].name:
+            self.stream_runs = RunStreams(streams, self.shards, self.min_records)
+        elif streams:
+            self.only_stream = streams[0]
 
-    def advance_phase(self) -> None:
+    def is_stream_publish(self, shard: LiveShard) -> bool:
+        """Check whether the shard publishes one of several streams."""
+        return self.stream_runs is not None and shard.key == make_publish_key(split_shard_key(shard.key)[0])
+
+    def advance_phase(self, ended: LiveShard | None = None) -> None:
         """Move on to publishing when every shard has ended. All must have succeeded. In a run over ranges, it is enough
-        that all shards of one part have.
+        that all shards of one part have. Each of several streams is published on its own.
         """
+        if self.stream_runs is not None:
+            closed = self.stream_runs.advance_streams(ended) if self.phase == "shards" else ()
+            self.unrecorded_ends += [shard.to_ended_shard(self.token, self.started_ms) for shard in closed]
+            return
         if self.phase != "shards" or self.solo or self.shards.open_count or self.explain_publish_blocker():
             return
         # The ledger still has a repeated shard as succeeded. If it has failed, its range must not count as covered.
@@ -298,12 +145,19 @@ class LiveRun:
         refused = explain_unusable_run(totals.read, totals.written, totals.drops, min_records=self.min_records)
         return refused or explain_missing_cursor(self.lower_bound, max_cursor, totals.written)
 
-    @property
-    def replaces_output(self) -> bool:
-        """Whether the run replaces what earlier runs have written."""
+    def list_replaced_streams(self) -> set[str]:
+        """Return the streams in which the run replaces what earlier runs have written. "" stands for a single one."""
         spec = self.effective.spec
-        full = spec.mode == "full" and self.request.kind != "letters"
-        return full and any(sink.get("mode") not in ADDITIVE_MODES for sink in spec.sink)
+        if self.request.kind == "letters":
+            return set()
+        if self.stream_runs is None:
+            replaces = spec.mode == "full" and any(sink.get("mode") not in ADDITIVE_MODES for sink in spec.sink)
+            return {""} if replaces else set()
+        return {
+            stream.name
+            for stream in self.stream_runs.list_published_streams()
+            if stream.mode == "full" and any(sink.mode not in ADDITIVE_MODES for sink in stream.sinks)
+        }
 
     @property
     def resumes_by_position(self) -> bool:
@@ -337,10 +191,12 @@ class LiveRun:
     def make_job_key(self, task: str, shard: LiveShard) -> JobKey:
         if shard is self.step:
             return JobKey(task, self.name, shard.key)
+        if self.is_stream_publish(shard):
+            return JobKey(task, self.name, "publish", shard.key)
         return JobKey(task, self.name, "solo" if self.solo else "shard", shard.key)
 
     def find_shard(self, key: JobKey) -> LiveShard | None:
-        if key.kind in ("plan", "publish"):
+        if key.kind in ("plan", "publish") and not key.shard:
             return self.step if self.step.key == key.kind and self.phase in (key.kind, "wait") else None
         return self.shards.get(key.shard)
 
@@ -364,6 +220,8 @@ class LiveRun:
         seconds.
         """
         self.cancelled_since = now if self.cancelled_since is None else self.cancelled_since
+        if any(map(self.is_stream_publish, self.list_leased_shards())):
+            return False
         if self.phase != "publish":
             return not (self.solo and self.effective.spec.incremental is not None and self.list_leased_shards())
         return not (
@@ -392,16 +250,3 @@ class LiveRun:
             checked=True,
             sink_generation=self.sink_generation,
         )
-
-
-def interpolate_weight(plan: PlannedShard, position: Any) -> float:
-    """Return the part of a shard's weight that lies before `position`; 0 if its positions are not numbers."""
-    start = plan.start or 0
-    if not all(isinstance(number, int | float) for number in (position, start, plan.end)) or plan.end <= start:
-        return 0.0
-    return plan.weight * float(max(0.0, min(1.0, (position - start) / (plan.end - start))))
-
-
-def _trim_to_committed_totals(totals: Totals) -> Totals:
-    """Return the totals on which the next attempt builds. It reads again what was read after the last commit."""
-    return replace(totals, read=min(totals.read, totals.written + totals.skipped + totals.dead))

@@ -8,17 +8,21 @@ from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import Job, hash_position
-from node.core.scheduling.dead_letters import count_passed_transforms, list_pending_letters, list_replay_records
-from node.core.scheduling.past import is_refresh_pending, summarize_earlier_runs
+from node.core.protocol.streams import narrow_job
+from node.core.scheduling.dead_letters import count_passed_transforms, list_replay_records, list_replayed_streams
+from node.core.scheduling.past import build_initial_past, is_refresh_pending, is_sink_accepted, summarize_earlier_runs
 from node.core.scheduling.quarantine import get_inherited_crashes
-from node.core.scheduling.run import ADDITIVE_MODES, LiveRun, LiveShard, ShardSet
+from node.core.scheduling.run import ADDITIVE_MODES, LiveRun
+from node.core.scheduling.shards import LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.stream_state import collect_stream_states
+from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask
 from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
 from sharding.ownership import Token
 from state import merge
 from state.coverage import find_gaps
-from state.facts import PlannedShard
+from state.facts import PlannedShard, RunPlan, StreamPlan, make_publish_key, make_shard_key, split_shard_key
 from state.merge import RunRequest
 from state.summaries import is_run_pruned
 
@@ -47,8 +51,33 @@ def create_run(task: LiveTask, request: RunRequest, token: Token, now_ms: int, *
         crashes=get_inherited_crashes(task),
     )
     if replay:
-        run.adopt_plan([PlannedShard("letters")] if list_pending_letters(request, task.facts) else [])
+        shards, streams = _plan_replay(task, request)
+        run.adopt_plan(shards, streams=streams)
     return run
+
+
+def _plan_replay(task: LiveTask, request: RunRequest) -> tuple[list[PlannedShard], list[StreamPlan]]:
+    """Plan a replay of dead letters: one shard for each stream that has some, with the settings of its last run."""
+    names, generation = list_replayed_streams(request, task.facts), task.effective.generation
+    states = collect_stream_states(task.facts, without=request.run)
+    plans = {name: state.plan for name, state in states.items()}
+    current = {
+        name: plan
+        for name, plan in plans.items()
+        if plan.task_generation == generation and (states[name].published or not name)
+    }
+    if not names or "" in current or not plans.keys() - {""} or task.effective.spec.combine_streams:
+        return [PlannedShard("letters")] if names else [], [current[""]] if "" in current else []
+    outdated = "it was not published with its current settings; run the task, then replay its dead letters"
+    streams = [
+        structs.replace(current[name], status="", error="", since=None, source_state={})
+        if name in current
+        else structs.replace(plans.get(name, StreamPlan(name or "?", generation=-1)), status="failed", error=outdated)
+        for name in sorted(names)
+    ]
+    replayed = [stream.name for stream in streams if not stream.status]
+    shards = [PlannedShard(make_shard_key(name, "letters")) for name in replayed]
+    return [*shards, *(PlannedShard(make_publish_key(name), weight=0) for name in replayed)], streams
 
 
 def _compute_min_records(task: LiveTask) -> int:
@@ -73,6 +102,9 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
     """Set what a new run starts from: the cursor, the gaps, or the run that it retries."""
     spec = run.effective.spec
     if run.request.kind == "letters":
+        if run.stream_runs is not None:  # later runs must know that the sinks of these streams have this run
+            shards = [shard.plan for shard in run.shards.values()]
+            scheduler.queue_plan(task, run.name, RunPlan(run.token, shards, streams=[*run.stream_runs.plans.values()]))
         run.advance_phase()
         return
     if origin := _find_run_to_resume(task, run):
@@ -122,6 +154,10 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
         return is_run_pruned(task.facts.summaries, name)
     if failed.revision < task.desired.cursor_revision:
         return True
+    if (plan := merge.pick_plan(task.facts.runs[name])) and any(stream.name for stream in plan.streams):
+        unplanned = any(stream.status == "failed" for stream in plan.streams)
+        edited = failed.revision != run.effective.revision
+        return unplanned or edited or any(name < other < run.name for other in facts)
     replays = task.replay_runs
     later = [
         run_id
@@ -149,13 +185,13 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     plan = merge.pick_plan(before)
     if plan and not run.solo:
         scheduler.queue_plan(task, run.name, structs.replace(plan, token=run.token))
-        run.adopt_plan(plan.shards, plan.schema)
+        run.adopt_plan(plan.shards, plan.schema, plan.streams)
     for shard in run.shards.values():
         ended = before.ended.get(shard.key)
         if ended is not None and ended.state == "succeeded" and not run.solo:
             shard.restore_outcome(ended)
             run.unrecorded_ends.append(ended)
-        elif ended is not None:
+        elif ended is not None and not run.is_stream_publish(shard):
             shard.resume_from_shard(ended)
     run.advance_phase()
 
@@ -173,14 +209,47 @@ def list_covered_range_parts(task: LiveTask, generation: int) -> list[tuple[obje
 
 
 def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
-    """Build the job for a shard that is leased now. `nodes`: how many nodes are alive.
+    """Build the job for a shard that is leased now. `nodes`: how many nodes are alive."""
+    job = _build_task_job(task, run, shard, nodes=nodes, mesh_id=mesh_id)
+    if run.stream_runs is not None:
+        return _build_stream_job(task, run, run.stream_runs, job, mesh_id)
+    if job.key.kind == "plan":
+        resets = {pattern: request.revision for request in task.desired.requests for pattern in request.streams}
+        states = collect_stream_states(task.facts, without=job.sink_run)
+        return structs.replace(job, stream_states=states, stream_resets=resets)
+    return job if run.only_stream is None else structs.replace(job, stream=run.only_stream)
 
-    Only a job that publishes gets data about all shards. It would be too much to send with each of thousands.
-    """
+
+def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job: Job, mesh_id: str) -> Job:
+    """Narrow a job to the stream of its shard."""
+    name, key = split_shard_key(job.key.shard)
+    if job.key.kind == "publish":
+        if stream_runs.states is None:
+            stream_runs.states = collect_stream_states(task.facts, without=job.sink_run)
+        shards = stream_runs.list_reading_shards(name)
+        job = structs.replace(
+            job,
+            plan=None,
+            letters=(),
+            shards=tuple(split_shard_key(shard.key)[1] for shard in shards),
+            positions=tuple(hash_position(shard.position) for shard in shards),
+            records=stream_runs.sum_totals(name).written,
+            past=structs.replace(build_initial_past(task.group, mesh_id), accept_sink=is_sink_accepted(task, run)),
+        )
+    else:
+        letters = list_replay_records(run.request, task.facts, name) if job.letters else ()
+        job = structs.replace(job, plan=job.plan and structs.replace(job.plan, key=key), letters=letters)
+    job = narrow_job(job, stream_runs.plans[name], (stream_runs.states or {}).get(name))
+    known = {name: job.known[name]} if name in job.known else {}
+    return structs.replace(job, known=known, replaces=job.replaces and run.request.kind != "letters")
+
+
+def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
+    """Only a job that publishes gets data about all shards. It would be too much to send with each of thousands."""
     spec = run.effective.spec
     limits = task.effective.limits
     if run.known_fields is None:
-        run.known_fields = merge.merge_seen_fields(task.facts, run.generation) if spec.transform else {}
+        run.known_fields = merge.merge_seen_fields(task.facts, run.generation) if spec.transform or spec.streams else {}
     publishes = run.solo or (shard is run.step and run.phase == "publish")
     plans = shard is run.step and run.phase == "plan"
     source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision) if plans else {}

@@ -13,8 +13,9 @@ from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
-from node.core.scheduling.run import OPEN_STATES, LiveRun
+from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import create_run, set_starting_point
+from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.spec.effective import BulkKind, apply_spec_changes, find_bulk_kind
@@ -159,7 +160,7 @@ class Steward:
             if run.shards:  # restored: this node has stewarded the run before
                 run.phase = "shards"
             else:
-                run.adopt_plan(plan.shards, plan.schema)
+                run.adopt_plan(plan.shards, plan.schema, plan.streams)
             run.advance_phase()
             self._advance_task(task)
 
@@ -430,7 +431,7 @@ class Steward:
             return False
         can_end = run.can_cancel(self.scheduler.now)
         if run.phase != "publish":
-            self.leasing.revoke_leases(task, drain=False)
+            self.leasing.revoke_leases(task, drain=False, keep_publishing=True)
         if not can_end:
             self.scheduler.schedule_wakeup(task, self.scheduler.now + 1.0)  # a message or the executor may be lost
             return False
@@ -463,7 +464,8 @@ class Steward:
             set_starting_point(self.scheduler, task, run)
         if facts is not None and not run.solo and request.kind != "letters":
             if not facts.facts and (plan := merge.pick_plan(facts)):
-                run.adopt_plan(plan.shards, plan.schema)
+                run.adopt_plan(plan.shards, plan.schema, plan.streams)
+                run.advance_phase()
             self.results.await_own_plan(task, run, facts)
         self.scheduler.emit_notice(task, "running", run=run.name)
         return run

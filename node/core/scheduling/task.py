@@ -15,10 +15,12 @@ from gossip.versions import TYPED_PROTOCOL
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.eligibility import PROGRAM_PREFIX, TaskRequirements, find_secret_names
-from node.core.scheduling.run import LiveRun, LiveShard
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute_rate_share
 from node.spec.effective import EffectiveSpec, get_program_name
 from node.spec.schedule import compute_start_delay, find_next_instant, format_run_instant
+from node.spec.streams import list_all_transforms
 from sharding.ids import TaskId
 from state import merge
 from state.entries import TaskFacts, TaskGroup
@@ -399,11 +401,11 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     """Return what a node must have to run the task."""
     plugins = [f"collector:{spec.source['plugin']}"]
     plugins += [f"sink:{sink['plugin']}" for sink in spec.sink]
-    plugins += [f"transform:{transform['plugin']}" for transform in spec.transform]
+    plugins += [f"transform:{transform['plugin']}" for transform in list_all_transforms(spec)]
     plugins += [PROGRAM_PREFIX + name for table in (spec.source, *spec.sink) if (name := get_program_name(table))]
     return TaskRequirements(
         plugins=frozenset(plugins),
-        secrets=find_secret_names([spec.source, *spec.sink, *spec.transform]),
+        secrets=find_secret_names([spec.source, *spec.sink, *list_all_transforms(spec)]),
         roots=roots,
         origin=origin,
         placement=spec.placement,

@@ -17,7 +17,8 @@ from collect_node.schema.alerts import AlertExample
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.run import LiveRun, LiveShard
+from node.core.scheduling.run import LiveRun
+from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
 from node.core.task_view import explain_blocked_task, explain_waiting_task
 from node.error_summary import normalize_error

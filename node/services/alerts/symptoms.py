@@ -40,6 +40,13 @@ def hash_to_id(*parts: str | None) -> str:
     return hashlib.blake2b(repr(parts).encode(), digest_size=6).hexdigest()
 
 
+def _find_stream_failures(task: LiveTask) -> str:
+    """Return the error of the last run over the source, if some of its streams have failed."""
+    replays = task.replay_runs
+    last = next((run.fact for name, run in reversed(task.past.recent.items()) if name not in replays), None)
+    return last.error if last is not None and last.state == "partial" else ""
+
+
 def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int, linger: float) -> Iterator[Symptom]:
     """Check one task. `linger`: seconds for which an unusual run counts although later runs were normal."""
     name = task.group.name or str(task.id)
@@ -57,6 +64,8 @@ def find_symptoms(task: LiveTask, rules: Mapping[str, AlertRule], *, now_ms: int
     runs = list(task.past.recent.values())
     if runs and (last := runs[-1].fact).state == "failed":
         yield build_symptom("failed", normalize_error(last.error), last.error, severity="critical")
+    if failures := _find_stream_failures(task):
+        yield build_symptom("failed", normalize_error(failures), failures, severity="critical")
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {anomaly.cause: anomaly.text for run in fresh for anomaly in run.anomalies}
     if late := task.measure_lateness(now_ms):

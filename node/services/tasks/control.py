@@ -15,7 +15,7 @@ from msgspec import UNSET, UnsetType
 
 from collect_node.plugin import Source, ordering
 from collect_node.schema.cluster import MatchCount
-from collect_node.schema.spec import NewTask, PluginTable, TaskSpec
+from collect_node.schema.spec import NewTask, TaskSpec
 from collect_node.schema.tasks import TERMINAL, Task, is_selected
 from node.api.context import Caller, record_change
 from node.api.request import (
@@ -37,6 +37,7 @@ from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.scheduling.run_start import find_cursor
+from node.core.stream_view import list_streams
 from node.core.task_view import TaskReader
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
@@ -44,9 +45,9 @@ from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, name_run
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
 from node.spec import credentials
-from node.spec.effective import decode_spec
+from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form
 from node.spec.model import RequestBody
-from plugins.option_renames import to_current_spelling
+from node.spec.streams import get_stream_label, matches_stream
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from state import merge
@@ -87,6 +88,7 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     # run: see `RunBody`
     full_refresh: bool = False
     accept_sink: bool = False
+    streams: list[str] = []
     # retry: see `RetryBody`
     strategy: str | None = None
     attempts: int | None = None
@@ -357,10 +359,32 @@ def _start_run(reader: TaskReader, options: ControlOptions, run_key: str, regist
     if (state := reader.get_state()[0]) in ("running", "pending"):
         raise build_refusal(409, "running", f"the task is {state}; run it again when this run has ended")
     run = name_run("run", reader, run_key)
+    if options.streams:
+        _check_refreshed_streams(reader, options)
+        return [StartRun(run, streams=tuple(options.streams))]
     if not options.full_refresh:
         return [StartRun(run, accept_sink=options.accept_sink)]
     refresh = _build_reset_command(reader, registry)
     return [refresh, StartRun(run, accept_sink=True, refreshes=reader.effective.generation + refresh.generation)]
+
+
+def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> None:
+    """Raise Refused unless each name or pattern of a full refresh matches a stream of the task."""
+    if not options.full_refresh:
+        raise build_refusal(409, "no-stream", "streams can only be selected for a full refresh")
+    names = _list_stream_names(reader)
+    for pattern in options.streams:
+        if not any(matches_stream(pattern, name) for name in names):
+            hint = (
+                "`collect show TASK` lists its streams"
+                if names
+                else "it has no separate streams, so leave out --stream"
+            )
+            raise build_refusal(409, "no-stream", f"the task has no stream {pattern!r}; {hint}")
+
+
+def _list_stream_names(reader: TaskReader) -> set[str]:
+    return {stream.name for stream in list_streams(reader)} - {""}
 
 
 def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
@@ -371,7 +395,9 @@ def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> lis
     state = reader.get_state()[0]
     runs = [run for run in reader.list_runs() if run.state in ("failed", "cancelled", "partial")]
     if state in ("failed", "cancelled", "scheduled", "partial") and (runs or state == "cancelled"):
-        origin = runs[-1].id if runs and runs[-1].state != "partial" else ""
+        origin = (
+            runs[-1].id if runs and (runs[-1].state != "partial" or runs[-1].error) else ""
+        )  # an error: of a stream
         for request in reader.desired.requests:
             if request.kind == "letters" and request.run == origin:
                 return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
@@ -420,7 +446,7 @@ def _replace_spec(reader: TaskReader, canonical: bytes, registry: Registry) -> l
         raise build_refusal(409, "identity", "a task keeps its name and tenant; submit another task instead")
     if spec == reader.effective.current:
         return []
-    starts_over = extract_spec_identity(spec, registry) != extract_spec_identity(before, registry)
+    starts_over = should_start_over(before, spec, registry, legacy=reader.live_task.is_legacy)
     rescheduled = (spec.schedule, spec.timezone) != (before.schedule, before.timezone)
     return [ReplaceSpec(canonical, generation=int(starts_over), rescheduled=rescheduled, edited=True)]
 
@@ -450,21 +476,25 @@ def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Comm
     raise build_refusal(409, "no-such-run", f"{which} {state}; `collect show TASK --runs` lists the runs")
 
 
-def extract_spec_identity(spec: TaskSpec, registry: Registry) -> Any:
+def should_start_over(before: TaskSpec, after: TaskSpec, registry: Registry, *, legacy: bool) -> bool:
+    """Check whether a change of the spec starts a new generation. Changes in `[streams]` affect only their streams."""
+    first, second = (
+        extract_spec_identity(to_legacy_form(at) if legacy else at, registry, legacy=legacy) for at in (before, after)
+    )
+    return bool(first != second)
+
+
+def extract_spec_identity(spec: TaskSpec, registry: Registry, *, legacy: bool = False) -> Any:
     """Return the parts of a spec that determine its result. Changing any of them starts a new generation."""
-    source = _drop_operational_options("collector", spec.source, registry)
-    transforms = [_drop_operational_options("transform", table, registry) for table in spec.transform]
+    plugin = registry.find_source(spec.source["plugin"])
+    source = drop_operational_options(plugin, spec.source)
+    if not (plugin is None or legacy or spec.combine_streams or get_stream_label(spec.source, plugin)):
+        source = {name: value for name, value in source.items() if name not in plugin.stream_filters}
+    transforms = [
+        drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
+    ]
     covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
-    return (source, spec.sink, transforms, spec.mode, spec.incremental, covers, spec.isolated)
-
-
-def _drop_operational_options(kind: str, table: PluginTable, registry: Registry) -> PluginTable:
-    """Return the options of a plugin, without those that do not affect the result."""
-    plugin = registry.find_plugin(kind, table["plugin"])
-    if plugin is None:
-        return table
-    options, _ = to_current_spelling(plugin.Options, table)
-    return {name: value for name, value in options.items() if name not in plugin.operational_options}
+    return (source, spec.sink, transforms, spec.mode, spec.incremental, covers, spec.isolated, spec.combine_streams)
 
 
 def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Registry) -> ReplaceSpec:
@@ -479,6 +509,9 @@ def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Regi
     canonical = msgspec.json.encode(spec, order="deterministic")
     if encoded_cursor is None:
         return ReplaceSpec(canonical, generation=1, protocol=reader.core.protocol)
+    if _list_stream_names(reader):
+        remedy = "`collect run TASK --full-refresh --stream NAME` collects one of them again"
+        raise build_refusal(409, "no-state", f"each stream of the task has its own cursor; {remedy}")
     if len(encoded_cursor) > MAX_CURSOR_BYTES:
         raise build_refusal(409, "cursor", f"a cursor may have at most {MAX_CURSOR_BYTES >> 10} KiB")
     cursor = msgspec.json.decode(encoded_cursor)

@@ -20,7 +20,7 @@ from node.execution.trial import TRIAL_TIMEOUT, Sample, build_trial_job
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.tasks.control import STARTS_OVER_WARNING, extract_spec_identity
+from node.services.tasks.control import STARTS_OVER_WARNING, should_start_over
 from node.services.tasks.read import ReadCoverage
 from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, build_name_taken_error, needs_no_run, strip_range
@@ -95,9 +95,9 @@ class TaskPreviews:
         before = msgspec.convert(existing.spec, TaskSpec)
         plan.task = existing.id
         plan.changes = diff_specs(existing.spec, {**msgspec.to_builtins(spec), "priority": spec.priority})
-        if strip_range(before) != strip_range(spec):
+        if strip_range(before, legacy=existing.legacy) != strip_range(spec, legacy=existing.legacy):
             plan.does = "refuse"
-            if extract_spec_identity(before, self._host.registry) != extract_spec_identity(spec, self._host.registry):
+            if should_start_over(before, spec, self._host.registry, legacy=existing.legacy):
                 plan.warnings.append(STARTS_OVER_WARNING)
                 plan.anew = True
         else:

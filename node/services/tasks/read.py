@@ -35,6 +35,7 @@ from node.api.response import (
 from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, R, handles
+from node.core.stream_view import list_streams
 from node.error_summary import describe_dead_letters, summarize_errors
 from node.problems import build_not_found
 from node.service import ServiceHost
@@ -211,7 +212,10 @@ class TaskReads:
 
     @handles
     async def _answer_task(self, call: ReadTask) -> Task:
-        return self._store.open_task(call.id).describe_task()
+        reader = self._store.open_task(call.id)
+        task = reader.describe_task()
+        task.streams = list_streams(reader)
+        return task
 
     @handles
     async def _answer_runs(self, call: ReadRuns) -> list[Run]:

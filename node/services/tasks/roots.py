@@ -10,6 +10,7 @@ from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec
 from node.spec.plugins import KINDS, RESERVED_KEYS
+from node.spec.streams import list_all_transforms
 from plugins.option_decoding import decode_options
 from plugins.registry import Registry
 
@@ -59,7 +60,7 @@ class TaskRoots:
 def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
     """List the root paths that the spec's plugins touch, as the plugins say."""
     all_paths: list[str] = []
-    for role, sections in (("source", [spec.source]), ("sink", spec.sink), ("transform", spec.transform)):
+    for role, sections in (("source", [spec.source]), ("sink", spec.sink), ("transform", list_all_transforms(spec))):
         for section in sections:
             plugin = registry.find_plugin(KINDS[role], str(section["plugin"]))
             if plugin is not None and plugin.list_paths is not Plugin.list_paths:

@@ -29,7 +29,7 @@ from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.roots import TaskRoots
 from node.services.tasks.store import TaskStore, name_run, require_disks
 from node.spec.check import CheckedSpec, SpecCache, SpecChecker
-from node.spec.effective import cache_checked_spec, decode_spec
+from node.spec.effective import cache_checked_spec, decode_spec, to_legacy_form
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from sharding.ids import TaskId, derive_batch_name
 from sharding.slots import hash_task_name
@@ -363,7 +363,8 @@ class TaskCreator:
         repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
         submitted, deleted = decode_spec(submission.specs[0]), reader.desired.deleted
-        if not deleted and strip_range(spec) != strip_range(submitted):
+        legacy = reader.live_task.is_legacy
+        if not deleted and strip_range(spec, legacy=legacy) != strip_range(submitted, legacy=legacy):
             raise _build_other_spec_error(submission, spec, submitted)
         if repeated and deleted:
             # The request was delayed: a node that was frozen still answers what it had received.
@@ -407,9 +408,9 @@ def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
     return spec.mode == "incremental" and not force and state not in TERMINAL
 
 
-def strip_range(spec: TaskSpec) -> dict[str, Any]:
+def strip_range(spec: TaskSpec, *, legacy: bool) -> dict[str, Any]:
     """Return the spec for comparison: the same name with another range is the same task."""
-    fields: dict[str, Any] = msgspec.to_builtins(spec)
+    fields: dict[str, Any] = msgspec.to_builtins(to_legacy_form(spec) if legacy else spec)
     if spec.range is not None:
         fields["range"] = spec.range.field
     return fields

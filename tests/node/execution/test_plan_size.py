@@ -5,11 +5,11 @@ import random
 import pytest
 
 from collect_node.plugin import Permanent, ShardPlan
-from node.execution.job import _check_shard_plans
+from node.execution.planning import check_plan_size
 from node.transport.base import MAX_BULK_BYTES
 
 
 def test_a_plan_must_fit_into_a_message_when_it_is_compressed() -> None:
-    _check_shard_plans([ShardPlan(key="0", start=bytes(MAX_BULK_BYTES))])
+    check_plan_size([ShardPlan(key="0", start=bytes(MAX_BULK_BYTES))])
     with pytest.raises(Permanent, match="too large"):
-        _check_shard_plans([ShardPlan(key="0", start=random.Random(0).randbytes(MAX_BULK_BYTES))])
+        check_plan_size([ShardPlan(key="0", start=random.Random(0).randbytes(MAX_BULK_BYTES))])

@@ -1,0 +1,37 @@
+"""Narrows a job to one stream, so that it runs like the job of a task with a single table."""
+
+from msgspec import json
+from msgspec.structs import replace
+
+from collect_node.plugin import Since
+from node.core.protocol.jobs import Job, TaskPast
+from state.facts import StreamPlan, StreamState
+
+
+def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
+    """Give the job the mode, cursor, generation and past of one of several streams. `state`: before this run."""
+    if state is None or state.plan.generation != stream.generation:
+        state = StreamState(stream)
+    return replace(
+        job,
+        stream=replace(stream, source_state={}, schema=""),
+        schema=json.decode(stream.schema) if stream.schema else None,
+        stream_states={},
+        mode=stream.mode,
+        generation=stream.generation,
+        since=None if stream.since is None else Since(stream.cursor_field, *stream.since),
+        replaces=stream.mode == "full" or stream.refreshes,
+        replaced=None,
+        past=job.past and _narrow_past(job.past, stream, state),
+    )
+
+
+def _narrow_past(past: TaskPast, stream: StreamPlan, state: StreamState) -> TaskPast:
+    return replace(
+        past,
+        last_run=state.published,
+        last_run_with_records=state.published_with_records,
+        checked=True,
+        later_runs=tuple(run for run in state.attempted if run > state.published),
+        accept_sink=past.accept_sink or stream.refreshes,
+    )

@@ -1,0 +1,60 @@
+"""Computes the state of each stream of a task from the plans and the shards of its runs.
+
+A run of several streams has the shards of all of them, with keys such as `orders/0001`, and one more shard for each
+stream that publishes it. A stream is published once that shard has succeeded, whatever becomes of the rest of the run.
+Its end records the new cursor of the stream.
+
+A task with a single stream keeps its cursor in the facts of its runs. Its plans name the stream "", only to record the
+key and the mode that its sinks were given.
+"""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from collect_node.plugin import ordering
+from state import merge
+from state.entries import RunFacts, TaskFacts
+from state.facts import StreamState, make_publish_key, split_shard_key
+
+
+def collect_stream_states(task: TaskFacts, *, without: str = "") -> dict[str, StreamState]:
+    """Return the state of every stream that a run has planned, by name. `without`: ignore this run and its retries."""
+    run_states = [state for summary in task.summaries for state in summary.streams]
+    for name, run in task.runs.items():
+        run_states += (state for state in _list_run_states(name, run) if state.attempted != [without])
+    states: dict[str, StreamState] = {}
+    for state in sorted(run_states, key=lambda state: (state.plan.generation, state.run)):
+        before = states.get(state.plan.name)
+        same_generation = before is not None and before.plan.generation == state.plan.generation
+        states[state.plan.name] = _merge_states(before, state) if before and same_generation else state
+    return states
+
+
+def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
+    """Yield what one run adds to the state of each stream."""
+    plan, fact = merge.pick_plan(run), merge.pick_run_fact(run.facts)
+    if plan is None or fact is None or not plan.streams:
+        return
+    sink_run = fact.origin or name
+    filled = {split_shard_key(key)[0] for key, ended in run.ended.items() if ended.totals.written}
+    for stream in plan.streams:
+        ended = run.ended.get(make_publish_key(stream.name))
+        state = StreamState(stream, name, attempted=[] if stream.status else [sink_run])
+        if ended.state == "succeeded" if ended else fact.published and not stream.name:
+            with_records = sink_run if stream.name in filled else ""
+            cursor = ended.high if ended else None
+            state = StreamState(stream, name, cursor, stream.source_state, sink_run, with_records, [sink_run])
+        yield state
+
+
+def _merge_states(older: StreamState, newer: StreamState) -> StreamState:
+    published = max(older.published, newer.published)
+    return replace(
+        newer,
+        cursor=ordering.pick_higher(older.cursor, newer.cursor),
+        source_state=older.source_state | newer.source_state,
+        published=published,
+        published_with_records=max(older.published_with_records, newer.published_with_records),
+        attempted=sorted(run for run in {*older.attempted, *newer.attempted} if run >= published),
+    )

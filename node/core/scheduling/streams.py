@@ -1,0 +1,122 @@
+"""Decides when each stream of a run is published, and how a run of several streams ends.
+
+The shard that publishes a stream is leased, retried and recorded like any other (see `stream_state`). It is held back
+until the stream's other shards have succeeded. If one of them fails, it is cancelled, and the other streams continue.
+"""
+
+import functools
+import math
+from collections import deque
+from collections.abc import Collection, Iterator, Sequence
+from typing import Any
+
+from collect_node.plugin import Since
+from collect_node.plugin.ordering import advance_cursor
+from node.core.protocol.jobs import explain_missing_cursor, explain_unusable_run
+from node.core.scheduling.shards import OPEN_STATES, LiveShard, ShardSet
+from state.facts import StreamPlan, StreamState, Totals, make_publish_key, split_shard_key
+
+MAX_PUBLISHING = 4
+"""Streams of a run that are published at the same time. Each holds a connection to its sinks."""
+MAX_NAMED_STREAMS = 5
+"""Failed streams that the error of a run names."""
+
+
+class RunStreams:
+    """The streams of a run in progress. `states`: their state before this run; None until a job needs it."""
+
+    def __init__(self, plans: Sequence[StreamPlan], shards: ShardSet, min_records: int) -> None:
+        self.plans = {plan.name: plan for plan in plans}
+        self.states: dict[str, StreamState] | None = None
+        self._shards, self._min_records = shards, min_records
+        self._readers: dict[str, list[LiveShard]] = {plan.name: [] for plan in plans if not plan.status}
+        for key, shard in shards.items():
+            stream = split_shard_key(key)[0]
+            if key == make_publish_key(stream):
+                shard.retry_at = math.inf
+            else:
+                self._readers[stream].append(shard)
+        self._reading = dict.fromkeys(self._readers)
+        self._ready = deque[LiveShard]()
+        self._publishing: list[LiveShard] = []
+
+    def list_reading_shards(self, stream: str) -> list[LiveShard]:
+        """Return the shards that read the stream from the source."""
+        return self._readers[stream]
+
+    def sum_totals(self, stream: str) -> Totals:
+        return functools.reduce(Totals.add, (shard.totals for shard in self._readers[stream]), Totals())
+
+    def advance_streams(self, ended: LiveShard | None) -> list[LiveShard]:
+        """Release the streams that can be published now. Returns the publishing shards that have ended without a job.
+
+        Args:
+            ended: The shard that has just ended. None: look at all streams.
+
+        """
+        names = [*self._reading] if ended is None else [split_shard_key(ended.key)[0]]
+        closed = [shard for name in names if name in self._reading for shard in self._finish_reading(name)]
+        if blocker := explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records):
+            while self._ready and not self._reading:
+                closed.append(_close_shard(self._ready.popleft(), "failed", blocker))
+            return closed
+        self._publishing = [shard for shard in self._publishing if shard.state in OPEN_STATES]
+        while self._ready and len(self._publishing) < MAX_PUBLISHING:
+            self._publishing.append(shard := self._ready.popleft())
+            self._shards.lease_next(shard)
+        return closed
+
+    def _finish_reading(self, name: str) -> Iterator[LiveShard]:
+        """Queue the stream for publishing if its shards have ended. Yields its publishing shard if that cannot run."""
+        readers, publish, plan = self._readers[name], self._shards[make_publish_key(name)], self.plans[name]
+        if any(shard.state in OPEN_STATES for shard in readers):
+            return
+        del self._reading[name]
+        if publish.state not in OPEN_STATES:
+            return
+        totals, since = self.sum_totals(name), plan.since and Since(plan.cursor_field, *plan.since)
+        max_cursor = next((shard.max_cursor for shard in readers if shard.max_cursor is not None), None)
+        blocker = explain_unusable_run(totals.read, totals.written, totals.drops, min_records=0)
+        if any(shard.state != "succeeded" for shard in readers):
+            yield _close_shard(publish, "cancelled", "")
+        elif blocker := blocker or explain_missing_cursor(since, max_cursor, totals.written):
+            yield _close_shard(publish, "failed", blocker)
+        else:
+            self._ready.append(publish)
+
+    def repeat_shards(self, publish: LiveShard, lost: Collection[str]) -> None:
+        """Hold the stream back again, and run these shards again. `lost`: their keys as the sinks know them."""
+        name = split_shard_key(publish.key)[0]
+        self._shards.reopen_shards([shard for shard in self._readers[name] if split_shard_key(shard.key)[1] in lost])
+        publish.release()
+        publish.attempt, publish.retry_at = publish.attempt + 1, math.inf
+        self._publishing = [shard for shard in self._publishing if shard is not publish]
+        self._ready = deque(shard for shard in self._ready if shard is not publish)
+        self._reading[name] = None
+
+    def compute_cursor(self, name: str) -> Any:
+        """Return the cursor that the stream has once this run is published."""
+        plan = self.plans[name]
+        highest = (shard.max_cursor for shard in self._readers[name])
+        return None if plan.since is None else advance_cursor(plan.cursor, highest)
+
+    def list_published_streams(self) -> list[StreamPlan]:
+        return [self.plans[name] for name in self._readers if self._shards[make_publish_key(name)].state == "succeeded"]
+
+    def describe_failures(self) -> str:
+        """Name the streams that have failed, with the error of the first. Returns "" if none has."""
+        errors = {plan.name: plan.error for plan in self.plans.values() if plan.status == "failed"}
+        for shard in self._shards.list_shards_in_states("failed"):
+            errors.setdefault(split_shard_key(shard.key)[0], shard.error)
+        if not errors:
+            return ""
+        names, total = sorted(errors), len({*errors, *self._readers})
+        if len(names) == 1:
+            return f"stream {names[0]} failed: {errors[names[0]]}"
+        listed = ", ".join(names[:MAX_NAMED_STREAMS]) + (", …" if len(names) > MAX_NAMED_STREAMS else "")
+        return f"{len(names)} of {total} streams failed ({listed}); {names[0]}: {errors[names[0]]}"
+
+
+def _close_shard(shard: LiveShard, state: str, error: str) -> LiveShard:
+    shard.state, shard.error, shard.code = state, error, "nothing-usable" if error else ""
+    return shard

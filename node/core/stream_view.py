@@ -1,0 +1,79 @@
+"""The streams of a task as the API shows them: each with its settings, and with what its last planned run has done."""
+
+import functools
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+
+from collect_node.plugin import ordering
+from collect_node.schema.tasks import StreamStatus
+from node.core.scheduling.shards import OPEN_STATES
+from node.core.shard_view import ShardReader, ShardStatus
+from node.core.task_view import TaskReader, totals_to_records
+from state import merge
+from state.facts import StreamPlan, Totals, make_publish_key, split_shard_key
+
+_Shards = dict[str, tuple[str, ShardStatus | None]]
+"""Shard key -> its state and its last progress."""
+
+
+def list_streams(reader: TaskReader) -> list[StreamStatus]:
+    """Describe the streams of the last run that has a plan. Empty if the source has no streams or keys."""
+    runs, live = reader.facts.runs, reader.live_run
+    for name in sorted(runs.keys() - reader.live_task.replay_runs, reverse=True):
+        if (plan := merge.pick_plan(runs[name])) is None:
+            continue
+        if not plan.streams:
+            break
+        shards = defaultdict[str, _Shards](dict)
+        shard_reader = ShardReader(runs[name], live if live and live.name == name else None)
+        for state, shard, status in shard_reader.read_page(slice(0, None), by_state=False):
+            shards[split_shard_key(shard.key)[0]][shard.key] = state, status
+        letters = Counter(split_shard_key(letter.shard)[0] for _, letter in merge.list_dead_letters(reader.facts))
+        rows = [_describe_stream_run(stream, shards[stream.name], letters[stream.name]) for stream in plan.streams]
+        if not rows[0].name:
+            rows[0].cursor = reader.compute_coverage().cursor
+            rows[0].state = shard_reader.fact.state if shard_reader.fact else "running"
+        return rows
+    return []
+
+
+def describe_stream_plan(stream: StreamPlan) -> StreamStatus:
+    """Describe a stream as it is before its run begins."""
+    default_mode = "replace" if stream.mode == "full" else "append"
+    return StreamStatus(
+        name=stream.name,
+        state=stream.status or "pending",
+        mode=stream.mode if stream.sinks else None,
+        write_modes=[sink.mode or default_mode for sink in stream.sinks],
+        key=next((sink.key for sink in stream.sinks if sink.key), []),
+        cursor_field=stream.cursor_field or None,
+        cursor=ordering.unwrap_cursor(stream.cursor),
+        error=stream.error or None,
+        warnings=stream.warnings,
+    )
+
+
+def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int) -> StreamStatus:
+    row = describe_stream_plan(stream)
+    row.dead_letters = dead_letters
+    if stream.status:
+        return row
+    statuses = [status for _, status in shards.values() if status is not None]
+    totals = functools.reduce(Totals.add, (status.totals for status in statuses), Totals())
+    row.records, row.bytes = totals_to_records(totals), totals.bytes
+    row.error = next((status.error for status in statuses if status.error and status.state != "succeeded"), None)
+    state, published = shards.get(make_publish_key(stream.name), ("", None))
+    if state == "succeeded" and published is not None:
+        row.state, row.cursor = "partial" if totals.dead else "succeeded", ordering.unwrap_cursor(published.high)
+    else:
+        row.state = _summarize_states(state for state, _ in shards.values())
+    return row
+
+
+def _summarize_states(shard_states: Iterable[str]) -> str:
+    states = set(shard_states)
+    if "failed" in states:
+        return "failed"
+    if states.isdisjoint(OPEN_STATES):
+        return "cancelled"
+    return "pending" if states == {"pending"} else "running"

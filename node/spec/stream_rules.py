@@ -1,0 +1,74 @@
+"""Checks `[streams]`, `combine_streams` and the use of `{stream}` in a task. Each run checks the stream names."""
+
+from collect_node.plugin import Sink, Source
+from collect_node.plugin.options import PluginUsage
+from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
+from node.spec import streams
+from node.spec.plugins import SINK_MODES, PluginChecker
+from node.spec.problems import SpecProblems, escape_pointer
+from plugins.option_decoding import decode_options
+
+
+def check_streams(
+    spec: TaskSpec, source: type[Source], plugins: PluginChecker, problems: SpecProblems, *, placed: bool, single: bool
+) -> None:
+    """Check a task whose source has no errors. `single`: the user gave one sink as a table, not a list."""
+    options = {name: value for name, value in spec.source.items() if name != "plugin"}
+    several = source.has_streams is not Source.has_streams and source.has_streams(
+        decode_options(source.Options, options)
+    )
+    separate = several and not spec.combine_streams and spec.mode != "range"
+    if spec.combine_streams and not several:
+        problems.add("/combine_streams", "has no effect, because the source has a single stream", remedy="remove it")
+    if spec.streams and not separate:
+        reason = "all streams are collected as one" if several else "the source has a single stream"
+        remedy = "use [incremental], [[transform]] and the key and mode of [sink] instead"
+        problems.add("/streams", f"has no effect, because {reason}", remedy=remedy)
+    sinks = []
+    for index, table in enumerate(spec.sink):
+        if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
+            sinks.append(sink := plugins.registry.get_sink(table["plugin"]))
+            if separate and (remedy := streams.explain_shared_sink(table, sink)):
+                problems.add(pointer, "would mix the records of several streams", remedy=remedy)
+            elif not separate and not streams.get_stream_label(spec.source, source):
+                _check_unnamed_stream(table, sink, pointer, problems, combined=several)
+    for name, rule in spec.streams.items() if separate else ():
+        pointer = f"/streams/{escape_pointer(name)}"
+        _check_read_mode(spec, rule, pointer, problems)
+        _check_write_mode(rule, sinks, pointer, problems)
+        usage = PluginUsage(spec.mode, streams.choose_cursor_field(spec, rule))
+        for index, table in enumerate(rule.transform):
+            plugins.check_table(
+                "transform", table, f"{pointer}/transform/{index}", problems, placed=placed, usage=usage
+            )
+
+
+def _check_unnamed_stream(
+    table: PluginTable, sink: type[Sink], pointer: str, problems: SpecProblems, *, combined: bool
+) -> None:
+    """Refuse `{stream}` where neither the node nor the sink can fill it in."""
+    for option in table:
+        if option not in sink.stream_options and streams.has_placeholder({option: table[option]}):
+            reason = "all streams are collected as one" if combined else "the source does not name its stream"
+            remedy = "remove combine_streams" if combined else 'set stream = "NAME" in [source]'
+            problems.add(
+                f"{pointer}/{escape_pointer(option)}", f"has {streams.PLACEHOLDER}, but {reason}", remedy=remedy
+            )
+
+
+def _check_read_mode(spec: TaskSpec, rule: StreamSpec, pointer: str, problems: SpecProblems) -> None:
+    if (rule.cursor or rule.mode == "incremental") and spec.mode != "incremental":
+        remedy = 'set mode = "incremental" for the task; streams without a cursor are still copied in full'
+        problems.add(f"{pointer}/{'cursor' if rule.cursor else 'mode'}", "needs an incremental task", remedy=remedy)
+    elif rule.cursor and rule.mode in ("full", "replace"):
+        problems.add(f"{pointer}/cursor", f'has no effect with mode = "{rule.mode}"', remedy="remove one of them")
+
+
+def _check_write_mode(rule: StreamSpec, sinks: list[type[Sink]], pointer: str, problems: SpecProblems) -> None:
+    if rule.mode in SINK_MODES and not all(rule.mode in sink.modes for sink in sinks):
+        allowed = ["full", "incremental", *(mode for mode in SINK_MODES if all(mode in sink.modes for sink in sinks))]
+        problems.add(f"{pointer}/mode", "a sink cannot write in this mode", value=rule.mode, allowed=allowed)
+    if rule.key and sinks and not any("upsert" in sink.modes for sink in sinks):
+        problems.add(f"{pointer}/key", "has no effect, because no sink can upsert", remedy="remove it")
+    elif rule.key and rule.mode in ("append", "replace"):
+        problems.add(f"{pointer}/key", f'has no effect with mode = "{rule.mode}"', remedy="remove one of them")

@@ -1,0 +1,272 @@
+"""Decides how each stream of a task is collected, and narrows the spec of the task to one stream.
+
+Sinks have no code for streams. `narrow_spec` gives them the spec of a task with a single table: `{stream}` is filled
+into their options, and key, mode and transforms are those of the stream. `choose_stream_settings` decides these from
+the `[streams]` tables and from what the source knows about the stream.
+"""
+
+import hashlib
+import re
+from collections.abc import Mapping, Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Permanent, Sink, Source, Stream, Transform
+from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
+from plugins.option_decoding import decode_options
+from plugins.registry import PluginRegistry
+from state.facts import SinkSettings, StreamPlan
+
+PLACEHOLDER = "{stream}"
+MAX_PATH_NAME_BYTES = 200
+"""Bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
+_PATH_OPTION = re.compile(r"(.*_)?(path|url|file|folder|dir|directory|prefix)")
+_UNSAFE_IN_PATH = re.compile(r"[^\w-]")
+_UNSAFE_IN_URL = re.compile(r"[^\w-]", re.ASCII)
+_WILDCARDS = re.compile(r"[*?]|\[.+?\]")
+COMBINE_REMEDY = "or set combine_streams = true to write all streams to one place"
+
+# ---- the tables of [streams]
+
+
+def is_stream_pattern(pattern: str) -> bool:
+    return bool(_WILDCARDS.search(pattern))
+
+
+def matches_stream(pattern: str, name: str) -> bool:
+    return pattern == name or fnmatchcase(name, pattern)
+
+
+def merge_stream_rules(spec: TaskSpec, name: str) -> StreamSpec:
+    """Merge the `[streams]` tables that match a stream. The more specific table wins, and their transforms add up."""
+    patterns = [pattern for pattern in spec.streams if name and matches_stream(pattern, name)]
+    merged = StreamSpec()
+    for pattern in sorted(patterns, key=lambda pattern: (pattern == name, len(_WILDCARDS.sub("", pattern)), pattern)):
+        rule = spec.streams[pattern]
+        given = {key: value for key, value in msgspec.structs.asdict(rule).items() if value is not None}
+        merged = replace(merged, **given | {"transform": [*merged.transform, *rule.transform]})
+    return merged
+
+
+def list_all_transforms(spec: TaskSpec) -> list[PluginTable]:
+    """Return the transforms of the task and of all its streams."""
+    return [*spec.transform, *(table for rule in spec.streams.values() for table in rule.transform)]
+
+
+def choose_cursor_field(spec: TaskSpec, rule: StreamSpec) -> str:
+    """Return the field by which the task wants to collect a stream incrementally; "" for a full copy."""
+    if spec.mode != "incremental" or rule.mode in ("full", "replace"):
+        return ""
+    return rule.cursor or (spec.incremental.field if spec.incremental else "")
+
+
+def describe_missing_field(field: str) -> str:
+    return f"copied in full, because it has no field {field!r}"
+
+
+# ---- key and mode
+
+
+def knows_keys(source: type[Source]) -> bool:
+    """Check whether a source can tell the primary keys of its streams."""
+    return source.describe_stream is not Source.describe_stream
+
+
+def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
+    """Check whether a sink of a task with a single stream has no key, and would upsert with that of the source."""
+    if not knows_keys(registry.get_source(spec.source["plugin"])):
+        return False
+    rule, incremental = StreamSpec(), spec.incremental is not None
+    keyless = (table for table in spec.sink if not table.get("key"))
+    return any(
+        _choose_sink_mode(registry.get_sink(table["plugin"]), table, rule, incremental=incremental) == "upsert"
+        for table in keyless
+    )
+
+
+def choose_stream_settings(
+    spec: TaskSpec, name: str, stream: Stream, registry: PluginRegistry, *, has_cursor: bool
+) -> StreamPlan:
+    """Decide the mode and the cursor field of a stream, and the mode and key of each sink. Raises Permanent.
+
+    Args:
+        spec: The spec of the whole task.
+        name: The name of the stream; "" if the task has only this one.
+        stream: What the source knows about it.
+        registry: Finds the sinks and transforms.
+        has_cursor: Whether the stream has the field that `choose_cursor_field` returns.
+
+    """
+    rule, warnings = merge_stream_rules(spec, name), []
+    field = choose_cursor_field(spec, rule)
+    if name and field and not has_cursor:
+        if spec.streams.get(name, StreamSpec()).cursor or rule.mode == "incremental":
+            raise Permanent(
+                f'it has no field {field!r}; set another cursor in [streams], or mode = "full"', code="field"
+            )
+        warnings.append(describe_missing_field(field))
+        field = ""
+    steps = [_bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
+    key, keyless = (rule.key, "") if rule.key else _trace_source_key(stream, steps)
+    tables = [(registry.get_sink(table["plugin"]), table) for table in spec.sink]
+    keys = [_choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
+    modes = [_choose_sink_mode(sink, table, rule, incremental=bool(field)) for sink, table in tables]
+    if lacking := [index for index, mode in enumerate(modes) if mode == "upsert" and not keys[index]]:
+        required = any((rule.mode or spec.sink[index].get("mode")) == "upsert" for index in lacking)
+        if required and (rule.mode == "upsert" or not name):
+            raise Permanent(
+                f"upsert needs a key, but {keyless}; set key to the fields that identify a record", code="key"
+            )
+        appends = not required and (not name or rule.cursor or rule.mode == "incremental")
+        field, modes = field if appends else "", ["" if index in lacking else mode for index, mode in enumerate(modes)]
+        warnings.append(f"{'changed rows are appended' if appends else 'copied in full'}, because {keyless}")
+    if name and spec.mode == "incremental" and not field:  # otherwise each run would add all rows again
+        modes = ["" if mode == "append" != rule.mode else mode for mode in modes]
+    sinks = [
+        SinkSettings(mode, key if mode == "upsert" or (table.get("key") and not field) else [])
+        for mode, key, (_, table) in zip(modes, keys, tables, strict=True)
+    ]
+    mode = "full" if name and not field else spec.mode
+    return StreamPlan(name, mode=mode, cursor_field=field, sinks=sinks, warnings=warnings)
+
+
+_Step = tuple[type[Transform], Any]
+"""A transform and its options."""
+
+
+def _bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
+    plugin = registry.get_transform(table["plugin"])
+    return plugin, decode_options(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
+
+
+def _trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
+    """Return the primary key of the source under its names after the transforms, or else why there is none."""
+    key = [_trace_key_field(stream.name, field, steps) for field in stream.schema.key]
+    if "" in key:
+        return [], f"a transform may drop or change the column {stream.schema.key[key.index('')]!r} of its primary key"
+    return key, "" if key else "it has no primary key"
+
+
+def _trace_key_field(stream: str, field: str, steps: Sequence[_Step]) -> str:
+    for plugin, options in steps:
+        field = field and plugin.trace_key(options, stream, field)
+    return field
+
+
+def _choose_sink_key(
+    table: PluginTable, key: list[str], stream: Stream, rule: StreamSpec, steps: Sequence[_Step], *, several: bool
+) -> list[str]:
+    """Choose the key of a sink. Its own `key` serves the streams that have these fields, and no key in [streams]."""
+    own: list[str] = table.get("key", [])
+    if rule.key or not own:
+        return key
+    lacks_fields = (
+        several and not steps and stream.schema.fields and not set(own) <= stream.schema.index_fields().keys()
+    )
+    return key if lacks_fields else own
+
+
+def _choose_sink_mode(sink: type[Sink], table: PluginTable, rule: StreamSpec, *, incremental: bool) -> str:
+    """Return the mode of a sink if the stream has a key; "" for the default, which appends or replaces."""
+    if rule.mode in ("append", "replace", "upsert"):
+        return rule.mode
+    return table.get("mode") or ("upsert" if "upsert" in sink.modes and (incremental or rule.key) else "")
+
+
+# ---- the spec of one stream
+
+
+def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegistry) -> TaskSpec:
+    """Return the spec of a task that collects only this stream. Without a plan, only fill in `{stream}`."""
+    if stream is None or not stream.name:
+        label = get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
+        sinks = [fill_stream_name(table, label) if label else table for table in spec.sink]
+        return replace(spec, sink=_apply_sink_settings(sinks, stream.sinks if stream else ()))
+    sinks = [locate_stream_sink(table, stream, registry.get_sink(table["plugin"])) for table in spec.sink]
+    section = spec.incremental
+    if section is None or section.field != stream.cursor_field:  # `start` and `lag` are values of the task's field
+        section = IncrementalSpec(field=stream.cursor_field) if stream.cursor_field else None
+    return replace(
+        spec,
+        mode=stream.mode,
+        incremental=section,
+        sink=_apply_sink_settings(sinks, stream.sinks),
+        transform=[*spec.transform, *merge_stream_rules(spec, stream.name).transform],
+        streams={},
+    )
+
+
+def _apply_sink_settings(tables: list[PluginTable], settings: Sequence[SinkSettings]) -> list[PluginTable]:
+    if not settings:
+        return tables
+    return [
+        {name: value for name, value in table.items() if name not in ("mode", "key")}
+        | {name: value for name, value in (("mode", sink.mode), ("key", sink.key)) if value}
+        for table, sink in zip(tables, settings, strict=True)
+    ]
+
+
+def get_stream_label(source: PluginTable, plugin: type[Source]) -> str:
+    """Return the name of the only stream of a source; "" if its options do not give one."""
+    return next((str(source[option]) for option in plugin.stream_options if source.get(option)), "")
+
+
+def locate_stream_sink(table: PluginTable, stream: StreamPlan, plugin: type[Sink]) -> PluginTable:
+    """Return the table of the sink for one of several streams. Raises Permanent if they would all share one place."""
+    if obstacle := explain_shared_sink(table, plugin):
+        raise Permanent(f"sink {table['plugin']} would mix several streams; {obstacle}", code="options")
+    if not has_placeholder(table) and _writes_folder(table, plugin):
+        table = {**table, "path": f"{table['path'].rstrip('/')}/{PLACEHOLDER}"}
+    return fill_stream_name(table, stream.label or stream.name)
+
+
+def explain_shared_sink(table: PluginTable, plugin: type[Sink]) -> str:
+    """Return the remedy if the sink would write several streams to one place; "" if it keeps them apart."""
+    if has_placeholder(table) or plugin.separates_streams or _writes_folder(table, plugin):
+        return ""
+    option = next((name for name in ("table", "collection", "path") if name in table), "")
+    return f"put {PLACEHOLDER} into {f'its option {option}' if option else 'one of its options'}, {COMBINE_REMEDY}"
+
+
+def _writes_folder(table: PluginTable, plugin: type[Sink]) -> bool:
+    output = plugin.locate_output(path) if isinstance(path := table.get("path"), str) else None
+    return output is not None and output.example != path
+
+
+def has_placeholder(table: PluginTable) -> bool:
+    return fill_stream_name(table, "") != table
+
+
+def fill_stream_name(table: Mapping[str, Any], name: str) -> PluginTable:
+    """Replace `{stream}` in the options of a sink. In paths and URLs, special characters are percent-encoded."""
+    return {
+        option: value if option in ("secret", "key") else _fill_value(option, value, name)
+        for option, value in table.items()
+    }
+
+
+def _fill_value(option: str, value: Any, name: str) -> Any:
+    if isinstance(value, dict):
+        return fill_stream_name(value, name)
+    if isinstance(value, list):
+        return [_fill_value(option, item, name) for item in value]
+    if not isinstance(value, str) or PLACEHOLDER not in value:
+        return value
+    if _PATH_OPTION.fullmatch(option) or "/" in value:
+        name = _escape_path_name(name, _UNSAFE_IN_URL if option.endswith("url") else _UNSAFE_IN_PATH)
+    return value.replace(PLACEHOLDER, name)
+
+
+def _escape_path_name(name: str, unsafe: re.Pattern[str]) -> str:
+    """Make a name safe as one part of a path. Different names stay different."""
+    escaped = unsafe.sub(lambda match: "".join(f"%{byte:02X}" for byte in match[0].encode()), name)
+    if len(escaped.encode()) <= MAX_PATH_NAME_BYTES:
+        return escaped
+    return f"{escaped[: MAX_PATH_NAME_BYTES // 5].partition('%')[0]}~{hash_stream_name(name)}"
+
+
+def hash_stream_name(name: str) -> str:
+    return hashlib.blake2b(name.encode(), digest_size=4).hexdigest()

@@ -1,0 +1,247 @@
+"""Tasks with several streams, through a real node. Plain SELECTs on source and copy judge the result."""
+
+import contextlib
+import json
+import shlex
+import sqlite3
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.cli.app import run_command
+from node.cli.failures import FAILED, OK, PARTLY, USAGE
+from tests.node.running import RunningNode
+from tests.plugins.sample_data import read_published_jsonl
+
+SHOP = """
+CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL, at INTEGER);
+CREATE TABLE items (order_id INTEGER, line INTEGER, qty INTEGER, at INTEGER, PRIMARY KEY (order_id, line));
+CREATE TABLE countries (code TEXT PRIMARY KEY, name TEXT);
+INSERT INTO orders VALUES (1, 9.5, 100), (2, 20.5, 200);
+INSERT INTO items VALUES (1, 1, 2, 5), (1, 2, 1, 6);
+INSERT INTO countries VALUES ('DE', 'Germany'), ('FR', 'France');
+"""
+INCREMENTAL = 'mode = "incremental"\nincremental.field = "at"\n'
+TO_TABLES = 'sink = {plugin = "sql", path = "NAME/copy.db", table = "{stream}"}\n'
+TO_FOLDER = 'sink = {plugin = "jsonl", path = "NAME/out"}\n'
+
+
+class Shop:
+    """A source database and one task that copies it."""
+
+    def __init__(self, root: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self.name, self._capsys = f"shop-{uuid.uuid4().hex[:8]}", capsys
+        self.folder = root / self.name
+        self.folder.mkdir()
+        self.execute(SHOP)
+
+    def execute(self, script: str, file: str = "shop.db") -> None:
+        with contextlib.closing(sqlite3.connect(self.folder / file)) as db:
+            db.executescript(script)
+
+    def select(self, table: str, file: str = "copy.db") -> list[dict[str, Any]]:
+        with contextlib.closing(sqlite3.connect(self.folder / file)) as db:
+            db.row_factory = sqlite3.Row
+            return sorted(map(dict, db.execute(f'SELECT * FROM "{table}"')), key=repr)
+
+    def check_tables(self, *tables: str) -> None:
+        for table in tables:
+            assert self.select(table) == self.select(table, "shop.db")
+
+    def check_folders(self, *tables: str) -> None:
+        for table in tables:
+            assert sorted(read_published_jsonl(self.folder / "out" / table), key=repr) == self.select(table, "shop.db")
+
+    def collect(self, line: str, code: int = OK) -> str:
+        result = run_command(shlex.split(line.replace("NAME", self.name)))
+        output = "".join(self._capsys.readouterr())
+        assert result == code, (output, run_command(["errors", self.name]), self._capsys.readouterr().out)
+        return output
+
+    def write_task(self, text: str, source: str = 'schema = "main"') -> None:
+        head = f'name = "NAME"\nsource = {{plugin = "sql", path = "NAME/shop.db", {source}}}\n'
+        Path("task.toml").write_text((head + text).replace("NAME", self.name))
+
+    def submit(self, text: str, code: int = OK, source: str = 'schema = "main"') -> str:
+        self.write_task(text, source)
+        return self.collect("submit task.toml --wait", code)
+
+    def run(self, options: str = "", code: int = OK) -> dict[str, Any]:
+        self.collect(f"run NAME {options}")
+        self.collect("watch NAME", code)
+        return self.read_streams()
+
+    def read_streams(self) -> dict[str, Any]:
+        return {stream["name"]: stream for stream in json.loads(self.collect("show NAME -o json"))["streams"]}
+
+
+@pytest.fixture
+def shop(mesh: RunningNode, capsys: pytest.CaptureFixture[str]) -> Shop:
+    return Shop(mesh.root, capsys)
+
+
+def count_read(streams: dict[str, Any]) -> dict[str, int]:
+    return {name: stream["records"]["read"] for name, stream in streams.items()}
+
+
+def test_each_table_has_its_own_key_and_cursor(shop: Shop) -> None:
+    shop.submit(INCREMENTAL + TO_TABLES)
+    shop.check_tables("orders", "items", "countries")
+    shop.execute("""
+        UPDATE orders SET total = 1.5, at = 300 WHERE id = 1; UPDATE items SET qty = 7, at = 7 WHERE line = 1;
+        DELETE FROM countries WHERE code = 'FR';
+        CREATE TABLE returns (sku TEXT PRIMARY KEY, at INTEGER); INSERT INTO returns VALUES ('a', 1);
+    """)
+    streams = shop.run()
+    shop.check_tables("orders", "items", "countries", "returns")
+    assert {name: (stream["key"], stream["cursor"]) for name, stream in streams.items()} == {
+        "countries": ([], None),
+        "items": (["order_id", "line"], 7),
+        "orders": (["id"], 300),
+        "returns": (["sku"], 1),
+    }
+    shown = shop.collect("show NAME")
+    assert "at = 300" in shown
+    assert "countries: copied in full, because it has no field 'at'" in shown
+    assert "has its own cursor" in shop.collect("state set NAME 5 --yes", FAILED)
+
+
+def test_a_folder_sink_makes_a_subfolder_for_each_stream(shop: Shop) -> None:
+    shop.submit(INCREMENTAL + TO_FOLDER)
+    shop.execute("INSERT INTO orders VALUES (3, 1.5, 200); INSERT INTO items VALUES (3, 1, 1, 7); DROP TABLE countries")
+    streams = shop.run()
+    shop.check_folders("orders", "items")
+    assert streams["countries"]["state"] == "missing"
+    assert len(read_published_jsonl(shop.folder / "out/countries")) == 2
+
+
+def test_names_cannot_leave_the_folder_or_collide(shop: Shop) -> None:
+    names = ["../up", "a/b", "a%2Fb", "x.jsonl", "r:s", "größe", "y" * 300, "y" * 301]
+    for number, name in enumerate(names):
+        shop.execute(f'CREATE TABLE "{name}" (id INTEGER PRIMARY KEY); INSERT INTO "{name}" VALUES ({number})')
+    shop.submit(TO_FOLDER + "streams = {orders.skip = true, items.skip = true, countries.skip = true}")
+    found = [read_published_jsonl(folder) for folder in (shop.folder / "out").iterdir()]
+    assert sorted(found, key=repr) == [[{"id": number}] for number in range(len(names))]
+
+
+def test_a_failing_stream_keeps_its_cursor_and_holds_back_no_other(shop: Shop) -> None:
+    freeze = '[streams.items]\ntransform = [{plugin = "schema", new_fields = "freeze"}]'
+    shop.submit(INCREMENTAL + TO_FOLDER + freeze)
+    shop.execute("""
+        ALTER TABLE items ADD note TEXT; INSERT INTO items VALUES (2, 1, 1, 9, 'x');
+        INSERT INTO orders VALUES (3, 1.5, 300)
+    """)
+    streams = shop.run(code=PARTLY)
+    assert (streams["items"]["state"], streams["items"]["cursor"], streams["orders"]["cursor"]) == ("failed", 6, 300)
+    assert "stream items failed" in shop.collect("show NAME")
+    shop.check_folders("orders", "countries")
+
+    shop.execute("ALTER TABLE items DROP note")
+    shop.collect("retry NAME")
+    shop.collect("watch NAME")
+    shop.check_folders("orders", "items", "countries")
+    assert count_read(shop.run()) == {"countries": 2, "items": 0, "orders": 0}
+
+
+def test_a_stream_whose_sink_lost_rows_stops_until_it_is_refreshed(shop: Shop) -> None:
+    shop.submit(INCREMENTAL + TO_TABLES + 'streams.items.mode = "append"')
+    shop.execute("DELETE FROM items WHERE line = 1", "copy.db")
+    shop.execute("INSERT INTO orders VALUES (3, 1.5, 300)")
+    assert "--full-refresh --stream items" in shop.run(code=PARTLY)["items"]["error"]
+    assert "no stream 'item'" in shop.collect("run NAME --full-refresh --stream item", FAILED)
+    assert count_read(shop.run("--full-refresh --stream items")) == {"countries": 2, "items": 2, "orders": 1}
+    shop.check_tables("orders", "items", "countries")
+    assert count_read(shop.run())["items"] == 0
+    assert count_read(shop.run("--full-refresh")) == {"countries": 2, "items": 2, "orders": 3}
+    shop.check_tables("orders", "items", "countries")
+
+
+def test_changing_or_skipping_one_stream_leaves_the_others_alone(shop: Shop) -> None:
+    def apply(streams: str) -> dict[str, int]:
+        shop.write_task(INCREMENTAL + TO_FOLDER + streams)
+        shop.collect("apply task.toml --yes")
+        return count_read(shop.run())
+
+    shop.submit(INCREMENTAL + TO_FOLDER)
+    drop = 'streams.items.transform = [{plugin = "fields", drop = ["qty"]}]\n'
+    assert apply(drop + 'streams."c*".skip = true') == {"countries": 0, "items": 2, "orders": 0}
+    assert [[*row] for row in read_published_jsonl(shop.folder / "out/items")] == [["order_id", "line", "at"]] * 2
+    assert apply("streams.orders.skip = true") == {"countries": 2, "items": 2, "orders": 0}
+    assert apply("") == {"countries": 2, "items": 0, "orders": 0}
+    shop.check_folders("orders", "items", "countries")
+
+
+def test_a_changed_primary_key_stops_only_its_stream(shop: Shop) -> None:
+    shop.submit(INCREMENTAL + TO_TABLES)
+    shop.execute(
+        "DROP TABLE items; CREATE TABLE items (order_id INTEGER PRIMARY KEY, line INTEGER, qty INTEGER, at INTEGER)"
+    )
+    for _ in range(2):
+        assert "its key has changed from order_id, line to order_id" in shop.run(code=PARTLY)["items"]["error"]
+
+
+def test_keys_follow_renames_but_not_masks(shop: Shop) -> None:
+    shop.submit(f"""{INCREMENTAL}{TO_TABLES}
+        streams.orders.transform = [{{plugin = "fields", rename = {{id = "order_id"}}}}]
+        streams.items.transform = [{{plugin = "fields", mask = {{line = "redact"}}}}]
+    """)
+    streams = shop.run()
+    assert streams["orders"]["key"] == ["order_id"]
+    assert (streams["items"]["mode"], len(shop.select("items"))) == ("full", 2)
+    assert "'line' of its primary key" in streams["items"]["warnings"][0]
+
+
+@pytest.mark.parametrize(("mode", "rows"), [("", 2), (', mode = "upsert"', 2), (', mode = "append"', 3)])
+def test_a_single_table_is_upserted_by_its_primary_key(shop: Shop, mode: str, rows: int) -> None:
+    shop.submit(INCREMENTAL + TO_TABLES.replace('}"}', f'}}"{mode}}}'), source='table = "items"')
+    shop.execute("UPDATE items SET qty = 7, at = 7 WHERE line = 1")
+    shop.run()
+    assert len(shop.select("items")) == rows
+
+
+def test_dead_letters_are_replayed_into_their_own_streams(shop: Shop) -> None:
+    shop.execute(
+        """
+        CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL CHECK (total < 10), at INTEGER);
+        CREATE TABLE items (order_id INTEGER, line INTEGER, qty INTEGER CHECK (qty < 2), at INTEGER,
+            PRIMARY KEY (order_id, line));
+    """,
+        "copy.db",
+    )
+    shop.submit(INCREMENTAL + TO_TABLES, PARTLY)
+    assert {name: row["dead_letters"] for name, row in shop.read_streams().items()} == {
+        "countries": 0,
+        "items": 1,
+        "orders": 1,
+    }
+    letters = shop.collect("errors NAME --dead-letters")
+    Path("fixed.jsonl").write_text(letters.replace("20.5", "2.5").replace('"qty":2', '"qty":1'))
+    shop.execute("UPDATE orders SET total = 2.5 WHERE id = 2; UPDATE items SET qty = 1")
+    shop.collect("retry NAME --file fixed.jsonl")
+    shop.collect("watch NAME")
+    shop.check_tables("orders", "items")
+    assert shop.run()["orders"]["cursor"] == 200
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (TO_TABLES.replace("{stream}", "everything"), "put {stream} into its option table"),
+        (TO_FOLDER.replace("/out", "/out.jsonl"), "put {stream} into its option path"),
+        (TO_FOLDER + "streams.oders.skip = true", "did you mean orders?"),
+        (TO_FOLDER + "streams.orders.cursr = 1", "cursor"),
+        (TO_FOLDER + 'streams.orders.cursor = "id"', "needs an incremental task"),
+        (TO_FOLDER + 'streams.orders.transform = [{plugin = "fields", dorp = []}]', "dorp"),
+        (INCREMENTAL.replace('"at"', '"att"') + TO_FOLDER, "no stream has the field 'att'"),
+    ],
+)
+def test_mistakes_are_refused(shop: Shop, text: str, message: str) -> None:
+    assert message in shop.submit(text, FAILED if "oders" in text or "att" in text else USAGE)
+    assert [path.name for path in shop.folder.iterdir()] == ["shop.db"]
+
+
+def test_streams_share_one_place_on_request(shop: Shop) -> None:
+    shop.submit(TO_FOLDER + "combine_streams = true")
+    assert len(read_published_jsonl(shop.folder / "out")) == 6
