@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from collect_node.plugin import times, types
-from collect_node.plugin.arrow_values import LIST_TYPES, ColumnConverter
+from collect_node.plugin.arrow_values import INFINITE_TIMES, LIST_TYPES, ColumnConverter
 from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import BOOLEAN_WORDS, build_converter
@@ -140,14 +140,17 @@ def require_arrow_value(target: Type, value: Any) -> Any:
     if target.kind in types.FLOAT_KINDS:
         return value
     with contextlib.suppress(ValueError, OverflowError, TypeError, pa.ArrowException):
-        if target.kind != "time" or 0 <= times.parse_duration(value) < times.DAY:
+        if value not in INFINITE_TIMES and (target.kind != "time" or 0 <= times.parse_duration(value) < times.DAY):
             build_array([value], target)
             return value
     raise ValueError("the format has no such value")
 
 
 def build_array(values: Sequence[Any], target: Type) -> pa.Array:
-    """Build the column for values in Python form. Special values must have passed `require_arrow_value`."""
+    """Build the column for values in Python form.
+
+    Special values must have passed `require_arrow_value`, or be among the `INFINITE_TIMES`.
+    """
     arrow_type = to_arrow_type(target)
     if target.kind in types.NESTED_KINDS:
         return _build_nested_array(values, target, arrow_type)
@@ -157,16 +160,19 @@ def build_array(values: Sequence[Any], target: Type) -> pa.Array:
     if target.kind == "decimal" and arrow_type == pa.string():
         return pa.array([None if value is None else format(value, "f") for value in values], arrow_type)
     if target.kind in ("date", *types.TIMED_KINDS) and (target.unit != "us" or str in set(map(type, values))):
-        step = times.DAY if target.kind == "date" else types.NANOSECONDS[target.unit]
-        ticks = [None if value is None else _count_nanoseconds(value, target) // step for value in values]
+        ticks = [None if value is None else _count_ticks(value, target) for value in values]
         return pa.array(ticks, pa.int32() if arrow_type.bit_width == 32 else pa.int64()).view(arrow_type)
     return pa.array(values, arrow_type)
 
 
-def _count_nanoseconds(value: str | dt.date | dt.time | dt.timedelta, target: Type) -> int:
+def _count_ticks(value: str | dt.date | dt.time | dt.timedelta, target: Type) -> int:
+    """Return the integer by which Arrow stores a date or a time."""
+    step = times.DAY if target.kind == "date" else types.NANOSECONDS[target.unit]
     if not isinstance(value, str):
-        return times.count_nanoseconds(value)
-    return times.parse_duration(value) if target.kind in ("time", "duration") else times.parse_instant(value)
+        return times.count_nanoseconds(value) // step
+    if value in INFINITE_TIMES:
+        return INFINITE_TIMES[value] * (2**31 - 1 if target.kind == "date" else 2**63 - 1)
+    return (times.parse_duration if target.kind in ("time", "duration") else times.parse_instant)(value) // step
 
 
 def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.DataType) -> pa.Array:

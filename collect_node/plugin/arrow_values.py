@@ -24,6 +24,8 @@ from collect_node.plugin.types import NANOSECONDS
 
 _JULIAN_EPOCH = 2_440_588
 """The Julian day of 1970-01-01."""
+INFINITE_TIMES = {"infinity": 1, "-infinity": -1}
+"""As in DuckDB, an infinite date or timestamp is the highest integer of its column, with this sign."""
 LIST_TYPES = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, pa.LargeListViewType)
 
 
@@ -70,7 +72,7 @@ class ColumnConverter:
         if wrapped is not None and wrapped.type != kind:
             return _format_int96(column, wrapped)
         if types.is_temporal(kind):
-            return _format_times(column)
+            return _format_times(column) if self._legacy else _name_infinite_times(column, _format_times(column))
         if types.is_floating(kind):
             return self._convert_floats(column.cast(pa.float64()))
         values: list[Any] = column.to_pylist()
@@ -128,6 +130,22 @@ def _format_times(column: pa.Array) -> list[Any]:
         days = column.cast(pa.date32()).view(pa.int32()).to_pylist()
         return [None if day is None else times.format_date(day) for day in days]
     return [None if value is None else times.format_instant(value) + zone for value in _to_nanoseconds(column)]
+
+
+def has_infinite_times(column: pa.Array) -> bool:
+    """Check whether a flat column has one of the `INFINITE_TIMES`."""
+    if not (pa.types.is_date32(column.type) or pa.types.is_timestamp(column.type)):
+        return False
+    limits = pc.min_max(column.view(pa.type_for_alias(f"int{column.type.bit_width}"))).as_py()
+    return bool(max(limits["max"] or 0, -(limits["min"] or 0)) >= 2 ** (column.type.bit_width - 1) - 1)
+
+
+def _name_infinite_times(column: pa.Array, texts: list[Any]) -> list[Any]:
+    if not has_infinite_times(column):
+        return texts
+    bits = column.type.bit_width
+    names = {sign * (2 ** (bits - 1) - 1): name for name, sign in INFINITE_TIMES.items()}
+    return list(map(names.get, column.view(pa.type_for_alias(f"int{bits}")).to_pylist(), texts))
 
 
 def _to_nanoseconds(column: pa.Array) -> list[int | None]:

@@ -65,7 +65,7 @@ class SchemaEvolution:
         choose_field: Returns the column that the sink would create for a field, such as json for a list. Its type must
             be what the sink later reports in `stored`.
         on_special: Gets a column, the type of a special value (see `values`) and that value. Returns what to store, or
-            raises ValueError. Default: only floats are stored.
+            raises ValueError. A null is counted as a changed value. Default: only floats are stored.
         overrides: The types that the task names for new columns. These columns are never widened.
         fixed: The stored columns that must not be changed, because the sink did not create them.
         fold_case: Returns the same text for all names that mean the same column.
@@ -259,7 +259,9 @@ class SchemaEvolution:
 
     def _handle_special_value(self, column: Field, target: Type, value: Any) -> Any:
         if not (isinstance(value, str) and ZERO_DATE.fullmatch(value)):
-            return self._on_special(column, target, value)
+            if (stored := self._on_special(column, target, value)) is None:
+                self._count_changed_values(column, f"{value} was stored as null", 1)
+            return stored
         with contextlib.suppress(ValueError):
             return self._on_special(column, target, value)
         self._count_changed_values(column, "a zero date was stored as null", 1)

@@ -7,7 +7,7 @@ from collect_node.plugin.testing import FolderRoots, SinkTarget, check_sink
 from plugins.bench import DiscardSink
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
-from plugins.files.formats.parquet import ParquetSink
+from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.sql.sink import SqlSink
 from tests.plugins.sample_data import (
     make_folder_target,

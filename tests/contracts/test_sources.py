@@ -19,7 +19,7 @@ from plugins.bench import BenchSource
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.json import JsonSource
 from plugins.files.formats.jsonl import JsonlSource
-from plugins.files.formats.parquet import ParquetSource
+from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.formats.text import LinesSource
 from plugins.http.source import HttpSource
 from plugins.sql.source import SqlSource

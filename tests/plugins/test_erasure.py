@@ -17,7 +17,7 @@ from collect_node.plugin.testing import make_context
 from node.execution.roots import FolderRoots
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
-from plugins.files.formats.parquet import ParquetSink
+from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.stores.store import FolderStore
 from plugins.mongodb.sink import MongoSink
 from plugins.redis.sink import RedisSink

@@ -7,5 +7,6 @@ json            the source for JSON documents
 jsonl           the source and the sink for JSON Lines
 text            the source for lines of text, such as logs
 line_source     the base class of the sources that have one record in each line
-parquet         the source and the sink for Parquet
+parquet_source  the source for Parquet
+parquet_sink    the sink for Parquet, with its column types in parquet_columns and its writer in parquet_tables
 """

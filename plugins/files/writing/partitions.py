@@ -94,7 +94,7 @@ class Partitioner:
 
     def __init__(self, partition_by: Sequence[str]) -> None:
         self._partition_by = partition_by
-        self._fields = [_split_time_unit(text) for text in partition_by]
+        self.fields = [_split_time_unit(text) for text in partition_by]
         self._folders: set[str] = set()
         self._cache: dict[Any, str] = {}
 
@@ -108,7 +108,7 @@ class Partitioner:
     def choose_folder(self, record: Record) -> str:
         """Return the partition folder of a record. Raises RecordError if it fits into none."""
         try:
-            values = tuple(record.get(field) for field, _ in self._fields)
+            values = tuple(record.get(field) for field, _ in self.fields)
             key = (*values, *map(type, values))
             if key in self._cache:
                 return self._cache[key]
@@ -116,7 +116,7 @@ class Partitioner:
             raise RecordError(record, "a list or an object cannot name a folder", code="partition") from None
         folder = "/".join(
             f"{field}{'_' if unit else ''}{unit}={_format_partition_value(value, unit, record)}"
-            for (field, unit), value in zip(self._fields, values, strict=True)
+            for (field, unit), value in zip(self.fields, values, strict=True)
         )
         if len(self._cache) >= ordering.MAX_CACHED_VALUES:
             self._cache.clear()

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, RecordError, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, RecordsRefused, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.files.formats.parquet import ParquetSink, ParquetSource
+from collect_node.plugin.types import build_schema
+from plugins.files.formats.parquet_sink import ParquetSink
+from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.writing import parts
 from tests.plugins.files.test_file_results import write_runs
 from tests.plugins.files.test_file_sinks import R1, make_batch, make_sink
@@ -70,8 +72,8 @@ async def test_a_copy_has_typed_columns(tmp_path: Path) -> None:
         "double",
         "date32[day]",
         "timestamp[us, tz=UTC]",
-        "string",
-        "string",
+        "extension<arrow.json>",
+        "null",
     ]
     copy = await read_parquet(tmp_path, "out/x.parquet")
     assert copy[0] == {**rows[0], "at": "2024-01-31T08:00:00Z", "more": "[1]"}
@@ -79,7 +81,6 @@ async def test_a_copy_has_typed_columns(tmp_path: Path) -> None:
 
 
 async def test_the_types_of_the_source_apply_to_text_and_nulls(tmp_path: Path) -> None:
-    """A text that is no time stays as it is."""
     day, time, zero = "2024-01-31", "2024-01-31T10:00:00.5", "0000-00-00"
     rows = [{"id": None, "day": day, "at": time, "utc": f"{time}Z", "zero": zero, "text": day}]
     source_types = {
@@ -92,22 +93,23 @@ async def test_the_types_of_the_source_apply_to_text_and_nulls(tmp_path: Path) -
     }
     sink = await make_sink(tmp_path, ParquetSink, path="x.parquet")
     await sink.open(SinkContext(task="t", run=R1, shard="0"))
-    await sink.write(Batch("", rows, None, 1, fields=source_types))
+    await sink.write(Batch("", rows, None, 1, schema=build_schema(**source_types)))
     late = [{**rows[0], "at": "2024-01-31 10:00"}]
-    await sink.write(Batch("", late, 1, 2, fields=source_types))
+    await sink.write(Batch("", late, 1, 2, schema=build_schema(**source_types)))
     await sink.commit(None, Checkpoint(2))
     await sink.publish(RunSummary(task="t", run=R1, shards=("0",), records=2))
     await sink.shutdown()
     types = [str(field.type) for field in pq.read_schema(tmp_path / "x.parquet")]
-    assert types == ["int64", "date32[day]", "timestamp[us]", "timestamp[us, tz=UTC]", "string", "string"]
-    assert await read_parquet(tmp_path, "x.parquet") == [*rows, {**rows[0], "at": "2024-01-31T10:00:00"}]
+    assert types == ["int64", "date32[day]", "timestamp[us]", "timestamp[us, tz=UTC]", "date32[day]", "string"]
+    first = {**rows[0], "zero": None}
+    assert await read_parquet(tmp_path, "x.parquet") == [first, {**first, "at": "2024-01-31T10:00:00"}]
 
 
 async def test_parts_with_other_types_become_one_file(tmp_path: Path) -> None:
     """The first shard has no value in `a`, and other values in `b` than the second."""
-    rows: list[Any] = [{"a": None, "b": "x"}, {"a": 1, "b": 2}]
+    rows: list[Any] = [{"a": None, "b": 0.5}, {"a": 1, "b": 2}]
     await write_runs(tmp_path, ParquetSink, rows, path="x.parquet")
-    assert await read_parquet(tmp_path, "x.parquet") == [{"a": None, "b": "x"}, {"a": 1, "b": "2"}]
+    assert await read_parquet(tmp_path, "x.parquet") == rows
 
 
 async def test_a_field_that_comes_late_gets_a_column(tmp_path: Path) -> None:
@@ -125,7 +127,7 @@ async def test_a_field_that_comes_late_gets_a_column(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("value", [1.5, "x", 2**70, [1], Decimal("1e-400")])
 async def test_a_value_that_does_not_fit_is_refused(tmp_path: Path, value: Any) -> None:
-    with pytest.raises(RecordError, match=r"a: .* does not fit into a column of type int64"):
+    with pytest.raises(RecordsRefused, match=r"a: .* does not fit into int64"):
         await write_runs(tmp_path, ParquetSink, [{"a": value}], path="out", types={"a": "integer"})
 
 

@@ -13,7 +13,7 @@ from uuid import UUID
 import pytest
 
 from collect_node.plugin import Permanent
-from plugins.files.formats.parquet import ParquetSource
+from plugins.files.formats.parquet_source import ParquetSource
 from tests.plugins.sample_data import DATA, collect_drops, collect_run, make_request, needs_data, shared
 
 pa = pytest.importorskip("pyarrow")
@@ -134,7 +134,7 @@ def generate_column(chance: random.Random, depth: int) -> tuple[Any, Any]:
 async def test_generated_files_keep_their_values(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, int96: bool
 ) -> None:
-    monkeypatch.setattr("plugins.files.formats.parquet.BATCH_ROWS", 17)
+    monkeypatch.setattr("plugins.files.formats.parquet_source.BATCH_ROWS", 17)
     chance = random.Random(seed)
     columns = [generate_column(chance, 3) for _ in range(25)]
     table = pa.table({f"c.{n}": pa.array([make() for _ in range(100)], kind) for n, (kind, make) in enumerate(columns)})

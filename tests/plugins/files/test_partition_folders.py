@@ -10,7 +10,7 @@ import pytest
 from collect_node.plugin import Permanent, Range, Since
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
-from plugins.files.formats.parquet import ParquetSource
+from plugins.files.formats.parquet_source import ParquetSource
 from tests.plugins.sample_data import collect_drops, collect_run, make_request
 
 SOURCES: dict[str, Any] = {"csv": CsvSource, "json": JsonlSource, "parquet": ParquetSource}

@@ -1,0 +1,167 @@
+"""Chooses the column types of Parquet files, and spells them for the commit records. It does not import pyarrow.
+
+Every column is optional, so that a file never contradicts the other files of its folder.
+
+A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpart in Parquet. Its column starts as
+`DEFAULT_DECIMAL` and gains digits when a value needs them.
+"""
+
+import contextlib
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Field, Permanent, Schema, Type, types
+from collect_node.plugin.values import convert_value
+
+DEFAULT_DECIMAL = Type("decimal", 27, 9)
+"""It can grow to the 20 decimal places of a quotient in PostgreSQL within `COMMON_DIGITS`."""
+COMMON_DIGITS = 38
+"""The highest precision that DuckDB, Spark and Trino read as a decimal."""
+MAX_DIGITS = 76
+"""The highest precision that Arrow can write."""
+_LARGE = "int64 large"
+_SPELLINGS = {
+    "string": types.TEXT,
+    "double": types.FLOAT64,
+    "bool": types.BOOLEAN,
+    "date32": Type("date"),
+    "timestamp[us]": Type("datetime"),
+    **{f"decimal {scale}": Type("decimal", COMMON_DIGITS, scale) for scale in range(19)},
+}
+"""The words of 1.0.0 for its types. They are still written, because its nodes may continue a shard."""
+_WORDS = {kind: word for word, kind in _SPELLINGS.items()}
+
+
+class StoredColumns(NamedTuple):
+    """The `schema` of Parquet files. `large`: the int64 columns with a value that float64 cannot hold."""
+
+    schema: Schema
+    large: frozenset[str] = frozenset()
+
+
+def parse_columns(columns: Sequence[str]) -> StoredColumns:
+    """Parse the columns of a commit record. Each is a type and a name, with a tab in between."""
+    words = {name: word for word, _, name in (column.partition("\t") for column in columns)}
+    fields = (
+        Field(name, _SPELLINGS.get(word) or types.parse_type("int64" if word == _LARGE else word), inferred=True)
+        for name, word in words.items()
+    )
+    return StoredColumns(Schema(tuple(fields)), frozenset(name for name, word in words.items() if word == _LARGE))
+
+
+def format_columns(fields: Iterable[Field], large: Collection[str]) -> list[str]:
+    """Spell columns for a commit record."""
+    return [
+        f"{_LARGE if field.name in large and field.type == types.INT64 else _WORDS.get(field.type, field.type)}"
+        f"\t{field.name}"
+        for field in fields
+    ]
+
+
+def choose_type(source: Type) -> Type:
+    """Return the type in which Parquet stores the values of a type."""
+    if source.kind in ("text", "interval"):
+        return types.TEXT
+    if source.kind == "struct" and not source.children:
+        return types.JSON
+    if _is_unsized(source):
+        return DEFAULT_DECIMAL
+    children = tuple(Field(child.name, choose_type(child.type)) for child in source.children)
+    return replace(
+        source, unit="ms" if source.unit == "s" and source.kind != "duration" else source.unit, children=children
+    )
+
+
+def choose_legacy_type(field: Field) -> Type:
+    """Return the type that 1.0.0 chose for a field."""
+    kind = field.type.kind
+    if kind in types.INTEGER_RANGES:
+        return types.INT64
+    if kind == "decimal" and field.inferred:
+        return Type(kind, COMMON_DIGITS, field.type.scale and min(max(field.type.scale, 9), 18))
+    if kind in ("decimal", *types.FLOAT_KINDS):
+        return types.FLOAT64
+    return Type(kind) if kind in ("boolean", "date", "datetime", "timestamp") else types.TEXT
+
+
+def _is_unsized(source: Type) -> bool:
+    return source.kind == "decimal" and (source.precision is None or source.precision > MAX_DIGITS)
+
+
+def has_unsized_decimal(source: Type) -> bool:
+    """Check whether a type is or contains a decimal whose precision Parquet cannot declare."""
+    return _is_unsized(source) or any(has_unsized_decimal(child.type) for child in source.children)
+
+
+def size_decimals(source: Type, column: Type, values: Sequence[Any]) -> Type:
+    """Return `source` with a precision for each unsized decimal that holds the values, as far as Parquet allows it.
+
+    `column`: the type that the field has in the files so far; null if it is new.
+    """
+    if _is_unsized(source):
+        return _size_decimal(column, values)
+    if not has_unsized_decimal(source):
+        return source
+    members: dict[str, list[Any]] = {child.name: [] for child in source.children}
+    for value in _convert_valid_values(values, source):
+        rows = [value.values()] if source.kind == "struct" else value
+        for row in zip(rows) if source.kind == "list" else rows:
+            for items, item in zip(members.values(), row, strict=True):
+                items.append(item)
+    stored = {child.name: child.type for child in column.children}
+    children = (
+        Field(child.name, size_decimals(child.type, stored.get(child.name, types.NULL), members[child.name]))
+        for child in source.children
+    )
+    return replace(source, children=tuple(children))
+
+
+def _convert_valid_values(values: Sequence[Any], target: Type) -> list[Any]:
+    converted = []
+    for value in values:
+        with contextlib.suppress(ValueError, TypeError, LookupError):  # it is refused later
+            converted.append(convert_value(value, target))
+    return [value for value in converted if value is not None]
+
+
+def _size_decimal(column: Type, values: Sequence[Any]) -> Type:
+    numbers = (number for number in _convert_valid_values(values, types.DECIMAL) if number.is_finite())
+    parts = (f"{number.copy_abs():f}".partition(".") for number in numbers)
+    sizes = {(len(whole.lstrip("0")), len(fraction.rstrip("0"))) for whole, _, fraction in parts}
+    is_new = column.kind != "decimal" or column.precision is None
+    digits, scale = (1, 0) if is_new else ((column.precision or 0) - column.scale, column.scale)
+    for whole, fraction in sorted(sizes, key=lambda size: (sum(size), size)):
+        if max(digits, whole) + max(scale, fraction) <= MAX_DIGITS:
+            digits, scale = max(digits, whole), max(scale, fraction)
+    if is_new:  # leave room for later values
+        limit = COMMON_DIGITS if digits + scale <= COMMON_DIGITS else MAX_DIGITS
+        scale = max(scale, min(DEFAULT_DECIMAL.scale, limit - digits))
+        digits = max(digits, min((DEFAULT_DECIMAL.precision or 0) - DEFAULT_DECIMAL.scale, limit - scale))
+    return Type("decimal", digits + scale, scale)
+
+
+def unify_columns(versions: Sequence[Sequence[str]], *, legacy: bool) -> list[str]:
+    """Return the columns that hold the values of all these versions exactly. Raises Permanent if there are none."""
+    parsed = [parse_columns(columns) for columns in versions]
+    large = frozenset[str]().union(*(version.large for version in parsed))
+    unified: dict[str, Type] = {}
+    for field in (field for version in parsed for field in version.schema.fields):
+        earlier = unified.get(field.name, types.NULL)
+        wider = types.widen_type(earlier, field.type)
+        if {earlier, field.type} == {types.INT64, types.FLOAT64} and field.name not in large:
+            wider = types.FLOAT64
+        if (wider is None or has_unsized_decimal(wider)) and not legacy:
+            raise build_conflict_error(field.name, f"it is {earlier} in some records and {field.type} in others")
+        unified[field.name] = wider or types.TEXT
+    return format_columns([Field(name, kind) for name, kind in unified.items()], large)
+
+
+def build_conflict_error(name: str, reason: str) -> Permanent:
+    """Build the error for a field whose values have no common type."""
+    return Permanent(
+        f"no Parquet column can hold all values of the field {name!r} exactly: {reason}. Name its type in the sink, "
+        f'for example types = {{ {name} = "text" }}',
+        code="schema-changed",
+    )

@@ -1,0 +1,295 @@
+"""Parquet files as a sink.
+
+The columns of the published files are the stored schema, and `SchemaEvolution` fits each batch to them. If they change
+during a run, the earlier parts are rewritten before the run is published. `parquet_columns` chooses the types.
+"""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Columns,
+    Erasure,
+    Field,
+    RecordError,
+    RecordsRefused,
+    Schema,
+    SinkContext,
+    types,
+)
+from collect_node.plugin.data import OutputFiles
+from collect_node.plugin.evolution import SchemaEvolution
+from collect_node.plugin.options import InvalidOption, about, formerly
+from plugins.files.formats import parquet_columns
+from plugins.files.stores.store import FileStore, NewFile
+from plugins.files.writing.commits import PartFile
+from plugins.files.writing.parts import PartWriter
+from plugins.files.writing.sink import FileSink, FileSinkOptions
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+class ParquetSinkOptions(FileSinkOptions, kw_only=True):
+    types: Annotated[
+        dict[str, Annotated[str, formerly(timestamp="instant")]],
+        about(
+            "The types of columns, such as `text`, `integer`, `decimal(12,2)`, `date`, `timestamp` or `list<text>`. By "
+            "default a column has the type that the source declares, or else the type of its values.",
+            {"price": "decimal(12,2)", "sold": "date"},
+        ),
+    ] = {}
+    format = "parquet"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name, text in self.types.items():
+            try:
+                types.parse_type(text)
+            except ValueError:
+                raise InvalidOption("types", f"{name}: {text!r} is not a type", allowed=types.TYPE_WORDS) from None
+
+
+class ParquetPart(PartWriter):
+    """A part that is a Parquet file."""
+
+    def __init__(self, store: FileStore, visible: str, schema: "pa.Schema") -> None:
+        from plugins.files.formats.parquet_tables import ROW_GROUP_BYTES, TableWriter
+
+        super().__init__(store, visible)
+        self.max_buffer_bytes = ROW_GROUP_BYTES
+        self.writer = TableWriter(self.write, schema)
+
+    def flush(self) -> None:
+        self.writer.flush()
+        self.buffered_bytes = 0
+
+    def finish(self) -> PartFile:
+        self.writer.close()
+        return super().finish()
+
+    def discard(self) -> None:
+        self.writer.discard()
+        super().discard()
+
+    def _buffer_records(self, encoded: "pa.Table") -> None:
+        self.writer.add(encoded)
+        self.buffered_bytes = self.writer.buffered_bytes
+
+
+class ParquetSink(FileSink[ParquetSinkOptions]):
+    """A folder of Parquet files, or a single file."""
+
+    format = "parquet"
+    typed = True
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._folders: dict[str, int] = {}
+        """Numbers the partition folders."""
+        self._unpartitioned: list[tuple[pa.Table, pa.Array]] = []
+        """Rows of many partitions, with the number of each row's folder. Small tables would need much memory."""
+        self._unpartitioned_bytes = 0
+
+    @classmethod
+    def locate_output(cls, path: str) -> OutputFiles:
+        output = super().locate_output(path)
+        obstacle = (
+            f"Parquet files cannot be joined byte by byte; read them at {path}, or let the sink write one file, with a "
+            'path like "out/x.parquet"'
+        )
+        return OutputFiles(path, output.example, obstacle) if output.folder == path else output
+
+    @staticmethod
+    def choose_column(options: ParquetSinkOptions, field: Field) -> Field:
+        named = options.types.get(field.name)
+        return Field(field.name, parquet_columns.choose_type(types.parse_type(named) if named else field.type))
+
+    async def open(self, context: SinkContext) -> Checkpoint:
+        from plugins.files.formats.parquet_tables import check_special_value
+
+        checkpoint = await super().open(context)
+        stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
+        self._overrides = {name: types.parse_type(text) for name, text in self.options.types.items()}
+        self._evolution = SchemaEvolution(
+            self.context,
+            stored,
+            choose_field=self._choose_field,
+            on_special=check_special_value,
+            overrides=self._overrides,
+        )
+        self._described: tuple[Schema, frozenset[str]] | None = None
+        return checkpoint
+
+    # ---- the schema
+
+    def _choose_field(self, field: Field) -> Field:
+        """Return the column for a field. All columns count as inferred, since the files do not say which are."""
+        if field.inferred and field.type == types.FLOAT64 and field.name in self._large_integers:
+            return replace(field, type=types.INT64)
+        if self.context.legacy:
+            named = field.name in self._overrides and field.type.kind != "json"
+            field = field if named else replace(field, type=parquet_columns.choose_legacy_type(field))
+        return Field(field.name, parquet_columns.choose_type(field.type), inferred=True)
+
+    def _size_decimals(self, batch: Batch) -> Batch:
+        """Give the decimals without a precision the one that their values need."""
+        from plugins.files.formats.parquet_tables import fits_decimal
+
+        fields, records = list(batch.schema.fields), batch.records
+        for index, field in enumerate(fields):
+            if (
+                self.context.legacy
+                or field.name in self._overrides
+                or not parquet_columns.has_unsized_decimal(field.type)
+            ):
+                continue
+            column = self._evolution.schema.index_fields().get(field.name, Field("", types.NULL)).type
+            if not isinstance(records, Columns):
+                values = [record.get(field.name) for record in records]
+            elif field.name not in records.table.column_names or fits_decimal(records.table[field.name], column):
+                values = []
+            else:
+                values = records.list_values(field.name)
+            fields[index] = Field(field.name, parquet_columns.size_decimals(field.type, column, values))
+        return replace(batch, schema=replace(batch.schema, fields=tuple(fields)))
+
+    def _update_columns(self) -> None:
+        from collect_node.plugin import arrow
+
+        if self._described is None:  # a column that `types` names exists even if no record has it
+            known = self._evolution.schema.index_fields()
+            missing = tuple(Field(name, kind) for name, kind in self._overrides.items() if name not in known)
+            self._evolution.convert_batch(Batch("", [], None, None, schema=Schema(missing)))
+        schema = self._evolution.schema
+        if self._described != (schema, self._large_integers):
+            self._described = schema, self._large_integers
+            self.columns = parquet_columns.format_columns(schema.fields, self._large_integers)
+            self._schema = arrow.to_arrow_schema(schema)
+
+    def _announce_stream(self, batch: Batch) -> None:
+        if batch.schema.fields:
+            self._build_table(replace(batch, records=[]))
+
+    def _unify_columns(self, columns: Sequence[list[str]]) -> list[str]:
+        return parquet_columns.unify_columns(columns, legacy=self.context.legacy)
+
+    # ---- records
+
+    def _build_table(self, batch: Batch) -> "pa.Table":
+        """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
+        import pyarrow as pa
+
+        from collect_node.plugin import arrow
+        from plugins.files.formats.parquet_tables import find_large_integers
+
+        batch, evolution = self._size_decimals(batch), self._evolution
+        if (table := evolution.cast_table(batch)) is None:
+            columns = evolution.convert_batch(batch).items()
+            arrays = {name: arrow.build_array(values, evolution.get_column(name).type) for name, values in columns}
+            table = pa.table(arrays or {"": pa.nulls(len(batch.records))})
+        if not self.context.legacy:
+            self._large_integers = self._large_integers.union(find_large_integers(table))
+        self._update_columns()
+        if batch.records and not self.columns:
+            reason = "it has no fields, and a Parquet file needs a column"
+            raise RecordsRefused([RecordError(record, reason, code="column") for record in batch.records])
+        return table
+
+    def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
+        table = self._build_table(batch)
+        return {"": ((table, self._choose_folders(batch, table)) if self._partitions else table, table.num_rows)}
+
+    def _choose_folders(self, batch: Batch, table: "pa.Table") -> "pa.Array":
+        """Return the number of each row's folder. Raises RecordsRefused."""
+        import pyarrow as pa
+
+        from collect_node.plugin.values import to_json_value
+        from plugins.files.formats.parquet_tables import group_rows
+
+        assert self._partitions is not None
+        if self.context.legacy:  # 1.0.0 named the folders after the values of the source
+            groups, examples = pa.array(range(table.num_rows)), to_json_value(list(batch.records))
+        else:
+            groups, examples = group_rows(table, self._partitions.fields)
+        numbers, reasons = [], {}
+        for group, example in enumerate(examples):
+            try:
+                numbers.append(self._folders.setdefault(self._partitions.choose_folder(example), len(self._folders)))
+            except RecordError as error:
+                reasons[group] = error.reason
+        if reasons:
+            rows = zip(batch.records, groups.to_pylist(), strict=True)
+            raise RecordsRefused([RecordError(row, reasons[at], code="partition") for row, at in rows if at in reasons])
+        return pa.array(numbers, pa.int32()).take(groups)
+
+    def _add_to_parts(self, encoded: Mapping[str, tuple[Any, int]]) -> None:
+        from plugins.files.formats.parquet_tables import ROW_GROUP_BYTES
+
+        if self._partitions is None:
+            super()._add_to_parts(encoded)
+            return
+        for (table, folders), _ in encoded.values():
+            self._unpartitioned.append((table, folders))
+            self._unpartitioned_bytes += table.nbytes
+        if self._unpartitioned_bytes > ROW_GROUP_BYTES:
+            self._drain_buffers()
+
+    def _drain_buffers(self) -> None:
+        """Distribute the rows over their partitions."""
+        from plugins.files.formats.parquet_tables import split_rows
+
+        mixed, self._unpartitioned, self._unpartitioned_bytes = self._unpartitioned, [], 0
+        folders = list(self._folders)
+        for number, table in split_rows(mixed, self._schema) if mixed else ():
+            super()._add_to_parts({folders[number]: (table, table.num_rows)})
+
+    def _discard_parts(self) -> None:
+        self._unpartitioned, self._unpartitioned_bytes = [], 0
+        super()._discard_parts()
+
+    def _ensure_part(self, folder: str) -> PartWriter:
+        part = self._parts.get(folder)
+        if isinstance(part, ParquetPart) and part.writer.schema != self._schema:
+            self._finish_part(folder)
+        return super()._ensure_part(folder)
+
+    def _create_part_writer(self, visible: str) -> PartWriter:
+        return ParquetPart(self._store, visible, self._schema)
+
+    # ---- rewriting parts
+
+    def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
+        import pyarrow.compute as pc
+
+        from plugins.files.formats.parquet_tables import match_rows, open_part, read_groups, write_tables
+
+        matched = 0
+        with self._store.open_file(name) as stream, open_part(stream) as file, contextlib.ExitStack() as exit_stack:
+            if erasure.field not in file.schema_arrow.names:
+                return 0
+            if remainder is not None:
+                writer = exit_stack.enter_context(write_tables(remainder.write, file.schema_arrow))
+            for table in read_groups(file, [erasure.field] if remainder is None else None):
+                matches = match_rows(erasure, table[erasure.field])
+                matched += matches.true_count
+                if remainder is not None:
+                    writer.add(table.filter(pc.invert(matches)))
+                    remainder.records += matches.false_count
+        return matched
+
+    def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
+        from collect_node.plugin import arrow
+        from plugins.files.formats.parquet_tables import open_part, read_groups, write_tables
+
+        schema = arrow.to_arrow_schema(parquet_columns.parse_columns(columns).schema)
+        with write_tables(file.write, schema) as writer:
+            for name in parts:
+                with self._store.open_file(name) as stream, open_part(stream) as part:
+                    for table in read_groups(part):
+                        writer.add(table)

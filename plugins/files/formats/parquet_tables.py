@@ -1,0 +1,198 @@
+"""Writes Arrow tables as Parquet, and splits them by partition. It imports pyarrow, so only workers import it."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import IO, Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from collect_node.plugin import Erasure, Field, Type, arrow, types
+from collect_node.plugin.arrow_values import INFINITE_TIMES
+from collect_node.plugin.values import build_converter
+from plugins.files.formats.parquet_columns import build_conflict_error
+
+ROW_GROUP_BYTES = 8 << 20
+"""Bytes of a row group in memory. Larger groups are read faster and need more memory here and in each reader."""
+READ_BUFFER_BYTES = 1 << 20
+"""Bytes of each column that are read at a time. Otherwise Arrow reads a whole group, which may be very large."""
+DICTIONARY_BYTES = 64 << 10
+"""A column with more distinct values than fit into this size is written without a dictionary from then on. For such a
+column, a dictionary takes more CPU time and more space."""
+
+
+class _Output:
+    """The minimal file interface that Arrow needs for writing."""
+
+    closed = False
+
+    def __init__(self, write: Callable[[bytes], Any]) -> None:
+        self.write = write
+
+    def close(self) -> None: ...
+
+
+class TableWriter:
+    """Writes one Parquet file through `write`. Tables are buffered until they fill a row group."""
+
+    def __init__(self, write: Callable[[bytes], Any], schema: pa.Schema) -> None:
+        self.schema, self.buffered_bytes = schema, 0
+        self._output = _Output(write)
+        self._tables: list[pa.Table] = []
+        self._writer: pq.ParquetWriter | None = None
+
+    def add(self, table: pa.Table) -> None:
+        self._tables.append(conform_table(table, self.schema))
+        self.buffered_bytes += table.nbytes
+        if self.buffered_bytes > ROW_GROUP_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        tables, self._tables, self.buffered_bytes = self._tables, [], 0
+        if any(tables):
+            self._ensure_writer().write_table(pa.concat_tables(tables))
+
+    def close(self) -> None:
+        self.flush()
+        self._ensure_writer().close()
+
+    def discard(self) -> None:
+        """Make sure that nothing more is written. Arrow would write the footer when it frees the writer."""
+        self._output.write = len
+        if self._writer is not None:
+            self._writer.close()
+
+    def _ensure_writer(self) -> pq.ParquetWriter:
+        self._writer = self._writer or pq.ParquetWriter(
+            self._output,
+            self.schema,
+            compression="zstd",
+            dictionary_pagesize_limit=DICTIONARY_BYTES,
+            store_decimal_as_integer=True,
+            write_page_checksum=True,
+        )
+        return self._writer
+
+
+@contextlib.contextmanager
+def write_tables(write: Callable[[bytes], Any], schema: pa.Schema) -> Iterator[TableWriter]:
+    """Yield the writer of a file, and finish the file unless there is an error."""
+    writer = TableWriter(write, schema)
+    try:
+        yield writer
+        writer.close()
+    finally:
+        writer.discard()
+
+
+def conform_table(table: pa.Table, schema: pa.Schema) -> pa.Table:
+    """Give a table the columns of a wider schema. Raises Permanent if a value would change."""
+    if table.schema.equals(schema):
+        return table
+    present = dict(zip(table.column_names, table.columns, strict=True))
+    columns = [
+        _widen_column(field, present[field.name]) if field.name in present else pa.nulls(table.num_rows, field.type)
+        for field in schema
+    ]
+    return pa.Table.from_arrays(columns, schema=schema)
+
+
+def _widen_column(field: pa.Field, column: pa.ChunkedArray) -> pa.Array | pa.ChunkedArray:
+    if column.type == field.type:
+        return column
+    target = arrow.from_arrow_type(field.type)
+    if (cast := arrow.cast_column(column, target)) is not None:
+        return cast
+    convert = build_converter(target, functools.partial(check_special_value, None))
+    try:
+        values = arrow.list_python_values(column)
+        return arrow.build_array([None if value is None else convert(value) for value in values], target)
+    except (ValueError, OverflowError, pa.ArrowException) as error:
+        raise build_conflict_error(field.name, f"an earlier value does not fit into {target} ({error})") from None
+
+
+def check_special_value(_: Field | None, target: Type, value: Any) -> Any:
+    """Return what Parquet stores for a special value: null for a decimal that is not finite. Raises ValueError."""
+    if target.kind == "decimal":
+        return None
+    return value if value in INFINITE_TIMES else arrow.require_arrow_value(target, value)
+
+
+def find_large_integers(table: pa.Table) -> list[str]:
+    """Return the int64 columns with a value that float64 may not hold."""
+    limits = {field.name: pc.min_max(table[field.name]).as_py() for field in table.schema if field.type == pa.int64()}
+    return [name for name, limit in limits.items() if max(limit["max"] or 0, -(limit["min"] or 0)) > 2**53]
+
+
+def fits_decimal(column: pa.ChunkedArray, target: Type) -> bool:
+    """Check quickly that a column of decimals as text needs no more digits than a type has."""
+    if target.precision is None or column.type != pa.string():
+        return False
+    pattern = rf"^-?\d{{0,{target.precision - target.scale}}}(\.\d{{0,{target.scale}}}0*)?$"
+    return pc.all(pc.match_substring_regex(column, pattern)).as_py() is not False
+
+
+def group_rows(table: pa.Table, fields: Sequence[tuple[str, str]]) -> tuple[pa.Array, list[dict[str, Any]]]:
+    """Group the rows by their partition `fields`, each a name and a time unit or "".
+
+    Returns the number of each row's group, and for each group a record with the JSON values of these fields.
+    """
+    groups = pa.repeat(0, table.num_rows)
+    for name, unit in fields:
+        if name in table.column_names:
+            codes = _number_values(table[name].combine_chunks(), by_hour=bool(unit))
+            groups = pc.add(pc.multiply(groups, table.num_rows), codes).dictionary_encode().indices.cast(pa.int64())
+    first_rows = pc.index_in(groups.unique(), groups)
+    values = {
+        name: arrow.list_json_values(table[name].take(first_rows)) for name, _ in fields if name in table.column_names
+    }
+    return groups, [{name: column[at] for name, column in values.items()} for at in range(len(first_rows))]
+
+
+def _number_values(column: pa.Array, *, by_hour: bool) -> pa.Array:
+    """Give each value a number below the length of the column. Values with the same number have the same folder."""
+    if by_hour and pa.types.is_timestamp(column.type):
+        ticks, hour = column.view(pa.int64()), 3600 * 10**9 // types.NANOSECONDS[column.type.unit]
+        column = pc.if_else(pc.less(ticks, 0), ticks, pc.divide(ticks, hour))  # division rounds toward zero
+    with contextlib.suppress(pa.ArrowException):
+        return getattr(column, "storage", column).dictionary_encode(null_encoding="encode").indices.fill_null(0)
+    return pa.array(range(len(column)))
+
+
+def split_rows(tables: Sequence[tuple[pa.Table, pa.Array]], schema: pa.Schema) -> Iterator[tuple[int, pa.Table]]:
+    """Yield each group with its rows, in their order. Each table comes with the group of each of its rows."""
+    whole = pa.concat_tables([conform_table(table, schema) for table, _ in tables]).combine_chunks()
+    groups = pa.concat_arrays([numbers for _, numbers in tables])
+    order, start = pc.sort_indices(groups), 0
+    for group in pc.value_counts(groups.take(order)).to_pylist():
+        yield group["values"], whole.take(order.slice(start, group["counts"]))
+        start += group["counts"]
+
+
+def open_part(stream: IO[bytes]) -> pq.ParquetFile:
+    """Open a file that the sink has written."""
+    return pq.ParquetFile(pa.PythonFile(stream, "r"), buffer_size=READ_BUFFER_BYTES, pre_buffer=False)
+
+
+def read_groups(file: pq.ParquetFile, columns: list[str] | None = None) -> Iterator[pa.Table]:
+    """Yield the row groups of a file."""
+    return (file.read_row_group(number, columns, use_threads=False) for number in range(file.num_row_groups))
+
+
+def match_rows(erasure: Erasure, column: pa.ChunkedArray) -> pa.Array:
+    """Return for each value whether its row must be erased."""
+    values, forms = arrow.list_json_values(column), list_erasure_forms(column)
+    return pa.array([any(map(erasure.matches_value, pair)) for pair in zip(values, forms, strict=True)], pa.bool_())
+
+
+def list_erasure_forms(column: pa.ChunkedArray) -> list[Any]:
+    """Return the other spelling by which a user may name each value: 7 for 7.00, and +00:00 for Z."""
+    kind = arrow.from_arrow_type(column.type).kind
+    if kind == "decimal":
+        texts = (None if value is None else f"{value:f}" for value in column.to_pylist())
+        return [text.rstrip("0").rstrip(".") if text and "." in text else text for text in texts]
+    if kind == "float64":
+        return [int(value) if value is not None and value.is_integer() else None for value in column.to_pylist()]
+    return arrow.list_python_values(column) if kind in ("datetime", "timestamp") else [None] * len(column)
