@@ -243,9 +243,11 @@ def _report_refused_option(at: str, data: Mapping[str, Any], error: msgspec.Vali
     cause = error.__cause__
     if not isinstance(cause, InvalidOption):
         return OptionProblem(pointer=at, message=_format_error(error))
-    value = mask_secrets(data.get(cause.field))
+    pointer, value = _extend_pointer(at, cause.field), mask_secrets(data.get(cause.field))
+    if cause.key is not None and isinstance(value, Mapping):
+        pointer, value = _extend_pointer(pointer, cause.key), value.get(cause.key)
     return OptionProblem(
-        pointer=_extend_pointer(at, cause.field),
+        pointer=pointer,
         message=cause.message,
         value=_PASSWORD_OPTION.sub(MASK, value) if isinstance(value, str) else value,
         allowed=cause.allowed,

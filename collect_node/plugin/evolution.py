@@ -175,7 +175,7 @@ class SchemaEvolution:
             raise Permanent(
                 f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}. "
                 "To replace the copy with the new type, run the task with `collect run --full-refresh`. To keep the "
-                f'column, cast the field with the transform `fields`: cast = {{ {field.name} = "{column.type}" }}',
+                f'column, cast the field with the transform `fields`: types = {{ {field.name} = "{column.type}" }}',
                 code="schema-changed",
             )
         self._widen_column(column, wanted)

@@ -112,11 +112,14 @@ class PluginOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class InvalidOption(ValueError):
-    """An `Options.__post_init__` raises this to refuse the value of one field."""
+    """An `Options.__post_init__` raises this to refuse the value of one field, or of one `key` of a table."""
 
-    def __init__(self, field: str, message: str, *, allowed: Any = None, remedy: str | None = None) -> None:
+    def __init__(
+        self, field: str, message: str, *, allowed: Any = None, remedy: str | None = None, key: str | None = None
+    ) -> None:
         super().__init__(f"{field}: {message}")
         self.field = field
+        self.key = key
         self.message = message
         self.allowed = allowed
         self.remedy = remedy

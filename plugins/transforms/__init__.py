@@ -2,7 +2,10 @@
 
     fields      renames, drops, converts, masks and filters
     schema      notices new fields of the source
-    operations  the steps of `fields`: conditions, flattening, type conversions and masks
+    operations  the steps of `fields`: conditions, type conversions and masks
+    nesting     flattens objects, and notices names that lead into one
+    json_forms  the JSON form of typed values, which these steps work on
+    columns     the same steps on Arrow columns
 
 Everything is pure: the same records give the same result, on each node and after a crash.
 """

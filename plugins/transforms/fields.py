@@ -2,30 +2,67 @@
 
 All options name the fields as the transform receives them. Only `set` and the right side of `rename` name new fields.
 
-The records of a source have only a few distinct sets of fields. What becomes of each field is decided once for each
-set, and values are converted column by column.
+`Columns` stay columns, unless objects are flattened or a record must be rejected. Then the batch becomes rows, with the
+same result. The rows of a source have only a few distinct sets of fields. What becomes of each field is decided once
+for each set, and values are converted column by column.
 """
 
+import contextlib
 import functools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import compress, product
-from typing import Annotated, Any
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
+from typing import TYPE_CHECKING, Annotated, Any
 
-import msgspec
+from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Permanent, PluginContext, PluginOptions, Record, Rejected, Transform
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, Secret, about, report_ignored
+from collect_node.plugin import (
+    Batch,
+    Columns,
+    Field,
+    JsonText,
+    PluginContext,
+    PluginOptions,
+    Record,
+    Rejected,
+    Schema,
+    Transform,
+    Type,
+)
+from collect_node.plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    PluginUsage,
+    Secret,
+    about,
+    formerly,
+    report_ignored,
+)
+from collect_node.plugin.ordering import get_field
+from collect_node.plugin.types import NULL, TEXT, parse_type
+from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
-from plugins.files.reading.casts import ColumnType
+from plugins.transforms.json_forms import list_json_forms
+from plugins.transforms.nesting import (
+    flatten_record,
+    flatten_schema,
+    iter_outer_names,
+    open_objects,
+    refuse_nested_name,
+)
 from plugins.transforms.operations import (
-    KINDS,
+    LAYOUT_WORDS,
     ColumnTransform,
+    Condition,
     MaskKind,
     build_converter,
     build_masker,
     compile_condition,
-    flatten_record,
+    convert_to_floats,
+    list_null_texts,
 )
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 
 class FieldsOptions(PluginOptions, kw_only=True):
@@ -51,10 +88,10 @@ class FieldsOptions(PluginOptions, kw_only=True):
         dict[str, str], about("The new names of fields, by their old names.", {"dep_time": "departure"})
     ] = {}
     types: Annotated[
-        dict[str, ColumnType],
+        dict[str, Annotated[str, formerly(timestamp="instant")]],
         about(
-            "The types of fields: `integer`, `number` (with all its digits), `boolean`, `date`, `timestamp`, "
-            "`json` or `text`. An empty text becomes null.",
+            "Cast fields to these types, such as `integer`, `number`, `decimal(10,2)`, `boolean`, `date`, "
+            "`timestamp`, `uuid`, `json` or `text`. An empty text becomes null.",
             {"price": "number", "sold": "date"},
         ),
     ] = {}
@@ -87,7 +124,8 @@ class FieldsOptions(PluginOptions, kw_only=True):
         for option in ("keep", "rename", "types", "mask"):
             for name in getattr(self, option):
                 self._check_old_name(option, name)
-        if untyped := [name for name in self.formats if self.types.get(name) not in KINDS]:
+        kinds = {name: self._parse_type(name).kind for name in self.types}
+        if untyped := [name for name in self.formats if kinds.get(name) not in LAYOUT_WORDS]:
             remedy = f'types = {{ {untyped[0]} = "date" }}, or another type'
             raise InvalidOption("formats", f"{untyped[0]!r} has no type with a format", remedy=remedy)
         if ("hash" in self.mask.values()) != bool(self.mask_key):
@@ -132,6 +170,12 @@ class FieldsOptions(PluginOptions, kw_only=True):
         overwritten = new_name in self.set or any(old != name and new == new_name for old, new in self.rename.items())
         return "" if overwritten or name in self.mask else new_name
 
+    def _parse_type(self, name: str) -> Type:
+        try:
+            return parse_type(self.types[name])
+        except ValueError as error:
+            raise InvalidOption("types", str(error), key=name) from None
+
     def _check_new_names(self) -> None:
         taken = {*self.set}
         for old, new in self.rename.items():
@@ -154,6 +198,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
 class FieldsTransform(Transform[FieldsOptions]):
     """Renames, drops, converts and masks fields, and filters records."""
 
+    typed = True
     source_field = staticmethod(FieldsOptions.source_field)
     trace_key = staticmethod(FieldsOptions.trace_key)
 
@@ -161,41 +206,127 @@ class FieldsTransform(Transform[FieldsOptions]):
         await super().initialize(context)
         options = self.options
         self._conditions = [compile_condition(text) for text in options.conditions]
-        self._changes = [
-            (name, build_converter(kind, options.formats.get(name), options.null))
-            for name, kind in options.types.items()
-        ]
-        self._changes += [(name, build_masker(kind, options.mask_key)) for name, kind in options.mask.items()]
+        self._changes = {name: self._build_change(name) for name in options.types | options.mask}
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
-        named = {*options.keep, *options.drop, *options.rename, *options.types, *options.mask}
-        self._nested_names = [] if options.flatten else [name for name in sorted(named) if "." in name]
+        named = {*options.keep, *options.drop, *options.rename, *self._changes}
+        self._hidden_names = set() if context.legacy else {*options.mask, *options.drop}
+        """Names that must not miss a nested value."""
+        checked = self._hidden_names if options.flatten else named
+        self._nested_names = [name for name in sorted(checked) if any(iter_outer_names(name, options.flatten))]
+
+    def _build_change(self, name: str) -> ColumnTransform:
+        """Build the cast of a field, followed by its mask."""
+        options, steps = self.options, list[ColumnTransform]()
+        if word := options.types.get(name):
+            steps.append(build_converter(word, options.formats.get(name), options.null))
+        if name in options.mask:
+            if word:
+                steps.append(lambda values: [_to_json_or_error(value) for value in values])
+            steps.append(build_masker(options.mask[name], options.mask_key))
+        elif word == "number" and not self.context.legacy:
+            steps.append(convert_to_floats)
+        return lambda values: functools.reduce(lambda result, step: step(result), steps, values)
 
     def apply(self, batch: Batch) -> Batch:
-        options = self.options
-        if options.stream not in ("", batch.stream):
+        if self.options.stream not in ("", batch.stream):
             return batch
-        records, errors = batch.records, dict[int, str]()
-        self._refuse_nested_names(records)
-        inputs = [flatten_record(record, options.flatten) for record in records] if options.flatten else records
-        if self._conditions:
-            kept = [all(test(record) for test in self._conditions) for record in inputs]
-            records, inputs = list(compress(records, kept)), list(compress(inputs, kept))
-        output = [self._reshape_record(number, record, errors) for number, record in enumerate(inputs)]
-        for name, change in self._changes:
-            _transform_field(output, name, options.rename.get(name, name), change, errors)
-        if errors:
-            output = [record for number, record in enumerate(output) if number not in errors]
-        rejected = [Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())]
-        return msgspec.structs.replace(
-            batch, records=output, rejected=rejected, fields=self._map_field_kinds(batch.fields)
+        if isinstance(batch.records, Columns) and not self.options.flatten:
+            from plugins.transforms.columns import ERRORS
+
+            with contextlib.suppress(*ERRORS):
+                if (table := self._change_table(batch.records.table, batch.schema.index_fields())) is not None:
+                    schema = self._map_schema(batch.schema, batch.records.table.column_names)
+                    return replace(batch, records=Columns(table), schema=schema, fields=self._map_field_kinds(batch))
+        return self._change_records(batch)
+
+    # ---- columns
+
+    def _change_table(self, table: "pa.Table", declared: Mapping[str, Field]) -> "pa.Table | None":
+        """Return the changed table. Returns None or raises one of `columns.ERRORS` if the batch needs the row path."""
+        import pyarrow as pa
+
+        from plugins.transforms import columns
+
+        options, present = self.options, table.column_names
+        names, fault = self._names(tuple(present))
+        missing = {*self._nested_names, *(condition.field for condition in self._conditions)}.difference(present)
+        if fault or not names or any(outer in present for name in missing for outer in iter_outer_names(name, "")):
+            return None
+        for condition in self._conditions:
+            table = columns.filter_table(table, condition, self._get_source_field(declared, condition.field))
+        output = {new: table[old] for old, new in names}
+        for old, new in names:
+            if old in self._changes:
+                field, target, cast = self._get_source_field(declared, old), self._get_new_type(old), None
+                if old not in options.mask and old not in options.formats:
+                    cast = columns.cast_plain_column(table[old], field, target, list_null_texts(target, options.null))
+                change = self._changes[old]
+                output[new] = columns.change_column(table[old], field, change, target) if cast is None else cast
+        for name, value in options.set.items():
+            output[name] = columns.repeat_value(value, infer_type([value]), len(table))
+        return pa.table(output)
+
+    # ---- rows
+
+    def _change_records(self, batch: Batch) -> Batch:
+        options, records, errors = self.options, list(batch.records), dict[int, str]()
+        schema = flatten_schema(batch.schema, options.flatten) if options.flatten else batch.schema
+        inputs = self._flatten_records(batch, schema, errors) if options.flatten else dict(enumerate(records))
+        for name in self._nested_names:
+            refuse_nested_name(inputs.values(), name, options.flatten, must_reach=name in self._hidden_names)
+        declared, seen = schema.index_fields(), inputs.values()
+        for condition in self._conditions:
+            inputs = self._filter_records(inputs, condition, declared, errors)
+        output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
+        for old, change in self._changes.items():
+            having, new = [number for number, record in inputs.items() if old in record], options.rename.get(old, old)
+            values = list_json_forms([inputs[number][old] for number in having], self._get_source_field(declared, old))
+            for number, value in zip(having, change(values), strict=True):
+                if isinstance(value, ValueError):
+                    errors.setdefault(number, f"{old}: {value}")
+                output[number][new] = value
+        return replace(
+            batch,
+            records=[record for number, record in output.items() if number not in errors],
+            rejected=[Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())],
+            fields=self._map_field_kinds(batch),
+            schema=self._map_schema(schema, chain.from_iterable(seen)),
         )
 
-    def _refuse_nested_names(self, records: Iterable[Record]) -> None:
-        """Raise Permanent if a name leads into an object: a mask must never miss its field."""
-        for record, name in product(records, self._nested_names):
-            outer = name.partition(".")[0]
-            if name not in record and isinstance(record.get(outer), dict):
-                raise Permanent(f'{name!r} lies in the object {outer!r}; add flatten = "."', code="options")
+    def _flatten_records(self, batch: Batch, flat: Schema, errors: dict[int, str]) -> dict[int, Record]:
+        separator, kept, flattened = self.options.flatten, flat.index_fields(), {}
+        declared = {} if self.context.legacy else {field.name: field.type for field in batch.schema.fields}
+        has_structs = any(kind.kind == "struct" for kind in declared.values())
+        for number, record in enumerate(batch.records):
+            try:
+                is_typed = has_structs or JsonText in map(type, record.values())
+                opened = open_objects(record, declared, kept, separator) if is_typed else record
+                flattened[number] = flatten_record(opened, separator)
+            except (ValueError, RecursionError) as error:
+                errors[number] = f"its JSON cannot be flattened: {error}"
+        return flattened
+
+    def _filter_records(
+        self, records: dict[int, Record], condition: Condition, declared: Mapping[str, Field], errors: dict[int, str]
+    ) -> dict[int, Record]:
+        name, outer = condition.field, condition.field.partition(".")[0]
+        values = list_json_forms(_list_values(records.values(), name), self._get_source_field(declared, name))
+        if outer != name:
+            objects = list_json_forms(_list_values(records.values(), outer), self._get_source_field(declared, outer))
+            nested = [inner if isinstance(inner, ValueError) else get_field({outer: inner}, name) for inner in objects]
+            choices = zip(records.values(), values, nested, strict=True)
+            values = [value if name in record else inner for record, value, inner in choices]
+        kept = {}
+        for (number, record), value in zip(records.items(), values, strict=True):
+            if isinstance(value, ValueError):
+                errors[number] = f"{name}: {value}"
+            elif condition.test(value):
+                kept[number] = record
+        return kept
+
+    def _get_source_field(self, declared: Mapping[str, Field], name: str) -> Field | None:
+        """Return the field for `list_json_forms`. The sources of a legacy task give the right form already."""
+        return None if self.context.legacy else declared.get(name)
 
     def _reshape_record(self, number: int, record: Record, errors: dict[int, str]) -> Record:
         """Return the record with its new fields, and still with the old values."""
@@ -215,29 +346,66 @@ class FieldsTransform(Transform[FieldsOptions]):
             origins[new] = old
         return names, ""
 
-    def _map_field_kinds(self, fields: Mapping[str, str]) -> dict[str, str]:
+    # ---- the schema
+
+    def _map_schema(self, schema: Schema, present: Iterable[str]) -> Schema:
+        """Return the schema of the output. `present`: the names in the records, which may be repeated."""
+        options, fields = self.options, schema.index_fields()
+        if not fields.keys() >= options.types.keys():
+            # To declare a cast field in its place, the other undeclared fields get a type that sinks infer.
+            more = {name: Field(name, NULL, inferred=True) for name in dict.fromkeys(present) if name not in fields}
+            fields |= more if more.keys() & options.types else {}
+        if not fields:
+            return schema
+        names = dict(self._names(tuple(fields))[0])
+        output = {
+            new: replace(self._change_field(fields[old], is_key=old in schema.key), name=new)
+            for old, new in names.items()
+        }
+        output |= {name: Field(name, infer_type([value]), inferred=True) for name, value in options.set.items()}
+        has_key = all(name in names and self._is_key_kept(fields[name], names) for name in schema.key)
+        return Schema(tuple(output.values()), tuple(names[name] for name in schema.key) if has_key else ())
+
+    def _is_key_kept(self, field: Field, names: Mapping[str, str]) -> bool:
+        options, new = self.options, names[field.name]
+        loses_time = options.types.get(field.name) == "date" and field.type.kind in ("datetime", "timestamp")
+        is_overwritten = new in options.set or list(names.values()).count(new) > 1
+        return not (field.name in options.mask or loses_time or is_overwritten)
+
+    def _change_field(self, field: Field, *, is_key: bool) -> Field:
+        options, name = self.options, field.name
+        if name not in self._changes:
+            return field
+        target = self._get_new_type(name)
+        if self.context.legacy and target.kind not in ("date", "timestamp"):
+            return Field(name, NULL, inferred=True)  # 1.0.0 left these types to the sinks
+        makes_nulls = field.type.kind == "json"  # it may hold JSON's null
+        if word := options.types.get(name):
+            may_be_empty = field.type.kind in ("text", "binary") and parse_type(word).kind != "text"
+            makes_nulls |= bool(options.null) or may_be_empty
+        return Field(name, target, nullable=field.nullable or (makes_nulls and (name in options.mask or not is_key)))
+
+    def _get_new_type(self, name: str) -> Type:
+        return TEXT if name in self.options.mask else parse_type(self.options.types[name])
+
+    def _map_field_kinds(self, batch: Batch) -> dict[str, str]:
         """Return the types that the JSON values do not show."""
         options = self.options
-        changed = options.types.keys() | options.mask
         stay = {
             new: kind
-            for old, kind in fields.items()
-            if old not in changed and (new := options.get_new_name(old)) is not None and new not in options.set
+            for old, kind in batch.fields.items()
+            if old not in self._changes and (new := options.get_new_name(old)) is not None and new not in options.set
         }
         return stay | {
-            options.rename.get(name, name): KINDS[kind]
+            options.rename.get(name, name): kind
             for name, kind in options.types.items()
-            if name not in options.mask and KINDS.get(kind)
+            if name not in options.mask and kind in ("date", "timestamp")
         }
 
 
-def _transform_field(
-    records: Sequence[Record], old: str, new: str, change: ColumnTransform, errors: dict[int, str]
-) -> None:
-    """Change the values of one field in all records that have it."""
-    having = [number for number, record in enumerate(records) if new in record]
-    values = change([records[number][new] for number in having])
-    for number, value in zip(having, values, strict=True):
-        if isinstance(value, ValueError):
-            errors.setdefault(number, f"{old}: {value}")
-        records[number][new] = value
+def _list_values(records: Iterable[Record], name: str) -> list[Any]:
+    return [record.get(name) for record in records]
+
+
+def _to_json_or_error(value: Any) -> Any:
+    return value if isinstance(value, ValueError) else to_json_value(value)

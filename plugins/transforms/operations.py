@@ -1,27 +1,32 @@
-"""The operations of the transform `fields`: test a condition, flatten objects, convert types, and mask values.
+"""The operations of the transform `fields`: test a condition, convert types, and mask values.
 
-A condition such as `distance >= 500` compares values by their meaning, not as text; see `collect_node.plugin.ordering`.
-Masking leaves null and empty text as they are.
+They all take values in their JSON form; see `json_forms`. A condition such as `distance >= 500` compares values by
+their meaning, not as text; see `collect_node.plugin.ordering`. Masking leaves null and empty text as they are.
 """
 
-import hmac
+import contextlib
+import hashlib
 import operator
 import re
 from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
-from collect_node.plugin import Record, ordering
+from collect_node.plugin import Type, ordering, types
 from collect_node.plugin.exact_json import to_text
+from collect_node.plugin.values import convert_value
 from plugins import formats
 from plugins.files.reading.casts import ColumnType, build_cast
 
 _OPERATOR = re.compile("!=|<=|>=|==?|<|>")
 _COMPARISONS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
-MAX_DEPTH = 32
-"""Levels of objects. Deeper objects are not flattened."""
-KINDS = {"date": "date", "timestamp": "timestamp", "integer": "", "number": ""}
-"""The types whose values may be written in several ways -> what `Batch.fields` calls them, if JSON does not show it."""
+LAYOUT_WORDS: dict[str, ColumnType] = {
+    **dict.fromkeys(types.INTEGER_RANGES, "integer"),
+    **dict.fromkeys((*types.FLOAT_KINDS, "decimal"), "number"),
+    **dict.fromkeys(("datetime", "timestamp"), "timestamp"),
+    "date": "date",
+}
+"""The kinds whose values may be written in several ways -> the parser that reads them."""
 
 _NATIVE_TYPES: dict[ColumnType, frozenset[type]] = {
     "text": frozenset({str}),
@@ -29,15 +34,24 @@ _NATIVE_TYPES: dict[ColumnType, frozenset[type]] = {
     "number": frozenset({int, float, Decimal}),
     "boolean": frozenset({bool}),
     "json": frozenset({bool, int, float, Decimal, list, dict}),
+    "date": frozenset(),
+    "timestamp": frozenset(),
 }
-"""Values that need no conversion."""
+"""The types that have a parser of their own, and the values that need no conversion."""
 ColumnTransform = Callable[[Sequence[Any]], Sequence[Any]]
-"""Gives the new values of a column. A ValueError stands for a value that cannot be changed."""
+"""Gives the new values of a column. A ValueError stands for a value that cannot be changed, and is passed on."""
 MaskKind = Literal["hash", "last4", "redact"]
 REDACTED = "***"
 
 
-def compile_condition(text: str) -> Callable[[Record], bool]:
+class Condition(NamedTuple):
+    """`test` checks the value of `field`, which is None if the field is missing."""
+
+    field: str
+    test: Callable[[Any], bool]
+
+
+def compile_condition(text: str) -> Condition:
     """Return the test that a condition describes. Raises ValueError.
 
     `= ""` is true if the field is null, empty or missing. `<`, `<=`, `>` and `>=` are true only if both values are of
@@ -52,49 +66,42 @@ def compile_condition(text: str) -> Callable[[Record], bool]:
     symbol, expected = match[0], _to_sort_key(value)
     if symbol not in _COMPARISONS:
         equal = symbol != "!="
-        return lambda record: (_to_sort_key(ordering.get_field(record, field)) == expected) is equal
+        return Condition(field, lambda given: (_to_sort_key(given) == expected) is equal)
     if expected is None:
         raise ValueError(f"{symbol} cannot be used with an empty value")
     compare, domain = _COMPARISONS[symbol], expected[0]
 
-    def matches_record(record: Record) -> bool:
-        key = _to_sort_key(ordering.get_field(record, field))
+    def matches_value(given: Any) -> bool:
+        key = _to_sort_key(given)
         return key is not None and key[0] == domain and bool(compare(key, expected))
 
-    return matches_record
+    return Condition(field, matches_value)
 
 
 def _to_sort_key(value: Any) -> ordering.SortKey | None:
     return ordering.to_sort_key(to_text(value) if isinstance(value, bool | list | dict) else value)
 
 
-def flatten_record(record: Record, separator: str, depth: int = MAX_DEPTH) -> Record:
-    """Return the record with a field `outer` + `separator` + `inner` for each value in an object.
-
-    An object stays as it is if it is empty, or if flattening it would collide with another field.
-    """
-    if not depth or not any(isinstance(value, dict) for value in record.values()):
-        return record
-    flattened: Record = {}
-    for name, value in record.items():
-        inner = flatten_record(value, separator, depth - 1) if isinstance(value, dict) else {}
-        fields = {f"{name}{separator}{key}": item for key, item in inner.items()}
-        if fields and fields.keys().isdisjoint(record) and fields.keys().isdisjoint(flattened):
-            flattened |= fields
-        else:
-            flattened[name] = value
-    return flattened
+def list_null_texts(target: Type, null: Collection[str]) -> frozenset[str]:
+    """Return the texts that a cast turns into null. `null`: those that the task names."""
+    return frozenset(null if target.kind == "text" else [*null, ""])
 
 
-def build_converter(kind: ColumnType, layout: str | None, null: Collection[str]) -> ColumnTransform:
+def build_converter(word: str, layout: str | None, null: Collection[str]) -> ColumnTransform:
     """Build a function that casts a column. `layout`: the format of the values. `null`: texts that mean null."""
+    target = types.parse_type(word)
+    null_texts = list_null_texts(target, null)
+    own = next((known for known in _NATIVE_TYPES if known == word), None)
+    convert = _build_parser(own, layout) if own else _build_exact_cast(target, layout)
+    return lambda values: convert([None if type(value) is str and value in null_texts else value for value in values])
+
+
+def _build_parser(kind: ColumnType, layout: str | None) -> ColumnTransform:
     caster = build_cast(kind, formats.compile_layout(layout) if layout else formats.STANDARD)
-    null_texts = frozenset(null) if kind == "text" else frozenset([*null, ""])
     # Nulls do not reach the cast: without them it converts whole columns, in a fraction of the time.
-    native_types = _NATIVE_TYPES.get(kind, frozenset()) | {type(None)}
+    native_types = _NATIVE_TYPES[kind] | {type(None), ValueError}
 
     def convert_column(values: Sequence[Any]) -> list[Any]:
-        values = [None if isinstance(value, str) and value in null_texts else value for value in values]
         texts = [to_text(value) for value in values if type(value) not in native_types]
         others = iter(caster.convert_column(texts)[0] if texts else ())
         return [value if type(value) in native_types else next(others) for value in values]
@@ -102,14 +109,70 @@ def build_converter(kind: ColumnType, layout: str | None, null: Collection[str])
     return convert_column
 
 
+def _build_exact_cast(target: Type, layout: str | None) -> ColumnTransform:
+    """Build the cast to a type such as `decimal(10,2)`. Text is read as for `integer`, `number` or `json`."""
+    kind = "json" if target.kind in types.NESTED_KINDS else LAYOUT_WORDS.get(target.kind)
+    parse = _build_parser(kind, layout) if kind and (layout or kind != "timestamp") else None
+
+    def cast_value(value: Any) -> Any:
+        if isinstance(value, ValueError):
+            return value
+        if parse and not layout:  # this keeps the zeros of 12.50, and reads NaN
+            with contextlib.suppress(ValueError):
+                return _convert_exactly(value, target)
+        parsed = parse([value])[0] if parse else value
+        try:
+            return parsed if isinstance(parsed, ValueError) else _convert_exactly(parsed, target)
+        except ValueError as error:
+            return ValueError(f"{to_text(value)[:100]!r} does not fit into {target}: {error}")
+
+    return lambda values: list(map(cast_value, values))
+
+
+def _convert_exactly(value: Any, target: Type) -> Any:
+    """Convert a value. A decimal is spelled as in an Arrow column: without an exponent, and zero without a sign."""
+    result = convert_value(value, target)
+    return Decimal(format(result or result.copy_abs(), "f")) if isinstance(result, Decimal) else result
+
+
+def convert_to_floats(numbers: Sequence[Any]) -> list[Any]:
+    """Make a float of each number that a float holds exactly. Other numbers keep all their digits."""
+    floats = list(numbers)
+    for index, number in enumerate(floats):
+        if type(number) in (int, Decimal):
+            with contextlib.suppress(ValueError):
+                floats[index] = convert_value(number, types.FLOAT64)
+    return floats
+
+
 def build_masker(kind: MaskKind, key: str) -> ColumnTransform:
     """Build a function that masks a column. With `hash`, equal values give equal hashes, but only with the same key."""
-    secret = key.encode()
+    mask_text = {"hash": _build_hmac(key.encode()), "last4": _keep_last_four, "redact": _redact_text}[kind]
 
-    def mask_text(text: str) -> str:
-        if kind == "hash":
-            return hmac.digest(secret, text.encode("utf-8", "surrogatepass"), "sha256").hex()
-        # the last four characters of a short text would reveal too much
-        return REDACTED + text[-4:] if kind == "last4" and len(text) >= 8 else REDACTED
+    def mask_value(value: Any) -> Any:
+        return value if value is None or value == "" or isinstance(value, ValueError) else mask_text(to_text(value))
 
-    return lambda values: [value if value is None or value == "" else mask_text(to_text(value)) for value in values]
+    return lambda values: [mask_text(value) if type(value) is str and value else mask_value(value) for value in values]
+
+
+def _build_hmac(key: bytes) -> Callable[[str], str]:
+    """Build HMAC-SHA256 (RFC 2104). Copying the two keyed states takes less than half the time of `hmac.digest`."""
+    block = (hashlib.sha256(key).digest() if len(key) > 64 else key).ljust(64, b"\0")
+    copy_inner, copy_outer = (hashlib.sha256(bytes(byte ^ pad for byte in block)).copy for pad in (0x36, 0x5C))
+
+    def hash_text(text: str) -> str:
+        inner, outer = copy_inner(), copy_outer()
+        inner.update(text.encode("utf-8", "surrogatepass"))
+        outer.update(inner.digest())
+        return outer.hexdigest()
+
+    return hash_text
+
+
+def _keep_last_four(text: str) -> str:
+    """The last four characters of a short text would reveal too much."""
+    return REDACTED + text[-4:] if len(text) >= 8 else REDACTED
+
+
+def _redact_text(_: str) -> str:
+    return REDACTED

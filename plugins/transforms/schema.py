@@ -1,14 +1,15 @@
 """Detects schema drift: if the source has new fields, it passes them on, drops them or stops the run."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import chain
 from typing import Annotated, Literal
 
 import msgspec
 
-from collect_node.plugin import Batch, Dropped, Permanent, PluginOptions, Rejected, Transform
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, PluginOptions, Record, Rejected, Schema, Transform
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.values import to_json_value
 
 MAX_NEW_FIELDS = 1000
 """The most new fields that a shard reports per stream. Objects keyed by id would otherwise add fields without end."""
@@ -43,6 +44,7 @@ class SchemaOptions(PluginOptions, kw_only=True):
 class SchemaTransform(Transform[SchemaOptions]):
     """Decides what happens when the source has new fields."""
 
+    typed = True
     operational_options = frozenset({"new_fields", "fields", "required"})
 
     @staticmethod
@@ -54,7 +56,7 @@ class SchemaTransform(Transform[SchemaOptions]):
         options, stream = self.options, batch.stream
         if options.stream not in ("", stream):
             return batch
-        shapes = set(map(tuple, batch.records))
+        shapes = _list_shapes(batch.records)
         if not all(map(set(options.required).issubset, shapes)):
             batch = _reject_incomplete_records(batch, options.required)
         known = options.fields or self.context.known_fields.get(stream, ())
@@ -66,6 +68,8 @@ class SchemaTransform(Transform[SchemaOptions]):
                 "accept it, or to discard to leave it out, then run `collect apply FILE` and `collect retry TASK`",
                 code="schema",
             )
+        if known and options.new_fields != "evolve":  # a field may be declared although no record has it
+            batch = msgspec.structs.replace(batch, schema=_keep_known_fields(batch.schema, known))
         if new and known and options.new_fields == "discard":
             return _drop_fields(batch, new)
         self._record_new_fields(stream, new)
@@ -77,6 +81,18 @@ class SchemaTransform(Transform[SchemaOptions]):
         more = [name for name in new if name not in before]
         if more and len(before) < MAX_NEW_FIELDS:
             self.new_fields = {**self.new_fields, stream: [*before, *more][:MAX_NEW_FIELDS]}
+
+
+def _list_shapes(records: Sequence[Record]) -> list[tuple[str, ...]]:
+    """List the distinct sets of field names."""
+    if isinstance(records, Columns):
+        return [tuple(records.table.column_names)] if records else []
+    return list(dict.fromkeys(map(tuple, records)))
+
+
+def _keep_known_fields(schema: Schema, known: Collection[str]) -> Schema:
+    fields = tuple(field for field in schema.fields if field.name in known)
+    return Schema(fields, schema.key if all(name in known for name in schema.key) else ())
 
 
 def _qualify_field(stream: str, field: str) -> str:
@@ -97,10 +113,19 @@ def _reject_incomplete_records(batch: Batch, required: Sequence[str]) -> Batch:
 
 def _drop_fields(batch: Batch, new: Sequence[str]) -> Batch:
     """Return the batch without the new fields, and with the number of values that this leaves out."""
-    dropped = []
+    given, dropped = batch.records, []
     for name in new:
-        if values := [record[name] for record in batch.records if name in record]:
+        if isinstance(given, Columns):
+            count, values = len(given), Columns(given.table.slice(0, 1)).list_values(name)
+        else:
+            count = len(values := [record[name] for record in given if name in record])
+        if count:
             reason = f"values of the new field {_qualify_field(batch.stream, name)!r}"
-            dropped.append(Dropped(reason, len(values), to_text(values[0]), expected=True))
-    records = [{name: value for name, value in record.items() if name not in new} for record in batch.records]
+            example = values[0] if isinstance(values[0], str) else to_text(to_json_value(values[0]))
+            dropped.append(Dropped(reason, count, str(example), expected=True))
+    records: Sequence[Record] = (
+        Columns(given.table.drop_columns(list(new)))
+        if isinstance(given, Columns)
+        else [{name: value for name, value in record.items() if name not in new} for record in given]
+    )
     return msgspec.structs.replace(batch, records=records, dropped=dropped)

@@ -59,7 +59,7 @@ def test_fields_are_renamed_kept_and_dropped(options: dict[str, Any], result: di
         ("integer", None, 12.0, 12),
         ("integer", "1.234,5", "1.234", 1234),
         ("number", None, "0.12345678901234567890", Decimal("0.12345678901234567890")),
-        ("number", None, Decimal("1.5"), Decimal("1.5")),
+        ("number", None, Decimal("1.5"), 1.5),
         ("number", "1.234,5", "1.234,5", 1234.5),
         ("boolean", None, "yes", True),
         ("boolean", None, 0, False),

@@ -1,0 +1,84 @@
+"""The steps of the transform `fields` on Arrow columns. It imports pyarrow, so import it only for `Columns`.
+
+The row path is the reference. These functions run its operations on the distinct values of one column, or use Arrow
+where the result is certain to be the same. They raise ValueError if a value needs the row path, which makes the dead
+letters.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from collect_node.plugin import Field, Type, arrow, types
+from collect_node.plugin.values import build_converter, has_python_form
+from plugins.transforms.json_forms import list_json_forms
+from plugins.transforms.operations import ColumnTransform, Condition
+
+ERRORS = (ValueError, TypeError, OverflowError, pa.ArrowException)
+"""What sends a batch to the row path."""
+_SAMPLE_ROWS = 1000
+_EDGE_YEARS = "^(0000|0001|9999)"
+"""Arrow reads the year 0 and offsets that lead beyond the years 1 and 9999. The row path refuses them."""
+
+
+def filter_table(table: pa.Table, condition: Condition, field: Field | None) -> pa.Table:
+    """Return the rows that meet the condition."""
+    if condition.field not in table.column_names:
+        return table if condition.test(None) else table.slice(0, 0)
+
+    def evaluate_values(values: Sequence[Any]) -> list[Any]:
+        return [value if isinstance(value, ValueError) else condition.test(value) for value in values]
+
+    return table.filter(change_column(table[condition.field], field, evaluate_values, types.BOOLEAN))
+
+
+def change_column(column: pa.ChunkedArray, field: Field | None, change: ColumnTransform, target: Type) -> pa.Array:
+    """Apply an operation of the row path to a column. `target`: the type of its results."""
+    indices = None
+    if _has_repeated_values(column):
+        encoded = column.combine_chunks().dictionary_encode(null_encoding="encode")
+        column, indices = encoded.dictionary, encoded.indices
+    result = build_column(change(list_json_forms(arrow.list_python_values(column), field)), target)
+    return result if indices is None else result.take(indices)
+
+
+def _has_repeated_values(column: pa.ChunkedArray) -> bool:
+    kind = column.type
+    if not (
+        kind == pa.string() or pa.types.is_integer(kind) or pa.types.is_temporal(kind) or pa.types.is_decimal(kind)
+    ):
+        return False
+    sample = column.slice(0, _SAMPLE_ROWS)
+    return len(sample.unique()) < 0.9 * len(sample)
+
+
+def build_column(values: Sequence[Any], target: Type) -> pa.Array:
+    """Build a column from the results of an operation."""
+    if not has_python_form(values, target):
+        if any(isinstance(value, ValueError) for value in values):
+            raise ValueError("a value was refused")
+        convert = build_converter(target, arrow.require_arrow_value)
+        values = [None if value is None else convert(value) for value in values]
+    return arrow.build_array(values, target)
+
+
+def cast_plain_column(
+    column: pa.ChunkedArray, field: Field | None, target: Type, null_texts: Collection[str]
+) -> pa.ChunkedArray | None:
+    """Cast texts or integers with Arrow alone. Returns None if the values need `change_column`."""
+    if field is not None and not field.inferred and field.type.kind not in ("text", *types.INTEGER_RANGES):
+        return None
+    if column.type == pa.string():
+        if null_texts:
+            column = pc.if_else(pc.is_in(column, pa.array(list(null_texts), pa.string())), None, column)
+        if target.kind in ("date", "timestamp") and pc.any(pc.match_substring_regex(column, _EDGE_YEARS)).as_py():
+            return None
+    elif not pa.types.is_integer(column.type):
+        return None
+    return arrow.cast_column(column, target)
+
+
+def repeat_value(value: Any, target: Type, count: int) -> pa.Array:
+    return build_column([value], target).take(pa.repeat(0, count))
