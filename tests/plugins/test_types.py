@@ -145,7 +145,9 @@ def test_a_declared_type_widens_its_column_and_says_so() -> None:
 
 
 def test_another_declared_type_stops_with_both_remedies() -> None:
-    with pytest.raises(Permanent, match=r"'a' is now text .* column is int32.*--full-refresh.*cast = \{ a = \"int32\""):
+    with pytest.raises(
+        Permanent, match=r"'a' is now text .* column is int32.*--full-refresh.*types = \{ a = \"int32\""
+    ):
         Destination(build_schema(a="int32")).write("01067", declared="text")
 
 
