@@ -9,8 +9,11 @@ Databases and files differ in four types:
     float32         1.1                                            1.100000023841858
     time(ms)        10:00:00.5                                     10:00:00.500
     duration        26:00:00                                       1 day, 2:00:00
+
+MongoDB declares no types. Its times always have three digits after the point, and its decimals are text.
 """
 
+import contextlib
 import datetime as dt
 from collections.abc import Sequence
 from decimal import Decimal
@@ -45,7 +48,12 @@ def _to_json_form(value: Any, declared: Type, *, is_native: bool) -> Any:
     children = {child.name: child.type for child in declared.children}
     match declared.kind, value:
         case "decimal", Decimal() | str():
-            return _spell_decimal(convert_value(value, declared), declared, is_native=is_native)
+            with contextlib.suppress(ValueError):  # a value that does not fit its type stays as it is
+                return _spell_decimal(convert_value(value, declared), declared, is_native=is_native)
+        case "null", Decimal() if is_native:
+            return str(value)
+        case "null", dt.datetime() if value.tzinfo is dt.UTC and not value.microsecond % 1000:
+            return value.isoformat(timespec="milliseconds").replace("+00:00", "Z")
         case "float32", float() if is_native:
             return shorten_float32(value)
         case "time", dt.time() if not is_native:
@@ -53,15 +61,17 @@ def _to_json_form(value: Any, declared: Type, *, is_native: bool) -> Any:
             return f"{value:%H:%M:%S.%f}000"[: 9 + digits].removesuffix(".")
         case "duration", dt.timedelta() if not is_native:
             return str(value)
-        case "list", list():
-            return [_to_json_form(item, children["item"], is_native=is_native) for item in value]
+        case "list" | "null", list():
+            inner = children.get("item", types.NULL)
+            inner = types.DECIMAL if is_native and inner.kind == "decimal" else inner  # in an array they are all text
+            return [_to_json_form(item, inner, is_native=is_native) for item in value]
         case "map", list():
             pair_types = list(children.values())
             return [
                 [_to_json_form(*typed, is_native=is_native) for typed in zip(pair, pair_types, strict=True)]
                 for pair in value
             ]
-        case "struct", dict():
+        case "struct" | "null", dict():
             return {
                 name: _to_json_form(item, children.get(name, types.NULL), is_native=is_native)
                 for name, item in value.items()

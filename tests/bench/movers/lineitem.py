@@ -40,8 +40,7 @@ def generate_files(environment: Path, rows: int, formats: Collection[str]) -> Pa
                 subprocess.run([environment / "bin" / "tpchgen-cli", "parquet", *flags], check=True)
             source = f"{scratch if kind == 'parquet' else folder}/lineitem.parquet"
             for name, count in (("warm_up", WARM_UP_ROWS), ("lineitem", rows)):
-                with duckdb.connect() as db:
-                    db.execute(f"COPY (FROM '{source}' LIMIT {count}) TO '{scratch}/new' ({options})")
+                _query_duckdb(f"COPY (FROM '{source}' LIMIT {count}) TO '{scratch}/new' ({options})")
                 Path(scratch, "new").rename(folder / f"{name}.{kind}")
     return folder
 
@@ -132,7 +131,7 @@ def _compute_checksum(job: Job, table: str) -> object:
 
 def _query_duckdb(query: str) -> list[tuple[Any, ...]]:
     with duckdb.connect() as db:
-        return db.execute(query).fetchall()
+        return db.execute(f"SET enable_progress_bar = false; {query}").fetchall()
 
 
 @contextlib.asynccontextmanager

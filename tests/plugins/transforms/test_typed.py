@@ -167,6 +167,7 @@ def test_a_cast_of_an_untyped_source_keeps_the_order_of_the_fields() -> None:
         ("decimal(18,0)", True, Decimal(17), "17"),
         ("decimal(20,9)", True, Decimal("1E-9"), "0.000000001"),
         ("decimal(10,2)", False, Decimal("17.00"), "17.00"),
+        ("list<decimal(10,2)>", True, [Decimal("1.50")], '["1.50"]'),
         ("float32", True, 1.100000023841858, "1.1"),
         ("float32", False, 1.100000023841858, "1.100000023841858"),
         ("time", True, dt.time(10, 0, 0, 500000), "10:00:00.5"),
@@ -185,6 +186,14 @@ def test_hashes_are_those_of_the_first_release(word: str, is_native: bool, value
     expected = [{"a": hmac.new(key.encode(), text.encode(), hashlib.sha256).hexdigest()}]
     for records in ([{"a": value}], build_columns(schema, [{"a": value}])):
         assert list(apply_typed({"mask": {"a": "hash"}, "mask_key": key}, schema, records).records) == expected
+
+
+def test_documents_are_hashed_as_in_the_first_release() -> None:
+    schema = Schema((Field("a", parse_type("json"), native=("mongodb", "bson"), inferred=True),))
+    typed = {"at": dt.datetime(2024, 1, 31, tzinfo=dt.UTC), "prices": [Decimal("1.50")]}
+    plain = {"at": "2024-01-31T00:00:00.000Z", "prices": ["1.50"]}
+    first, second = apply_typed({"mask": {"a": "hash"}, "mask_key": "k"}, schema, [{"a": typed}, {"a": plain}]).records
+    assert first == second
 
 
 def test_json_columns_and_structs_are_flattened_and_masked() -> None:
