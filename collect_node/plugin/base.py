@@ -337,6 +337,14 @@ class Sink(Plugin[OptionsT]):
     async def publish(self, run: RunSummary) -> None:
         """Make the records of finished shards visible. Must be idempotent: it may run twice, on any node."""
 
+    async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
+        """Do the first `commit` of the run's only shard and `publish` in one atomic step, so that no staging is needed.
+
+        It raises `PositionMoved` as `commit` does. To decline, for example because a record is refused, store nothing,
+        keep the written records and return False. The node then calls `commit` and `publish`.
+        """
+        return False
+
     async def commit_first_run(self, run: FirstRun) -> bool:
         """Store and publish a small run in one atomic step, if the sink has no trace of its task. Called before `open`.
 

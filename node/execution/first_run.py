@@ -69,17 +69,15 @@ class DeferredSinks(ShardSinks):
             await on_refused(refused)
         await super().commit(to, on_refused)
 
-    async def finish_run(self, position: Position, *, publishable: bool) -> None:
-        if (
-            self._held is not None
-            and publishable
-            and await self._offer_run([batch for batch, _ in self._held], position)
-        ):
-            self._sinks[0].position, self._held, self.published = position, None, True
-        await self._open_late()
+    async def finish_run(self, to: Checkpoint, records: int | None) -> None:
+        if self._held is not None and records is not None and await self._offer_run(self._held, to.position):
+            self._sinks[0].position, self._held, self.published = to.position, None, True
+        else:
+            await self._open_late()
+            await super().finish_run(to, None if self._refused else records)
 
-    async def _offer_run(self, batches: list[Batch], position: Position) -> bool:
-        plugins, sink = self._plugins, self._sinks[0]
+    async def _offer_run(self, held: list[tuple[Batch, DeadLetters]], position: Position) -> bool:
+        plugins, sink, batches = self._plugins, self._sinks[0], [batch for batch, _ in held]
         assert plugins.job.past is not None
         if not sink.plugin.typed:
             changed: list[str] = []

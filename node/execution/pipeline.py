@@ -210,9 +210,10 @@ class Pipeline:
             await self._await_background_commit()
             self._step, self._control.shielded = "", True
             try:
-                await self._sinks.finish_run(self._read_to, publishable=self.progress.is_publishable)
+                to = Checkpoint(self._read_to, max_cursor=self.progress.pending_cursor)
+                await self._sinks.finish_run(to, self.progress.count_publishable_records())
             finally:
-                self._control.shielded = False
+                self._control.shielded = self.published  # a run that is published must be reported as done
 
     async def _fetch_batch(self, stream: AsyncIterator[Batch]) -> Batch | None:
         """Fetch the next batch within the rate limit. Returns None if the source ended, the job must stop, or a
@@ -326,7 +327,7 @@ class Pipeline:
 
     async def _commit_last_writes(self) -> None:
         """Commit what was written, unless the job must stop at once."""
-        if self._control.stop_reason is not StopReason.STOP:
+        if self._control.stop_reason is not StopReason.STOP or self.published:
             await self._await_background_commit()
             await self._commit_shielded(last=True)
         self._step = self._source_step
@@ -337,7 +338,7 @@ class Pipeline:
             try:
                 await self._write_checkpoint(last=last)
             finally:
-                self._control.shielded = False
+                self._control.shielded = self.published
 
     async def _write_checkpoint(self, *, last: bool) -> None:
         """Commit everything written so far. `last`: the job's last report follows, so send no progress report."""

@@ -76,15 +76,13 @@ class ShardProgress:
         """Records in the sink, as far as is known."""
         return (self._initial_records or 0) + self.counts.written
 
-    @property
-    def is_publishable(self) -> bool:
-        """Whether the run could be published if it ended now, and no dead letter has to be stored first."""
+    def count_publishable_records(self) -> int | None:
+        """Count the records that a commit would leave in the sink. None: unfit to publish, or dead letters wait."""
         live, job = self._live, self._job
         records = (self._initial_records or 0) + live.written
-        unusable = explain_unusable_run(live.read, records, live.drops, min_records=job.least)
-        return not (
-            self.letters.uncommitted or unusable or explain_missing_cursor(job.since, self.pending_cursor, records)
-        )
+        obstacle = explain_unusable_run(live.read, records, live.drops, min_records=job.least)
+        obstacle = obstacle or explain_missing_cursor(job.since, self.pending_cursor, records)
+        return None if obstacle or self.letters.uncommitted else records
 
     def on_sinks_opened(self, sink_records: int | None, max_cursor: Any) -> None:
         """Adopt the state that the sinks report when they are opened.

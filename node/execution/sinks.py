@@ -126,8 +126,21 @@ class ShardSinks:
         self.opened_at = await sink.plugin.open(self._plugins.build_sink_context(index))
         sink.position = self.opened_at.position
 
-    async def finish_run(self, position: Position, *, publishable: bool) -> None:
-        """Handle the end of the source, before the last commit. `publishable`: nothing is left to do but to publish."""
+    async def finish_run(self, to: Checkpoint, records: int | None) -> None:
+        """At the end of the source, let the only sink of a solo job publish the run with its first commit.
+
+        `records`: those of the run; None if it cannot be published yet.
+        """
+        plugins, (sink, *others) = self._plugins, self._sinks
+        if others or not records or sink.position is not None or plugins.job.key.kind != "solo":
+            return
+        if type(sink.plugin).commit_and_publish is Sink.commit_and_publish or plugins.job.letters:
+            return
+        self.step = sink.step
+        if sink.plugin.verifiable:  # as before any publish
+            await verify_sink(plugins, 0, sink.plugin)
+        if plugins.replayable and await sink.plugin.commit_and_publish(to, plugins.build_summary(0, ("0",), records)):
+            sink.position, self.published = to.position, True
 
     @property
     def positions(self) -> list[Position]:

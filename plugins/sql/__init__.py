@@ -26,6 +26,7 @@ which `transfer` moves into the user's tables. `ownership` knows which tables an
 `constraints` respects the rules of the user's tables.
 `verify` reports which runs and rows the database still has. `group_commit` stores the first runs of small tasks in
 shared transactions, and each of them leaves one row of `receipts`.
+`single_commit` publishes a run with its only commit.
 
 The sink keeps its positions in the same database as the user's tables. So a commit is one transaction, and each record
 is stored exactly once.

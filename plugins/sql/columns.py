@@ -44,7 +44,7 @@ class SchemaManager:
 
     def __init__(self, db: Database, schema: str | None, types: ColumnKinds, *, may_alter: bool = True) -> None:
         self._db = db
-        self._may_alter = may_alter
+        self.may_alter = may_alter
         self.schema = schema
         self._types = types
         self._tables: dict[str, TableSchema] = {}
@@ -204,7 +204,7 @@ class SchemaManager:
             statements = plan_ddl(table)
             if table is not None and not statements:
                 return table
-            if not self._may_alter:
+            if not self.may_alter:
                 break
             self._tables.pop(name, None)
             try:

@@ -334,7 +334,7 @@ class Database(abc.ABC):
         NOT NULL and CHECK on the columns `unchecked`; a database that cannot leave these out makes no copy.
         """
 
-    async def enforce_constraints(self) -> None:  # noqa: B027 -- most databases always do
+    async def enforce_constraints(self, *, enabled: bool = True) -> None:  # noqa: B027 -- most databases always do
         """Turn on the checks that the database omits by default. Call it outside of transactions."""
 
     async def make_constraints_immediate(self) -> None:  # noqa: B027 -- most databases always do

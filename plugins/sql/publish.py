@@ -6,7 +6,7 @@ table. If that step is missed, the next publish drops them.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Permanent, Retryable, RunSummary
 from plugins.runs import Publication, decide_publication, rank_run
@@ -47,9 +47,15 @@ class SqlPublisher(SinkPart):
             if run.replaces and run.complete and self.on_delete != "keep":
                 await self._sweep_missing_rows()
             await state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
-            await self.verifier.record_counts()
-            await state.upsert_row(TARGETS, {"published_generation": run.generation, "published": run.run})
-        await self._drop_leftovers()
+            await self.record_publication([name for name, _ in tables])
+        await self.drop_leftovers()
+
+    async def record_publication(self, names: Iterable[str]) -> None:
+        """Record that the rows of the run are in these tables of the user. Needs a transaction."""
+        for name in names:
+            await self.ownership.add_claim(name, TableClaim.PUBLISHED)
+        await self.verifier.record_counts()
+        await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
 
     async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
         """Move the rows of the shards that are being published. `tables`: name and staging table, for this run.
@@ -67,8 +73,6 @@ class SqlPublisher(SinkPart):
             await self.transfer.replace_rows(sorted(names), shards, first=first, key=run.key)
         else:
             await self.transfer.append_rows(shards)
-        for name, _ in tables:
-            await self.ownership.add_claim(name, TableClaim.PUBLISHED)
 
     async def _sweep_missing_rows(self) -> None:
         """Delete or mark the rows that earlier runs wrote and this full run has not seen.
@@ -115,7 +119,7 @@ class SqlPublisher(SinkPart):
                 code="sink-lost",
             )
 
-    async def _drop_leftovers(self) -> None:
+    async def drop_leftovers(self) -> None:
         """Drop the staging tables that nobody needs, and forget older runs.
 
         The positions of shards whose records were never published stay, as NULL. `_check_run_superseded` needs them.
@@ -128,6 +132,8 @@ class SqlPublisher(SinkPart):
                 older.add(run)
             if staging and (run in older or (run == self.run.run and self.run.complete)):
                 await self.schemas.drop_table(staging)
+        if not older:
+            return
         async with self.db.transaction():
             for run in older:
                 if not self.run.replaces:

@@ -42,6 +42,7 @@ from plugins.sql.group_commit import commit_in_group
 from plugins.sql.ownership import TableOwnership
 from plugins.sql.publish import SqlPublisher
 from plugins.sql.receipts import expand_receipt
+from plugins.sql.single_commit import commit_and_publish
 from plugins.sql.state import IDENTITIES, NEW_CHECKPOINT, POSITIONS, PUBLISHED, STAGED, TARGETS, StateTables
 from plugins.sql.transfer import RowTransfer, erase_rows
 from plugins.sql.url import load_dialects
@@ -134,6 +135,10 @@ class SqlSink(Sink[SqlSinkOptions]):
             raise Permanent("mode upsert needs key, the fields that identify a record", code="options")
         self._context = context
         db = await self._ensure_connected(context.task)
+        async with db.combine_statements():
+            return await self._open_shard(db, context)
+
+    async def _open_shard(self, db: Database, context: SinkContext) -> Checkpoint:
         await self._verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
         async with db.transaction():
             published = await self._state.claim_target(context)
@@ -206,16 +211,23 @@ class SqlSink(Sink[SqlSinkOptions]):
                 self._clear_pending_records()
                 return
 
+    async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
+        """Write into the user's table itself, if the run deletes no rows and the table can stay as it is."""
+        deletes = run.replaces and (self._status == STAGED or self.options.on_delete != "keep")
+        if deletes or STREAM_PLACEHOLDER in self.options.table:
+            return False
+        publisher = await self._create_publisher(run)
+        if not await commit_and_publish(self._writer, publisher, self._pending, to):
+            return False
+        self._clear_pending_records()
+        return True
+
     async def commit_first_run(self, run: FirstRun) -> bool:
         simple = self.options.on_delete == "keep" and STREAM_PLACEHOLDER not in self.options.table
         return simple and await commit_in_group(self.context, run)
 
     async def publish(self, run: RunSummary) -> None:
-        db = await self._ensure_connected(run.task)
-        transfer = RowTransfer(db, self._schemas, self._ownership)
-        await SqlPublisher(
-            db, self._state, self._schemas, self._ownership, self._verifier, transfer, run, self.options.on_delete
-        ).publish()
+        await (await self._create_publisher(run)).publish()
 
     async def read_history(self, task: str) -> SinkHistory:
         db = await self._ensure_connected(task)
@@ -236,8 +248,9 @@ class SqlSink(Sink[SqlSinkOptions]):
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         verifier = await self._get_verifier(context.task)
-        await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
-        return await verifier.verify_shards(context, shards, discard=discard)
+        async with verifier.db.combine_statements():
+            await verifier.restart_emptied_upsert(context, deletes=self.options.on_delete != "keep")
+            return await verifier.verify_shards(context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
         return await erase_rows(await self._ensure_connected(erasure.task), self._state, self._schemas, erasure)
@@ -253,6 +266,13 @@ class SqlSink(Sink[SqlSinkOptions]):
         if self._db is not None:
             await self._db.close()
             self._db = None
+
+    async def _create_publisher(self, run: RunSummary) -> SqlPublisher:
+        db = await self._ensure_connected(run.task)
+        transfer = RowTransfer(db, self._schemas, self._ownership)
+        return SqlPublisher(
+            db, self._state, self._schemas, self._ownership, self._verifier, transfer, run, self.options.on_delete
+        )
 
     async def _get_verifier(self, task: str) -> SqlVerifier:
         await self._ensure_connected(task)

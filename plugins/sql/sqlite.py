@@ -219,8 +219,8 @@ class Sqlite(Database):
                     index = f"{self.quote_name(f'{copy}_{number}')} ON {self.quote_name(copy)}"
                     await self.execute(f"CREATE UNIQUE INDEX {index} {definition[head.end() :]}")
 
-    async def enforce_constraints(self) -> None:
-        await self.execute("PRAGMA foreign_keys = ON")
+    async def enforce_constraints(self, *, enabled: bool = True) -> None:
+        await self.execute(f"PRAGMA foreign_keys = {enabled:d}")
 
     @contextlib.asynccontextmanager
     async def suspend_foreign_keys(self) -> AsyncIterator[bool]:

@@ -98,6 +98,12 @@ class ShardWriter(SinkPart):
         self._key = self.context.key if self.context.mode == "upsert" else ()
         self._destinations: dict[str, Destination] = {}
 
+    def bypass_staging(self) -> "ShardWriter":
+        """Return a writer that fills the user's tables itself. It knows the destinations that are open."""
+        writer = dataclasses.replace(self, staged=False)
+        writer._destinations = {name: Destination(name) for name in self._destinations}  # noqa: SLF001 -- our copy
+        return writer
+
     def validate_records(self, records: Sequence[Record]) -> int:
         """Return the size of the records as JSON. Raises RecordError if no table can hold one."""
         try:

@@ -1,5 +1,6 @@
-"""Small tasks that share transactions. Real jobs run against real databases, and a plain SELECT is the judge.
+"""Small tasks that share transactions, or need only one.
 
+Real jobs run against real databases, and a plain SELECT is the judge.
 A trigger logs each write to the table, because an upsert that is stored twice would otherwise look the same.
 """
 
@@ -13,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, CollectContext, Erasure, PluginOptions, Record, Source
+from collect_node.plugin import Batch, CollectContext, Erasure, PluginOptions, Record, RunSummary, Source
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
 from node.execution import first_run
 from node.execution.job import JobRun
@@ -204,3 +205,34 @@ async def test_a_run_with_too_few_records_is_not_published(worker: Worker) -> No
     assert (await worker.run("t", [{"id": 1}], least=2)).code == "nothing-usable"
     assert worker.list_receipts() == []
     assert worker.select("SELECT task FROM _collect_targets WHERE published IS NOT NULL") == [("first",)]
+
+
+async def append_run(worker: Worker, number: int, page: list[Record]) -> JobReport:
+    """Execute a run of a task that adds its records to the table `log`."""
+    runs = [f"2030-01-0{day}T00:00:00Z" for day in range(1, number + 1)]
+    past = TaskPast((1,), "a", ["", *runs][-2])
+    sink = {"table": "log", "mode": "append", "key": []}
+    return await worker.run("a", page, sink=sink, key=JobKey("a", runs[-1], "solo", "0"), past=past, replaces=False)
+
+
+async def test_a_run_with_one_commit_needs_no_staging(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the runs that add a column or have a refused row are published separately."""
+    published, publish = list[str](), SqlSink.publish
+
+    async def note_publish(sink: SqlSink, run: RunSummary) -> None:
+        published.append(run.run[9])
+        await publish(sink, run)
+
+    monkeypatch.setattr(SqlSink, "publish", note_publish)
+    worker.session.run("CREATE TABLE log (id bigint CHECK (id > 0))")
+    pages: list[list[Record]] = [[{"id": 1}], [{"id": 2, "n": 2}], [{"id": 3}, {"id": -3}], [{"id": 4, "n": 4}] * 2]
+    reports = [await append_run(worker, number, page) for number, page in enumerate(pages, 1)]
+    assert [(count_stored(report), report.counts.dead) for report in reports] == [(1, 0), (1, 0), (1, 1), (2, 0)]
+    assert published == ["2", "3"]
+
+    for number in range(5, 10):
+        twins = await asyncio.gather(*(append_run(worker, number, [{"id": number}]) for _ in range(3)))
+        assert [*map(count_stored, [*twins, await append_run(worker, number, [{"id": number}])])] == [1] * 4
+    later = [(number, None) for number in range(5, 10)]
+    assert worker.select("SELECT * FROM log") == [(1, None), (2, 2), (3, None), (4, 4), (4, 4), *later]
+    assert len(worker.select("SELECT run FROM _collect_positions WHERE task = 'a'")) == 1

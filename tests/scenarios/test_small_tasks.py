@@ -1,0 +1,130 @@
+"""Small tasks share commits while their workers and their connections are killed. Each row is written once.
+
+SMALL_TASKS and SMALL_KILLS make the random test longer, and SCENARIO_SEED changes its moments.
+"""
+
+import contextlib
+import dataclasses
+import os
+import random
+import signal
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+import psutil
+import pytest
+from aiohttp import web
+
+from tests.plugins.databases import ScratchDatabase, connect_session, postgres
+from tests.plugins.http_server import serve_api
+from tests.plugins.sql.test_group_commit import TABLE, TRIGGERS
+from tests.plugins.sql.test_pool import kill_sessions
+from tests.scenarios.mesh import Mesh, Node, fetch_cluster, wait_until
+
+__all__ = ["postgres"]
+
+TASKS = int(os.environ.get("SMALL_TASKS", "300"))
+KILLS = int(os.environ.get("SMALL_KILLS", "2"))
+HOLD = """
+CREATE FUNCTION hold() RETURNS trigger AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END'
+LANGUAGE plpgsql"""
+HOLD_COMMITS = """
+CREATE CONSTRAINT TRIGGER hold AFTER INSERT ON _collect_identities DEFERRABLE INITIALLY DEFERRED
+FOR EACH ROW EXECUTE FUNCTION hold()"""
+
+pytestmark = pytest.mark.processes
+
+
+async def answer_item(request: web.Request) -> web.Response:
+    number = int(request.path[1:])
+    return web.json_response({"id": number, "n": number * number, "note": f"item {number}"})
+
+
+def kill_workers(node: Node) -> None:
+    for worker in psutil.Process(node.pid).children():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            worker.send_signal(signal.SIGKILL)
+
+
+@pytest.fixture
+async def small_tasks(postgres: ScratchDatabase, tmp_path: Path) -> AsyncIterator["SmallTasks"]:
+    postgres.run(TABLE, "CREATE TABLE writes (id bigint)", *TRIGGERS["postgresql"], HOLD)
+    mesh = Mesh(tmp_path, ["a"])
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
+    async with serve_api() as api, mesh:
+        api.handler = answer_item
+        yield SmallTasks(mesh.nodes[0], postgres, api.build_url("/"))
+
+
+@dataclasses.dataclass
+class SmallTasks:
+    """Each task gets one item from `api`, and stores it in the table `items`."""
+
+    node: Node
+    base: ScratchDatabase
+    api: str
+    count: int = 0
+
+    async def submit(self, more: int) -> None:
+        sink = {"plugin": "sql", "url": self.base.url, "table": "items", "key": ["id"]}
+        sources = ({"plugin": "http", "url": f"{self.api}{self.count + number}"} for number in range(more))
+        lines = [msgspec.json.encode({"source": source, "sink": sink}) for source in sources]
+        async with self.node.open_client() as client:
+            self.count += (await client.submit_batch(b"\n".join(lines))).accepted
+
+    async def wait_for_success(self) -> None:
+        async def have_succeeded() -> bool:
+            states = (await fetch_cluster(self.node)).tasks
+            assert not states.get("failed")
+            return states.get("succeeded") == self.count
+
+        await wait_until(have_succeeded, "all tasks succeed", 120 + self.count)
+
+    def check_rows(self) -> None:
+        expected = [{"id": number, "n": number * number, "note": f"item {number}"} for number in range(self.count)]
+        assert self.base.fetch_rows("SELECT * FROM items ORDER BY id") == expected
+        assert [row["id"] for row in self.base.fetch_rows("SELECT id FROM writes ORDER BY id")] == [*range(self.count)]
+
+
+async def test_a_kill_during_a_shared_commit_writes_no_row_twice(small_tasks: SmallTasks) -> None:
+    """The server completes the COMMIT of a killed worker, so these tasks are stored but not reported."""
+    base = small_tasks.base
+    await small_tasks.submit(1)
+    await small_tasks.wait_for_success()
+    base.run(HOLD_COMMITS)
+
+    async def list_commits() -> list[dict[str, int]]:
+        return base.fetch_rows("SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
+
+    for victim in ("workers", "connections"):
+        with connect_session(base.url) as session:
+            session.run("SELECT pg_advisory_lock(1)")
+            await small_tasks.submit(30)
+            commits = await wait_until(list_commits, "a commit waits")
+            if victim == "workers":
+                kill_workers(small_tasks.node)
+            else:
+                base.run(*(f"SELECT pg_terminate_backend({commit['pid']})" for commit in commits))
+        await small_tasks.wait_for_success()
+        small_tasks.check_rows()
+
+
+async def test_kills_at_random_moments_write_no_row_twice(small_tasks: SmallTasks) -> None:
+    rng = random.Random(int(os.environ.get("SCENARIO_SEED", "0")))
+    await small_tasks.submit(1)
+    await small_tasks.wait_for_success()
+    for turn in range(KILLS):
+        await small_tasks.submit(TASKS // KILLS)
+        rows = small_tasks.count - rng.randrange(TASKS // KILLS)
+
+        async def has_rows(rows: int = rows) -> bool:
+            return bool(small_tasks.base.fetch_rows(f"SELECT 1 FROM items OFFSET {rows - 1} LIMIT 1"))
+
+        await wait_until(has_rows, f"{rows} rows", 120, every=0.01)
+        if turn % 2:
+            kill_workers(small_tasks.node)
+        else:
+            kill_sessions(small_tasks.base)
+    await small_tasks.wait_for_success()
+    small_tasks.check_rows()
