@@ -128,6 +128,8 @@ class Source(Plugin[OptionsT]):
         schema: The types that `plan` has inferred from a sample. All shards find them in `CollectRequest.schema`.
         stream_options: The options that name the only stream of a task. The first that is set stands for `{stream}`.
         stream_filters: The options that only select among several streams. Changing them restarts no stream.
+        planned_bytes: `plan` may set it to the size of what it covers, if reading that twice is cheap and harmless. The
+            node may then collect a small run at once, without scheduling its shards.
         source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
             Once the run is published, later plans find them in `CollectRequest.source_state`.
 
@@ -147,6 +149,7 @@ class Source(Plugin[OptionsT]):
     schema: Schema = Schema()
     stream_options: ClassVar[tuple[str, ...]] = ("stream",)
     stream_filters: ClassVar[tuple[str, ...]] = ()
+    planned_bytes: int | None = None
     source_state: Mapping[str, Any] = MappingProxyType({})
 
     def __init_subclass__(cls, **keywords: Any) -> None:

@@ -6,12 +6,23 @@ batches as usual. So the source is read only once.
 
 Until then the shard assumes that the sink holds nothing of it. If that turns out to be wrong, because an earlier
 attempt has committed, the attempt starts over as after any `PositionMoved`.
+
+A run that needs a plan takes three jobs. If the source says that it is small, the job that plans tries to do all three.
+If the sink declines, that job drops the records, and the run continues as usual.
 """
 
+import contextlib
 from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, FirstRun, Position, PositionMoved, Source
+from node.core.protocol.jobs import FixedPlan
 from node.execution.dead_letters import DeadLetters
+from node.execution.loop import JobControl
+from node.execution.pipeline import Pipeline
 from node.execution.plugins import JobPlugins
 from node.execution.records import to_json_batch
 from node.execution.sink_check import build_identity, encode_identity
@@ -19,6 +30,8 @@ from node.execution.sinks import ShardSinks
 
 MAX_RECORDS, MAX_BYTES, MAX_BATCHES = 1000, 1 << 20, 20
 """The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""
+MAX_PLANNED_BYTES = 64 << 10
+"""The largest source that is read while it is planned. It is read in vain if the sink declines."""
 
 
 def may_commit_first_run(plugins: JobPlugins) -> bool:
@@ -33,8 +46,40 @@ def may_commit_first_run(plugins: JobPlugins) -> bool:
     return rereadable and spec.sink[0].get("mode") in sink.first_run_modes
 
 
+def is_small_first_run(plugins: JobPlugins, source: Source) -> bool:
+    """Check whether the job that has planned with this source should try `publish_small_run`."""
+    limits, size = plugins.spec.limits, source.planned_bytes
+    limited = limits.rate or limits.rate_key or limits.shards or plugins.stream_name
+    return size is not None and size <= MAX_PLANNED_BYTES and not limited and may_commit_first_run(plugins)
+
+
+async def publish_small_run(plugins: JobPlugins, plan: FixedPlan, control: JobControl) -> dict[str, Any]:
+    """Run the only shard of a plan, and offer both to the sink. Returns the fields of the report; none if declined."""
+    if len(plan.shards) != 1:
+        return {}
+    key = replace(plugins.job.key, kind="shard", shard=plan.shards[0].key)
+    shard = plugins.derive_plugins(
+        replace(plugins.job, key=key, plan=plan.shards[0], schema=plan.schema, dead_budget=0)
+    )
+    sinks = DeferredSinks(shard, msgspec.to_builtins(plan))
+    pipeline = Pipeline(shard, plugins.process_host, control, lambda _: None, sinks)
+    try:
+        with contextlib.suppress(Exception):  # the shard meets the same error, and reports it
+            await pipeline.run()
+    finally:
+        await pipeline.close()
+    return {**pipeline.progress.build_final_fields(), "published": True} if pipeline.done and sinks.published else {}
+
+
+class _Declined(Exception):
+    """The sink has not taken a run from the job that plans it."""
+
+
 class DeferredSinks(ShardSinks):
-    """The only sink of a shard, which is opened as late as possible. `plan`: that of the run, if it has one."""
+    """The only sink of a shard, which is opened as late as possible.
+
+    `plan`: that of the run, if this job is making it. The sink is then never opened, and `_Declined` is raised instead.
+    """
 
     def __init__(self, plugins: JobPlugins, plan: Position = None) -> None:
         super().__init__(plugins)
@@ -99,6 +144,8 @@ class DeferredSinks(ShardSinks):
         held, self._held = self._held, None
         if held is None:
             return
+        if self._plan is not None:
+            raise _Declined
         await self._open_sink(0)
         if self.opened_at.position is not None:
             raise PositionMoved(self.opened_at.position)

@@ -186,6 +186,7 @@ class JobRun:
             "notes": plan.notes,
             "schema": plan.schema,
             "stream_plans": plan.streams,
+            **planner.published,
         }
 
     async def _run_shard(self, *, publish: bool) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import hashlib
 import re
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Checkpoint, Effect, Permanent, PositionMoved, Schema, ShardPlan, Since, Sink, Source
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
+from node.execution.first_run import is_small_first_run, publish_small_run
 from node.execution.loop import JobControl
 from node.execution.plugins import JobPlugins
 from node.execution.sink_check import SinkConflict, verify_sink
@@ -53,6 +55,8 @@ class RunPlanner:
         self._source_step = self.step = f"source {plugins.source}"
         self._temporary: list[Exception] = []
         """The temporary errors of the streams since the last one that was planned."""
+        self.published: dict[str, Any] = {}
+        """More fields for the report, if the run was small enough to be published at once."""
 
     async def plan_run(self) -> FixedPlan:
         """Raises PlanInterrupted, and the errors of plugins."""
@@ -140,17 +144,13 @@ class RunPlanner:
 
     async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         """Plan the shards of one stream, check its sinks, and return the plan that counts."""
-        self.step, job = self._source_step, plugins.job
-        source.source_state, source.schema = {}, Schema()
-        shards = await self._control.wait_interruptibly(lambda: source.plan(plugins.build_request()))
-        if shards is None:
-            raise PlanInterrupted
-        check_shard_keys(shards)
-        check_plan_size(shards)
-        schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
-        plan = FixedPlan(
-            tuple(shards), job.since, dict(source.source_state), schema, (job.stream,) if job.stream else ()
-        )
+        plan = await self._ask_source(source, plugins)
+        if is_small_first_run(plugins, source):
+            single = plugins.derive_plugins(replace(plugins.job, hints={**plugins.job.hints, "shards": 1}))
+            whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)
+            if published := await publish_small_run(plugins, whole, self._control):
+                self.published = published
+                return whole
         async with contextlib.AsyncExitStack() as stack:
             sinks = [
                 await stack.enter_async_context(self._verify_sink(plugins, at)) for at in range(len(plugins.spec.sink))
@@ -160,6 +160,19 @@ class RunPlanner:
                     self.step = f"sink {plugins.spec.sink[index]['plugin']}"
                     return await agree_on_plan(plugins, index, sink, plan)
         return plan
+
+    async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
+        self.step, job = self._source_step, plugins.job
+        source.source_state, source.schema = {}, Schema()
+        shards = await self._control.wait_interruptibly(lambda: source.plan(plugins.build_request()))
+        if shards is None:
+            raise PlanInterrupted
+        check_shard_keys(shards)
+        check_plan_size(shards)
+        schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
+        return FixedPlan(
+            tuple(shards), job.since, dict(source.source_state), schema, (job.stream,) if job.stream else ()
+        )
 
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int) -> AsyncIterator[Sink]:

@@ -126,14 +126,13 @@ class JobPlugins:
 
     def __init__(self, job: Job, host: PluginHost) -> None:
         self.job = job
-        self.registry = host.registry
         self.key = job.key
         """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
         self.secret_values: set[str] = set()
         self.spec = decode_job_spec(job.spec)
         if job.stream is not None or (b"{stream}" in job.spec and not job.legacy):
             self.spec = narrow_spec(self.spec, job.stream, host.registry)
-        self.registry, self._shared_host = host.registry, host
+        self.registry, self.process_host = host.registry, host
         self._host = host.isolate_for(job) if self.spec.isolated else host
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.source = str(self.spec.source["plugin"])
@@ -145,7 +144,7 @@ class JobPlugins:
 
     def derive_plugins(self, job: Job) -> "JobPlugins":
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
-        plugins = JobPlugins(job, self._shared_host)
+        plugins = JobPlugins(job, self.process_host)
         plugins.secret_values = self.secret_values
         return plugins
 

@@ -15,7 +15,8 @@ its rows; see `plugins.sql.ownership`.
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Hashable, Sequence
+import itertools
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -202,9 +203,7 @@ class CommitGroup:
             else:
                 receipts |= {member: _build_receipt(member, fields).encode_row() for member in alike}
         if receipts:
-            tasks, targets = [member.run.context.task for member in receipts], [self._options.table] * len(receipts)
-            columns = {"task": tasks, "target": targets, "identity": [*receipts.values()]}
-            await db.insert_rows(self._options.schema, IDENTITIES, columns)
+            await _insert_receipts(db, state, self._options.table, receipts)
         return receipts, unfit
 
     async def _create_writer(self, db: Database, state: StateTables, *, registered: bool) -> ShardWriter | None:
@@ -261,6 +260,14 @@ async def _find_known_tasks(db: Database, state: StateTables, target: str, tasks
         f"SELECT task FROM {names[TABLES]} WHERE target = {PLACEHOLDER} AND task = {PLACEHOLDER}"
     )
     return {task for (task,) in await db.fetch_rows(statement, *values, *values, target, GROUP_TASK)}
+
+
+async def _insert_receipts(db: Database, state: StateTables, target: str, receipts: Mapping[_Member, str]) -> None:
+    """Raise Permanent (code "refused") if another executor of one of these tasks has come first."""
+    rows = sorted((member.run.context.task, target, receipt) for member, receipt in receipts.items())
+    placeholders = ", ".join([f"({PLACEHOLDER}, {PLACEHOLDER}, {PLACEHOLDER})"] * len(rows))
+    statement = f"INSERT INTO {state.quoted_names[IDENTITIES]} (task, target, identity) VALUES {placeholders}"
+    await db.execute(statement, *itertools.chain.from_iterable(rows))
 
 
 def _build_receipt(member: _Member, fields: list[str]) -> Receipt:

@@ -63,6 +63,8 @@ NUL = b"\\u0000"
 """The character NUL in JSON."""
 FETCH_ROWS = 200
 """Rows between two checks of how large a page has become."""
+MAX_INSERT_ROWS = 500
+"""The most rows that an upsert sends as literals."""
 COPY_BYTES = 1 << 20
 """About the most bytes of one COPY. On a slow network, a longer one would look stalled; see `_END_STALLED`."""
 
@@ -379,11 +381,17 @@ class Postgresql(ServerDatabase):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
+        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table.
+
+        An upsert of a few rows is a plain INSERT instead. That saves three round trips and the writes to the catalogue.
+        """
         if not on_conflict:
             await self._copy_rows(schema, table, columns)
             return
         target, listed = self.quote_table(schema, table), self.quote_columns(columns)
+        if rows := _format_few_rows(columns):
+            await self.execute(f"{self.build_insert_prefix(target, listed)} VALUES {rows} {on_conflict}")
+            return
         buffer = f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}"
         await self.execute(
             f"CREATE TEMP TABLE IF NOT EXISTS {buffer} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
@@ -586,6 +594,23 @@ def _format_element(value: Any) -> str:
         return _format_array(value)
     text = to_text(encode_float(value) if isinstance(value, float) else value)
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def _format_few_rows(columns: Mapping[str, Sequence[Any]]) -> str:
+    """Write rows as a list for VALUES. Returns "" if they are better sent with COPY.
+
+    The literals have no type, so the server reads each as it would read it from COPY.
+    """
+    if any(len(values) > MAX_INSERT_ROWS for values in columns.values()):
+        return ""
+    text = ",".join(f"({','.join(map(_quote_literal, row))})" for row in zip(*columns.values(), strict=True))
+    return text if len(text) <= COPY_BYTES and PLACEHOLDER not in text else ""
+
+
+def _quote_literal(value: Any) -> str:
+    if value is None:
+        return "NULL"
+    return "E'" + to_text(value).replace("\\", "\\\\").replace("'", "''") + "'"
 
 
 def _encode_csv(rows: Iterable[Row]) -> Iterator[bytes]:

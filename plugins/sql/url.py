@@ -123,6 +123,7 @@ class PasswordInUrl(ValueError):
     """The URL contains the password."""
 
 
+@functools.lru_cache(64)
 def parse_database_url(url: str) -> DatabaseUrl:
     """Parse a URL. Raises ValueError with a message for the user."""
     scheme, colon, rest = url.partition(":")

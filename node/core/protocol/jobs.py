@@ -248,6 +248,8 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     for that many seconds.
     `lost_shards`: finished shards that must run again, because a sink has lost their records.
     `sink_generation`: set if a sink disagrees with the mesh about the past: the newest generation in that sink.
+    `published`: the job that planned has also run the only shard and published the run. The report has the position
+    and the counts of that shard. A steward that ignores this leases both jobs, and they find nothing left to do.
     `blamed`: the job has failed because its task hung or crashed a worker process that served no other task.
     """
 
@@ -277,6 +279,7 @@ class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     blamed: bool = False
     schema: Any = None
     stream_plans: tuple[StreamPlan, ...] = ()
+    published: bool = False
 
 
 class BundleReport(msgspec.Struct, frozen=True):

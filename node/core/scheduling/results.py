@@ -12,7 +12,7 @@ from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol import messages
-from node.core.protocol.jobs import JobCounts, JobReport
+from node.core.protocol.jobs import JobCounts, JobReport, hash_position
 from node.core.scheduling.dead_letters import (
     build_letter_facts,
     chunk_letters,
@@ -257,7 +257,22 @@ class ResultRecorder:
             run.since, run.facts_dirty = (report.since.value, report.since.inclusive), True
         run.phase = "wait"
         run.step.state = "succeeded"
+        run.published_plan = report if report.published else None
         self._planned.append(task)
+
+    def finish_published_plan(self, task: LiveTask, run: LiveRun) -> None:
+        """End a run that its plan has published already. Call it when the run has its shards."""
+        report, run.published_plan = run.published_plan, None
+        if report is None or run.phase != "shards" or [*run.shards] != [report.plans[0].key]:
+            return
+        (shard,), planned = run.shards.values(), report.plans[0]
+        if shard.state == "pending" and hash_position([shard.plan.start, shard.plan.end]) == hash_position(
+            [planned.start, planned.end]
+        ):
+            shard.state, shard.node = "leased", run.step.node
+            self._apply_report(task, run, shard, msgspec.structs.replace(report, state="done"))
+            if run.step.key == "publish":
+                self._handle_shard_success(task, run, run.step)
 
     def await_plan_writes(self, write_ids: dict[int, int]) -> None:
         """Make the runs whose plans were just written wait until those writes are settled."""

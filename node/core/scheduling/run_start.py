@@ -284,7 +284,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         known=run.known_fields,
         pause=task.needs_quorum,
         high=shard.max_cursor,
-        least=run.min_records if run.solo else 0,
+        least=run.min_records if run.solo or plans else 0,
         notes=source_state,
         schema=run.schema,
         legacy=task.is_legacy,

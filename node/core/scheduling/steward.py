@@ -162,6 +162,7 @@ class Steward:
             else:
                 run.adopt_plan(plan.shards, plan.schema, plan.streams)
             run.advance_phase()
+            self.results.finish_published_plan(task, run)
             self._advance_task(task)
 
     # ---- time

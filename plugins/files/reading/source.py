@@ -513,7 +513,8 @@ class FileSource(Source[FileOptionsT]):
         inputs = list_inputs(self._location, self._input_options)
         self._column_flags = self._flag_partition_columns(inputs)
         wanted = request.hints.get("shards")
-        size = sum(input_file.size for input_file in inputs) / wanted if wanted else DEFAULT_SHARD_BYTES
+        self.planned_bytes = sum(input_file.size for input_file in inputs)
+        size = self.planned_bytes / wanted if wanted else DEFAULT_SHARD_BYTES
         if request.mode == "full":
             return self._plan_shards([self._pin_whole_file(input_file) for input_file in inputs], size)
         seen_files = request.source_state
