@@ -63,7 +63,7 @@ class Plugin(ABC, Generic[OptionsT]):
             there, so it must not evaluate expressions, patterns or templates, or parse data from outside.
         typed: For a sink or a transform: it takes `Columns`, and values in both of their forms (see `types`). Otherwise
             it gets lists of records with JSON values.
-        operational_options: The options of a source or transform that do not affect its output, such as timeouts and
+        operational_options: The options of a plugin that do not affect its output, such as timeouts and
             credentials. If the user changes only these, the task keeps its cursor and its records.
         context: What the node provides. Set by `initialize`.
         options: The options from the task file, with the values of secrets filled in. Set by `initialize`.

@@ -4,7 +4,6 @@ import pytest
 
 from plugins.files.stores.bucket import S3, Bucket
 from plugins.files.stores.bucket_store import BucketStore
-from plugins.files.writing.commits import COMMITS_FOLDER
 from tests.servers import open_bucket
 
 
@@ -21,7 +20,7 @@ class Files:
         self._objects.put(path, data)
 
     def open_store(self, folder: str) -> BucketStore:
-        return BucketStore(Bucket(f"s3://files/{folder}", self.access, ""), COMMITS_FOLDER)
+        return BucketStore(Bucket(f"s3://files/{folder}", self.access, ""))
 
 
 @pytest.fixture

@@ -63,7 +63,10 @@ async def collect_drops(
 
 
 def read_manifest(folder: Path) -> dict[str, Any]:
+    """The manifest, with the parts of all its pages."""
     content: dict[str, Any] = json.loads((folder / "_manifest.json").read_bytes())
+    while content["parts"] and (page := content["parts"][0].get("manifest")):
+        content["parts"][:1] = json.loads((folder / page).read_bytes())["parts"]
     return content
 
 

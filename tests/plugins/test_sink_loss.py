@@ -86,7 +86,7 @@ async def test_what_vanished_is_not_published_as_if_it_were_whole(tmp_path: Path
 
 async def test_a_part_that_vanished_is_not_published(tmp_path: Path) -> None:
     await commit_shard(tmp_path, make_jsonl_sink, "a", ROWS, "append")
-    (part,) = (tmp_path / "out").glob(".*.tmp")
+    (part,) = (tmp_path / "out").rglob(".*.tmp")
     part.rename(tmp_path / "aside")
     with pytest.raises(Retryable, match="run committed are missing"):
         await publish_run(tmp_path, make_jsonl_sink, "a")
@@ -167,7 +167,7 @@ async def test_a_publish_that_a_full_disk_stops_has_published_nothing(tmp_path: 
         assert stopped == (disk.left < 0)
         if not stopped:
             break
-        assert not list((base / "out/_commits").glob("*/@published*")), f"room for {room} files"
+        assert not list((base / "out/_commits").glob("@log/*")), f"room for {room} files"
     assert room > 2
     assert read_published_jsonl(base / "out") == ROWS
 
@@ -178,7 +178,7 @@ def test_a_full_disk_keeps_nothing_of_what_it_did_not_take(tmp_path: Path, monke
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="no room"):
-        FolderStore(FolderRoots(tmp_path), "").write_temp(b"x" * 1000)
+        FolderStore(FolderRoots(tmp_path), "").write_new_file("a", b"x" * 1000)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pytest
 from pyarrow import csv as arrow_csv
 
-from plugins.files.writing.commits import MANIFEST_FILE
+from plugins.files.writing.manifest import MANIFEST_FILE
 from tests.plugins.databases import ScratchDatabase
 
 SOURCE = Path(__file__).parents[3] / "shared" / "data" / "flights.csv.zip"

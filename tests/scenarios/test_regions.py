@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from collect_node.schema.tasks import Task
-from plugins.files.writing.commits import MANIFEST_FILE
+from plugins.files.writing.manifest import MANIFEST_FILE
 from tests.scenarios.mesh import (
     Node,
     NodeSetup,

@@ -494,7 +494,8 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry, *, legacy: bool = 
         drop_operational_options(registry.find_plugin("transform", table["plugin"]), table) for table in spec.transform
     ]
     covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
-    return (source, spec.sink, transforms, spec.mode, spec.incremental, covers, spec.isolated, spec.combine_streams)
+    sinks = [drop_operational_options(registry.find_plugin("sink", table["plugin"]), table) for table in spec.sink]
+    return (source, sinks, transforms, spec.mode, spec.incremental, covers, spec.isolated, spec.combine_streams)
 
 
 def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Registry) -> ReplaceSpec:

@@ -4,9 +4,10 @@ Source. `csv_dialect` has the options and recognises what they leave open, and `
 quote character is cut into shards at line ends, without parsing it.
 
 Sink. UTF-8, LF, a header in each part. The columns come from the option `columns`, else from the task, else from the
-shard's first batch in order of appearance. They are fixed for the whole shard: a missing field is null, and a record
-with any other field is refused. Null is written as the text of the option `null`. Booleans, lists and objects are
-written as JSON.
+shard's first batch: those of the runs that it adds to, those of its schema, and then the others in order of appearance.
+They are fixed for the whole shard: a missing field is null, and a record with any other field is refused. Publishing
+gives all files of a run the columns of all its shards. Null is written as the text of the option `null`. Booleans,
+lists and objects are written as JSON.
 """
 
 import contextlib
@@ -15,9 +16,9 @@ import io
 import itertools
 import shutil
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
-from collect_node.plugin import Checkpoint, Erasure, Permanent, Record, RecordError, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Erasure, Permanent, Record, RecordError, SinkContext
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 from plugins.files.formats.csv_dialect import CsvOptions
@@ -28,7 +29,6 @@ from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileSource
 from plugins.files.stores.inputs import InputFile
 from plugins.files.stores.store import NewFile
-from plugins.files.writing.export import read_csv_header
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
 from plugins.formats import STANDARD, compile_layout
@@ -113,14 +113,30 @@ class CsvSink(FileSink[CsvSinkOptions]):
     """A folder of CSV files, or a single file."""
 
     format = "csv"
+    _is_provisional = False
+    """The columns are those of an announcement, so the first records may still add some."""
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
         self.columns = list(self.options.columns) or self.columns or list(context.fields)
         return checkpoint
 
+    def _announce_stream(self, batch: Batch) -> None:
+        self._is_provisional |= not self.columns
+        if self._is_provisional and batch.schema.fields:
+            self.columns = self._choose_columns(batch)
+
+    def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
+        if self._is_provisional or not self.columns:
+            self.columns, self._is_provisional = self._choose_columns(batch), False
+        return super()._encode_batch(batch)
+
+    def _choose_columns(self, batch: Batch) -> list[str]:
+        earlier = [] if self._context.replaces else self._read_published_columns()
+        known = [] if self.context.legacy else [*earlier, *(field.name for field in batch.schema.fields)]
+        return list(dict.fromkeys(itertools.chain(known, *batch.records)))
+
     def _encode_records(self, records: Sequence[Record]) -> bytes:
-        self.columns = self.columns or list(dict.fromkeys(name for record in records for name in record))
         columns, null = self.columns, self.options.null
         known = frozenset(columns)
         for shape in dict.fromkeys(map(tuple, records)):
@@ -137,22 +153,20 @@ class CsvSink(FileSink[CsvSinkOptions]):
         return PartWriter(self._store, visible, self._encode_rows([self.columns]))
 
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
-        """Write one header for all. If the parts have different columns, the file has all of them."""
-        headers = [read_csv_header(self._store, name) for name in parts]
-        if set(headers) == {self._encode_rows([columns])} or not columns:
-            for number, name in enumerate(parts):
-                with self._store.open_file(name) as part:
-                    part.seek(len(headers[0]) if number else 0)
-                    shutil.copyfileobj(part, file, COPY_BYTES)
-            return
-        file.write(self._encode_rows([columns]))
+        header, null = self._encode_rows([columns]) if columns or parts else b"", self.options.null
+        file.write(header)
+        csv.field_size_limit(MAX_FIELD_CHARS)
         for name in parts:
-            with self._store.open_file(name) as part, io.TextIOWrapper(part, "utf-8", newline="") as text:
-                rows = csv.DictReader(text, delimiter=self.options.delimiter, restval=self.options.null)
-                while chunk := [
-                    [row.get(column, self.options.null) for column in columns] for row in itertools.islice(rows, 2000)
-                ]:
-                    file.write(self._encode_rows(chunk))
+            with io.BufferedReader(cast("io.RawIOBase", self._store.open_file(name))) as part:
+                if part.read(len(header)) == header:
+                    shutil.copyfileobj(part, file, COPY_BYTES)
+                    continue
+                part.seek(0)
+                with io.TextIOWrapper(part, "utf-8", newline="") as text:
+                    reader = csv.DictReader(text, delimiter=self.options.delimiter, restval=null)
+                    rows = ([row.get(column, null) for column in columns] for row in reader)
+                    while chunk := list(itertools.islice(rows, 2000)):
+                        file.write(self._encode_rows(chunk))
 
     def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         matched = 0

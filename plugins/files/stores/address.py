@@ -58,12 +58,12 @@ def list_hosts(options: PathOptions) -> list[str]:
     return [options.path] if is_url(options.path) else []
 
 
-async def open_store(context: PluginContext, path: str, immutable_prefix: str) -> FileStore:
+async def open_store(context: PluginContext, path: str) -> FileStore:
     """Open the store of a sink; see `BucketStore`. Raises CollectError if the node may not connect to it."""
     if not is_url(path):
         return FolderStore(context.roots, path)
     s3 = context.options.s3 or S3()
-    return BucketStore(Bucket(path, s3, await check_network(context, s3)), immutable_prefix)
+    return BucketStore(Bucket(path, s3, await check_network(context, s3)))
 
 
 async def open_location(context: PluginContext) -> FileLocation:

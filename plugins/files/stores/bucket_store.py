@@ -1,13 +1,12 @@
 """Where file sinks write in a bucket. Objects appear atomically. If writers race to create a name, exactly one wins.
 
-Requests are slow, so `refresh_listing` lists everything at once, and commit records are read once and then kept in
-memory. A folder exists if it has an object; `make_folder` creates one with the name FOLDER_MARKER.
+Requests are slow, so `cache_folder` lists a whole folder at once, and keeps the files that are read from it in memory.
+A folder exists if it has an object; `make_folder` creates one with the name FOLDER_MARKER.
 """
 
 import contextlib
-import secrets
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO
 
@@ -56,16 +55,20 @@ class BucketListing:
 
 
 class BucketStore(FileStore):
-    def __init__(self, bucket: Bucket, immutable_prefix: str | None = None) -> None:
-        """`immutable_prefix`: files in this folder never change, so they are read only once."""
+    def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
         self._prefix = f"{self._bucket.path.strip('/')}/".lstrip("/")
-        self._immutable_prefix = immutable_prefix
         self._cache: dict[str, bytes] = {}
+        self._cached_prefix = ""
         self._listing: BucketListing | None = None
 
-    def refresh_listing(self) -> None:
-        self._listing = BucketListing(self.list_tree(""))
+    @contextlib.contextmanager
+    def cache_folder(self, folder: str) -> Iterator[None]:
+        self._cached_prefix, self._listing = f"{folder}/".lstrip("/"), BucketListing(self.list_tree(folder))
+        try:
+            yield
+        finally:
+            self._cache, self._listing = {}, None
 
     def prefetch_folders(self, folders: Iterable[str]) -> None:
         names = (f"{folder}/{name}" for folder in folders for name in self.list_files(folder))
@@ -77,7 +80,7 @@ class BucketStore(FileStore):
             return known
         with contextlib.suppress(FileNotFoundError), self._bucket.translate_errors():
             data = bytes(self._bucket.store.get(self._prefix + name).bytes())
-            if self._immutable_prefix and name.startswith(self._immutable_prefix):
+            if self._get_listing(name) is not None:
                 self._cache[name] = data
             return data
         return None
@@ -105,8 +108,7 @@ class BucketStore(FileStore):
         self._cache.pop(name, None)
         self._put_object(name, data)
 
-    def write_temp(self, data: bytes) -> str:
-        name = f".{secrets.token_hex(8)}.new"
+    def write_new_file(self, name: str, data: bytes) -> str:
         self._put_object(name, data)
         return name
 
@@ -125,15 +127,16 @@ class BucketStore(FileStore):
             return self._bucket.open_object(self._bucket.store.head(self._prefix + name))
 
     def get_size(self, name: str) -> int | None:
-        return self._fetch_size(name) if self._listing is None else self._listing.sizes.get(name)
+        listing = self._get_listing(name)
+        return self._fetch_size(name) if listing is None else listing.sizes.get(name)
 
     def list_files(self, folder: str = "") -> list[str]:
-        listing = self._listing
+        listing = self._get_listing(folder)
         names = self._list_children(folder)[0] if listing is None else listing.files.get(folder, set())
         return sorted(names - {FOLDER_MARKER})
 
     def list_folders(self, folder: str = "") -> list[str]:
-        listing = self._listing
+        listing = self._get_listing(folder)
         return sorted(self._list_children(folder)[1] if listing is None else listing.folders.get(folder, set()))
 
     def make_folder(self, folder: str) -> None:
@@ -146,7 +149,8 @@ class BucketStore(FileStore):
                 self._bucket.store.copy(self._prefix + name, self._prefix + to)
         except FileNotFoundError:
             return False
-        self._update_listing(to, self.get_size(name) or 0)
+        if self._listing is not None:
+            self._update_listing(to, self.get_size(name) or 0)
         self.remove_files([name])
         return True
 
@@ -163,7 +167,11 @@ class BucketStore(FileStore):
         self.remove_files(self.list_tree(folder))
 
     def close(self) -> None:
-        self._listing = None
+        """Do nothing: the client has no state."""
+
+    def _get_listing(self, name: str) -> BucketListing | None:
+        """Return the cached listing, if it covers this file or folder."""
+        return self._listing if f"{name}/".startswith(self._cached_prefix) else None
 
     def _put_object(self, name: str, data: bytes, *, new: bool = False) -> None:
         with self._bucket.translate_errors():

@@ -8,6 +8,7 @@ import errno
 import os
 import secrets
 from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager
 from typing import IO, Protocol
 
 from collect_node.plugin import Permanent, Retryable
@@ -43,7 +44,7 @@ class NewFile(Protocol):
     """A file that is being written. Readers never see it half written."""
 
     def write(self, data: bytes | bytearray, /) -> object: ...
-    def finish(self) -> None:
+    def finish(self) -> object:
         """Complete the file and make it durable."""
 
     def discard(self) -> None: ...
@@ -52,11 +53,13 @@ class NewFile(Protocol):
 class FileStore(Protocol):
     """A folder for one sink. Names are relative to it; `/` leads into inner folders. Methods raise OSError."""
 
-    def refresh_listing(self) -> None:
-        """Refresh the view. `has_file`, `get_size` and the listings may miss others' changes until the next call."""
+    def cache_folder(self, folder: str) -> AbstractContextManager[None]:  # noqa: ARG002 -- local reads are fast
+        """Announce many reads below a folder. Inside the block, they may miss the changes of other nodes."""
+        return contextlib.nullcontext()
 
-    def prefetch_folders(self, folders: Iterable[str]) -> None:
-        """Announce that the files of these folders will be read soon."""
+    def prefetch_folders(self, folders: Iterable[str]) -> None:  # noqa: ARG002 -- as above
+        """Announce, inside `cache_folder`, that the files of these folders will be read soon."""
+        return
 
     def read_file(self, name: str) -> bytes | None:
         """Return the content of a file; None if it is missing."""
@@ -69,8 +72,17 @@ class FileStore(Protocol):
     def replace_file(self, name: str, data: bytes) -> None:
         """Create or replace a file. Readers see either the old or the new one."""
 
-    def write_temp(self, data: bytes) -> str:
-        """Write a file under a hidden name, for `move_file`, and return the name."""
+    def write_new_file(self, name: str, data: bytes) -> str:
+        """Write a file under a name that nobody else uses, for `move_file`, and return the name."""
+        file = self.start_file(name)
+        try:
+            file.write(data)
+            file.finish()
+        except BaseException:
+            with contextlib.suppress(OSError):  # report the first error, not this one
+                file.discard()
+            raise
+        return name
 
     def start_file(self, name: str) -> NewFile: ...
     def open_file(self, name: str) -> IO[bytes]: ...
@@ -84,6 +96,11 @@ class FileStore(Protocol):
         """List the names of the files in a folder, sorted; none if it is missing."""
 
     def list_folders(self, folder: str = "") -> list[str]: ...
+    def list_paths(self, folder: str, *, files: bool = False) -> list[str]:
+        """List the full names of the subfolders of a folder, or those of its files."""
+        names = self.list_files(folder) if files else self.list_folders(folder)
+        return [f"{folder}/{name}".lstrip("/") for name in names]
+
     def make_folder(self, folder: str) -> None: ...
     def move_file(self, name: str, to: str) -> bool:
         """Rename a file, replacing any file of the new name. Returns False if the file is gone."""
@@ -93,7 +110,14 @@ class FileStore(Protocol):
 
     def remove_folder(self, folder: str) -> None: ...
     def close(self) -> None:
-        """Release the folder and forget the view of `refresh_listing`. The store may be used again."""
+        """Release the folder. The store may be used again."""
+
+
+def rename_file(store: FileStore, name: str, to: str) -> bool:
+    """Move a file. Returns False if it is gone. Raises Retryable if the store says so, but still has the file."""
+    if not (moved := store.move_file(name, to)) and store.has_file(name):
+        raise Retryable(f"{name} could not be renamed to {to}; try again", code="conflict")
+    return moved
 
 
 class FolderStore(FileStore):
@@ -103,12 +127,6 @@ class FolderStore(FileStore):
         self._tree, self._path = (roots, path) if isinstance(roots, Tree) else roots.open_tree(path)
         self._mode = mode
         self._top: OpenFolder | None = None
-
-    def refresh_listing(self) -> None:
-        """Do nothing: all methods read the folder directly."""
-
-    def prefetch_folders(self, folders: Iterable[str]) -> None:
-        """Do nothing: local reads are fast."""
 
     def read_file(self, name: str) -> bytes | None:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), self.open_file(name) as file:
@@ -137,9 +155,6 @@ class FolderStore(FileStore):
         os.rename(temp_name, base_name, src_dir_fd=folder.descriptor, dst_dir_fd=folder.descriptor)
         os.fsync(folder.descriptor)
 
-    def write_temp(self, data: bytes) -> str:
-        return _write_temp_file(self._open_subfolder(""), data, self._mode)
-
     def start_file(self, name: str) -> "NewLocalFile":
         return NewLocalFile(*self._open_parent(name, make=True), self._mode)
 
@@ -163,19 +178,18 @@ class FolderStore(FileStore):
         self._open_subfolder(folder, make=True)
 
     def move_file(self, name: str, to: str) -> bool:
-        while True:
-            folder, base_name = self._open_parent(name)
-            folder.require_changeable(base_name)
+        while self.has_file(name):
             try:
+                folder, base_name = self._open_parent(name)
+                folder.require_changeable(base_name)
                 target, new = self._open_parent(to, make=True)
                 target.require_changeable(new)
                 os.rename(base_name, new, src_dir_fd=folder.descriptor, dst_dir_fd=target.descriptor)
             except FileNotFoundError:
-                if not self.has_file(name):
-                    return False
-                continue  # another node has just removed the empty folder
+                continue  # another node has just moved the file, or removed the empty folder
             os.fsync(target.descriptor)
             return True
+        return False
 
     def remove_files(self, names: Iterable[str]) -> None:
         for name in filter(None, names):
@@ -184,7 +198,7 @@ class FolderStore(FileStore):
                 os.unlink(base_name, dir_fd=folder.descriptor)
             parent = name.rpartition("/")[0]
             with contextlib.suppress(OSError):  # it is not empty
-                while parent:
+                while parent and not parent.startswith("_commits/@"):  # other nodes may be about to write there
                     outer, inner = self._open_parent(parent)
                     os.rmdir(inner, dir_fd=outer.descriptor)
                     # The name of an outer partition is a value too, which may have been erased.

@@ -1,9 +1,15 @@
 """What all file sinks share. They store each record exactly once, even if a node crashes while it writes.
 
     sink        the base class: writes batches, commits them, and publishes a finished run
-    parts       writes the part files that hold the records, and rewrites them to erase records
+    parts       writes the part files that hold the records
     partitions  distributes records over folders by the values of their fields
-    commits     keeps the chain of commit records of each shard, and encodes the manifest
+    commits     keeps the chain of commit records of each shard, until its run is published
+    log         the publish log: the published runs and their files
+    manifest    encodes the list of files for other programs, and the pages with older runs
+    merging     merges small parts
+    folder      changes the log, and makes the folder show it
+    publishing  adds a run to the log
+    erasing     rewrites files to erase records
     verify      reports which runs and parts a folder still has
     export      reads the published result back, for `collect export`
 

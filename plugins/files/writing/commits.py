@@ -1,8 +1,9 @@
-"""Records the commits of a file sink as one chain for each shard, and encodes the manifest that lists their parts.
+"""Records the commits of a file sink as one chain for each shard, until the publish log takes them over.
 
-    <folder>/_commits/<run>/<shard>/<from>     one commit: its part, the positions `from` and `to`, sizes
+    <folder>/_commits/<run>/<shard>/<from>     one commit: its parts, the positions `from` and `to`, sizes
+    <folder>/_commits/<run>/<shard>/@columns   the columns of a stream that was announced without records
     <folder>/_commits/<run>/@run               the run was opened
-    <folder>/_commits/<run>/@published=<hash>  finished shards of the run. A run may have several markers; they add up
+    <folder>/_commits/<run>/@published=<hash>  how version 1.0.0 publishes shards. Several markers of a run add up
 
 A commit record is created once, under the name of the position it starts from. So if two writers are at the same
 position, exactly one commits. The chain of a shard starts at null. Each record's `to` names the next record, and the
@@ -13,7 +14,6 @@ A *seal* is a record without `to`. Publishing a run puts a seal at the end of ea
 
 import hashlib
 import re
-from collections import Counter
 from typing import Any, TypeVar
 
 import msgspec
@@ -22,16 +22,16 @@ from collect_node.plugin import Permanent, Position
 from collect_node.plugin.data import Token
 from plugins.files.stores.store import FileStore
 from plugins.positions import encode_position
-from plugins.runs import PublishedResult
 
 OWNER_FILE = ".collect-owner"
-MANIFEST_FILE = "_manifest.json"
 COMMITS_FOLDER = "_commits"
+TEMP_FOLDER = f"{COMMITS_FOLDER}/@parts"
+COLUMNS_FILE = "@columns"
 OPENED_FILE = "@run"
 PUBLISHED_PREFIX = "@published="
 _SAFE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._:+-]{0,63}")
 
-StoredRecord = TypeVar("StoredRecord", bound=msgspec.Struct)
+StoredRecord = TypeVar("StoredRecord")
 
 
 class FolderOwner(msgspec.Struct, kw_only=True):
@@ -43,19 +43,23 @@ class FolderOwner(msgspec.Struct, kw_only=True):
 
 
 class PartFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A file with records of one commit. `file`: its visible name. `temp`: its name until it is published."""
+    """A file with records of one commit. `file`: its visible name. `temp`: its name until it is published.
+
+    `schema`: the hash of its columns. Version 1.0.0 did not store it.
+    """
 
     file: str
     temp: str
     records: int
     bytes: int
     sha256: str
+    schema: str = ""
 
 
 class CommitRecord(msgspec.Struct, frozen=True, kw_only=True, rename={"from_": "from"}):
     """One record of a chain. `parts`: the files with its records.
 
-    `columns`: the columns of a CSV part. `high`: the highest value so far of the field that becomes the task's
+    `columns`: as the format describes them. `high`: the highest value so far of the field that becomes the task's
     cursor. `erased`: how many records were taken out of the parts later.
     """
 
@@ -105,6 +109,14 @@ def to_file_name(text: str) -> str:
     return f"{re.sub('[^A-Za-z0-9_-]+', '_', text)[:32]}={digest}"
 
 
+def get_run_folder(run: str) -> str:
+    return f"{COMMITS_FOLDER}/{to_file_name(run)}"
+
+
+def hash_columns(columns: list[str]) -> str:
+    return hashlib.blake2b(msgspec.json.encode(columns), digest_size=8).hexdigest() if columns else ""
+
+
 def format_position(position: Position) -> str:
     """Return the file name of the commit that starts from this position. Different JSON values have different names."""
     if position is None:
@@ -123,24 +135,30 @@ class CommitChain:
 
     @classmethod
     def for_shard(cls, store: FileStore, run: str, shard: str) -> "CommitChain":
-        return cls(store, f"{COMMITS_FOLDER}/{to_file_name(run)}/{to_file_name(shard)}")
+        return cls(store, f"{get_run_folder(run)}/{to_file_name(shard)}")
 
-    def create_folder(self, run: str, generation: int) -> None:
-        """Create the folder of the chain. From then on `list_runs` lists the run."""
-        self._store.make_folder(self.folder)
+    def create_folder(self, run: str, generation: int) -> bool:
+        """Create the folder of the chain. Returns False if the run had been opened before."""
         opened = f"{self._run}/{OPENED_FILE}"
-        if not self._store.has_file(opened):
+        is_new = not self._store.has_file(opened)
+        self._store.make_folder(self.folder)
+        if is_new:
             self._store.create_exclusive(opened, msgspec.json.encode(OpenedRun(run=run, generation=generation)))
+        return is_new
 
-    def has_records(self) -> bool:
-        return self._store.has_file(self._get_record_path(None))
+    def announce_columns(self, columns: list[str]) -> None:
+        """Store the columns of a shard that may never commit. Raises FileNotFoundError if the run was removed."""
+        self._store.create_exclusive(f"{self.folder}/{COLUMNS_FILE}", msgspec.json.encode(columns))
+
+    def read_announced_columns(self) -> list[str]:
+        return load_record(self._store, f"{self.folder}/{COLUMNS_FILE}", list[str]) or []
 
     def read(self) -> list[CommitRecord]:
         """Read the records in order. The seal, if there is one, is last."""
         commits: list[CommitRecord] = []
         seen: set[str] = set()
         position: Position = None
-        while (commit := _load_record(self._store, self._get_record_path(position), CommitRecord)) is not None:
+        while (commit := load_record(self._store, self._get_record_path(position), CommitRecord)) is not None:
             commits.append(commit)
             if commit.sealed:
                 break
@@ -158,7 +176,7 @@ class CommitChain:
         return self._store.create_exclusive(self._get_record_path(commit.from_), msgspec.json.encode(commit))
 
     def replace_commit(self, commit: CommitRecord) -> None:
-        """Replace a record; see `plugins.files.writing.parts`."""
+        """Replace a record; see `plugins.files.writing.erasing`."""
         self._store.replace_file(self._get_record_path(commit.from_), msgspec.json.encode(commit))
 
     def seal_chain(self, task: str, run: str, generation: int) -> list[CommitRecord]:
@@ -188,36 +206,16 @@ def read_folder_owner(store: FileStore) -> FolderOwner:
         return FolderOwner(task="unknown")
 
 
-def mark_run_published(store: FileStore, marker: PublishMarker) -> None:
-    run = f"{COMMITS_FOLDER}/{to_file_name(marker.run)}"
-    store.make_folder(run)
-    content = msgspec.json.encode(marker)
-    store.create_exclusive(f"{run}/{PUBLISHED_PREFIX}{hashlib.blake2b(content, digest_size=8).hexdigest()}", content)
-
-
-def list_markers(store: FileStore) -> list[PublishMarker]:
-    """List the published runs, one combined marker for each."""
-    store.refresh_listing()
-    store.prefetch_folders(f"{COMMITS_FOLDER}/{run}" for run in store.list_folders(COMMITS_FOLDER))
-    return [marker for run in store.list_folders(COMMITS_FOLDER) if (marker := read_marker(store, run))]
+def get_marker_path(marker: PublishMarker) -> str:
+    digest = hashlib.blake2b(msgspec.json.encode(marker), digest_size=8).hexdigest()
+    return f"{get_run_folder(marker.run)}/{PUBLISHED_PREFIX}{digest}"
 
 
 def read_marker(store: FileStore, folder: str) -> PublishMarker | None:
-    """Read the combined marker of the run in this folder of `COMMITS_FOLDER`. None: the run is not published."""
-    names = [name for name in store.list_files(f"{COMMITS_FOLDER}/{folder}") if name.startswith(PUBLISHED_PREFIX)]
-    marks = [
-        mark for name in names if (mark := _load_record(store, f"{COMMITS_FOLDER}/{folder}/{name}", PublishMarker))
-    ]
-    return _combine_markers(marks) if marks else None
-
-
-def merge_marker(published: list[PublishMarker], marker: PublishMarker) -> list[PublishMarker]:
-    """Return what `list_markers` will give after this marker is written."""
-    same_run = [mark for mark in published if mark.run == marker.run]
-    return [*(mark for mark in published if mark.run != marker.run), _combine_markers([*same_run, marker])]
-
-
-def _combine_markers(marks: list[PublishMarker]) -> PublishMarker:
+    """Read the combined marker in the folder of a run. None: it has none."""
+    names = [name for name in store.list_files(folder) if name.startswith(PUBLISHED_PREFIX)]
+    if not (marks := [mark for name in names if (mark := load_record(store, f"{folder}/{name}", PublishMarker))]):
+        return None
     return PublishMarker(
         run=marks[0].run,
         generation=max(mark.generation for mark in marks),
@@ -227,72 +225,28 @@ def _combine_markers(marks: list[PublishMarker]) -> PublishMarker:
     )
 
 
-def list_runs(store: FileStore) -> list[OpenedRun]:
-    """List all runs that were opened on this folder."""
-    return [opened for opened in read_run_records(store) if opened is not None]
+def list_run_folders(store: FileStore) -> list[str]:
+    return [f"{COMMITS_FOLDER}/{name}" for name in store.list_folders(COMMITS_FOLDER) if not name.startswith("@")]
 
 
-def read_run_records(store: FileStore) -> list[OpenedRun | None]:
-    """List the runs, with None for each that has no chain, such as a published run without shards."""
-    return [
-        _load_record(store, f"{COMMITS_FOLDER}/{run}/{OPENED_FILE}", OpenedRun)
-        for run in store.list_folders(COMMITS_FOLDER)
-    ]
+def read_opened_run(store: FileStore, folder: str) -> OpenedRun | None:
+    return load_record(store, f"{folder}/{OPENED_FILE}", OpenedRun)
+
+
+def remove_stray_folder(store: FileStore, run: str) -> None:
+    """Remove the folder of a run that accepts no commits, unless it has a marker: the log may not know that yet."""
+    if read_marker(store, get_run_folder(run)) is None:
+        store.remove_folder(get_run_folder(run))
 
 
 def list_chains(store: FileStore, run: str) -> list[CommitChain]:
     """List the chains of a run, ordered by shard."""
-    folder = f"{COMMITS_FOLDER}/{to_file_name(run)}"
-    return [CommitChain(store, f"{folder}/{shard}") for shard in store.list_folders(folder)]
+    return [CommitChain(store, folder) for folder in store.list_paths(get_run_folder(run))]
 
 
-def remove_run(store: FileStore, run: str) -> None:
-    """Remove the chains of a run. A writer that still works on it finds its folder missing."""
-    store.remove_folder(f"{COMMITS_FOLDER}/{to_file_name(run)}")
-
-
-def _load_record(store: FileStore, name: str, kind: type[StoredRecord]) -> StoredRecord | None:
+def load_record(store: FileStore, name: str, kind: type[StoredRecord]) -> StoredRecord | None:
     data = store.read_file(name)
     try:
         return None if data is None else msgspec.json.decode(data, type=kind)
     except msgspec.DecodeError as error:
         raise Permanent(f"{name}: the record is damaged ({error})", code="sink-damaged") from error
-
-
-def encode_manifest(task: str, result: PublishedResult, chains: list[list[CommitRecord]]) -> bytes:
-    """Return the content of `_manifest.json`."""
-    rank = {run: index for index, run in enumerate(result.runs)}
-    listed = sorted(
-        (commits for commits in chains if commits and commits[0].run in rank),
-        key=lambda commits: (rank[commits[0].run], commits[0].shard),
-    )
-    parts = [
-        {
-            "file": part.file,
-            "run": commit.run,
-            "shard": commit.shard,
-            "from": commit.from_,
-            "to": commit.to,
-            "records": part.records,
-            "bytes": part.bytes,
-            "sha256": part.sha256,
-        }
-        for commits in listed
-        for commit in commits
-        for part in commit.parts
-    ]
-    content = {
-        "version": 1,
-        "task": task,
-        "generation": result.generation,
-        "runs": result.runs,
-        "records": sum(part["records"] for part in parts),
-        "complete": result.complete,
-        "parts": parts,
-    }
-    erased = Counter[str]()
-    for commits in listed:
-        erased[commits[0].run] += sum(commit.erased for commit in commits)
-    if erased.total():
-        content["erased"] = dict(+erased)
-    return msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n"

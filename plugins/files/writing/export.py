@@ -1,7 +1,6 @@
 """Reads the published parts of a folder as one file, a piece at a time; see `collect_node.plugin.Sink.export`."""
 
 import hashlib
-import json
 import os
 from typing import NamedTuple
 
@@ -9,7 +8,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.context import Roots
 from collect_node.plugin.data import ExportPiece
 from plugins.files.stores.store import FileStore, FolderStore
-from plugins.files.writing.commits import MANIFEST_FILE
+from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 
 PIECE_BYTES = 1 << 20
 MAX_CACHED_MANIFESTS = 8
@@ -81,17 +80,19 @@ def _load_parts(store: FileStore, folder: str) -> _PartList:
             status = os.fstat(file.fileno())
             version = status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size
             cached = _cache.pop(folder, None)
-            parts = cached[1] if cached is not None and cached[0] == version else _parse_manifest(file.read())
+            parts = cached[1] if cached is not None and cached[0] == version else None
+            manifest = file.read() if parts is None else b""
     except (FileNotFoundError, NotADirectoryError):
         raise _CannotExport("nothing is published yet; wait for the run to succeed", code="not-published") from None
-    _cache[folder] = version, parts
+    _cache[folder] = version, (parts := parts or _parse_manifest(store, manifest))
     if len(_cache) > MAX_CACHED_MANIFESTS:
         del _cache[next(iter(_cache))]
     return parts
 
 
-def _parse_manifest(manifest: bytes) -> _PartList:
-    files = [part["file"] for part in json.loads(manifest)["parts"] if part["file"]]
+def _parse_manifest(store: FileStore, manifest: bytes) -> _PartList:
+    pages = list(walk_manifest(store, manifest))
+    files = [part["file"] for parts in reversed(pages) for part in parts if part.get("file")]
     hashes = [""]
     for name in files:
         hashes.append(hashlib.blake2b(f"{hashes[-1]}\n{name}".encode(), digest_size=12).hexdigest())

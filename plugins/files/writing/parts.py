@@ -1,20 +1,12 @@
-"""Writes the part files of a sink, and rewrites them to erase records.
-
-An erasure is the only change that a commit record ever gets. The record changes first, then the part. After a crash in
-between, the part still holds the records, so repeating the erasure finishes the work. The positions stay, so no run
-collects the records again.
-"""
+"""Writes the part files of a sink."""
 
 import hashlib
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any
 
-from msgspec.structs import replace
-
-from collect_node.plugin import Erasure, Retryable
 from plugins.files.stores.store import FileStore, NewFile
-from plugins.files.writing.commits import CommitChain, CommitRecord, PartFile, list_chains, list_runs
+from plugins.files.writing.commits import TEMP_FOLDER, PartFile
 
 MAX_BUFFERED_BYTES = 32 << 20
 """The most bytes that all open parts of a sink buffer together."""
@@ -27,7 +19,8 @@ class PartWriter:
 
     def __init__(self, store: FileStore, visible: str, header: bytes = b"") -> None:
         self.visible = visible
-        self.temp = f".{visible.rpartition('/')[2]}.{secrets.token_hex(8)}.tmp"
+        self.temp = f"{TEMP_FOLDER}/.{visible.rpartition('/')[2]}.{secrets.token_hex(8)}.tmp"
+        self.schema_hash = ""
         self.records = self.bytes = 0
         self._hash = hashlib.sha256()
         self._store = store
@@ -64,7 +57,14 @@ class PartWriter:
         assert self._file is not None
         self._file.finish()
         sha256 = self._hash.hexdigest()
-        return PartFile(file=self.visible, temp=self.temp, records=self.records, bytes=self.bytes, sha256=sha256)
+        return PartFile(
+            file=self.visible,
+            temp=self.temp,
+            records=self.records,
+            bytes=self.bytes,
+            sha256=sha256,
+            schema=self.schema_hash,
+        )
 
     def discard(self) -> None:
         if self._file is not None:
@@ -84,55 +84,3 @@ def flush_largest_buffers(parts: Iterable[PartWriter]) -> None:
             part.flush()
             if buffered <= MAX_BUFFERED_BYTES // 2:
                 return
-
-
-EraseFilter = Callable[[str, PartWriter | None], int]
-"""Counts the records of a file that are to be erased. If it gets a part, it writes all other records there."""
-
-
-def erase_from_chain(store: FileStore, chain: CommitChain, erase_filter: EraseFilter, *, plan: bool) -> int:
-    """Erase the matching records from the parts of a chain, and return their number."""
-    total = 0
-    for first in chain.read():
-        commit = first
-        for part in first.parts:
-            # A publish may rename the part between two checks. The user may have removed it.
-            name = next(filter(store.has_file, (part.file, part.temp, part.file)), "")
-            matched = erase_filter(name, None) if name else 0
-            total += matched
-            if matched and not plan:
-                commit = _rewrite_part(store, chain, commit, part, name, erase_filter)
-        if not plan and (empty := [part for part in commit.parts if not part.records]):
-            store.remove_files([name for part in empty for name in (part.file, part.temp)])
-            chain.replace_commit(replace(commit, parts=[part for part in commit.parts if part.records]))
-    return total
-
-
-def has_remains(store: FileStore, erasure: Erasure) -> bool:
-    """Check whether a commit record has one of the values as a position or a cursor. The manifest repeats positions."""
-    store.refresh_listing()
-    commits = (commit for run in list_runs(store) for chain in list_chains(store, run.run) for commit in chain.read())
-    return any(
-        erasure.occurs_in_checkpoint(commit.to, commit.high) for commit in commits if commit.task == erasure.task
-    )
-
-
-def _rewrite_part(
-    store: FileStore, chain: CommitChain, commit: CommitRecord, part: PartFile, name: str, erase_filter: EraseFilter
-) -> CommitRecord:
-    remainder = PartWriter(store, part.file)
-    try:
-        remainder.write(b"")  # creates the file, even if nothing is left
-        erase_filter(name, remainder)
-        new = replace(remainder.finish(), temp=part.temp)
-        parts = [new if other is part else other for other in commit.parts]
-        commit = replace(commit, parts=parts, erased=commit.erased + part.records - new.records)
-        chain.replace_commit(commit)
-        if not store.move_file(remainder.temp, name):
-            raise Retryable("a run was published meanwhile; repeat the erasure", code="conflict")
-    except BaseException:
-        remainder.discard()
-        raise
-    if not chain.read():  # a newer run has replaced this one meanwhile
-        store.remove_files([name])
-    return commit

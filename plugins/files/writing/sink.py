@@ -3,37 +3,28 @@
     <folder>/.collect-owner                       the one task that may write here
     <folder>/<run>~<shard>~<from>.ext             published parts
     <folder>/country=DE/<run>~<shard>~<from>.ext  published parts of a partition
-    <folder>/.….tmp                               parts that are being written or wait to be published
-    <folder>/_commits/…                           the commit chains (see `commits`), the source of truth
-    <folder>/_manifest.json                       the list of published parts
+    <folder>/_commits/…                           the commit chains, the publish log, and unpublished parts
+    <folder>/_manifest.json, _manifests/…         the list of published parts
 
 Commit: finish the parts under their hidden names, then create their commit record. The record is the commit. A crash
 before it loses only records that will be read again. If two writers commit from the same position, the second finds
 the record of the first. It discards its own parts and continues from the position at the end of the chain.
 
-Publish, in this order:
-
-1. Seal the chains of the finished shards and mark these shards as published.
-2. Give their parts visible names, then write the manifest.
-3. Remove what the manifest supersedes, and the hidden files of sealed chains, which can no longer be committed.
-
-Any node may repeat any step. Outside a publish the folder shows exactly the published parts. During a publish it
-shows both the old and the new parts. A run that was published with some of its shards may be published again with more
-of them.
+Publish: seal the chains of the finished shards, merge their small parts, and create the next version of the publish
+log. That version is the publication. See `publishing` and `folder`.
 
 One file. If the path names a file, such as `out/sales.csv`, the folder is a hidden one next to it, `out/.sales.csv`.
 Each publish joins the parts into the file.
 """
 
 import asyncio
+import contextlib
 import functools
 import itertools
-import re
-import secrets
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, TypeVar, cast
+from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -48,7 +39,6 @@ from collect_node.plugin import (
     Position,
     PositionMoved,
     Record,
-    Retryable,
     RunSummary,
     Sink,
     SinkContext,
@@ -61,40 +51,28 @@ from plugins.files.stores.address import check_address, is_url, list_hosts, list
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import NewFile, translate_disk_errors
 from plugins.files.writing.commits import (
-    COMMITS_FOLDER,
-    MANIFEST_FILE,
     OWNER_FILE,
     CommitChain,
     CommitRecord,
     FolderOwner,
-    OpenedRun,
     PartFile,
-    PublishMarker,
-    encode_manifest,
     format_position,
     get_end_position,
-    list_chains,
-    list_markers,
-    list_runs,
-    mark_run_published,
-    merge_marker,
+    hash_columns,
     read_folder_owner,
-    read_run_records,
-    remove_run,
+    remove_stray_folder,
     to_file_name,
 )
+from plugins.files.writing.erasing import erase_from_folder, has_remains
 from plugins.files.writing.export import read_export_piece
+from plugins.files.writing.folder import OutputFolder
+from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_current_state, read_log
+from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
-from plugins.files.writing.parts import PartWriter, erase_from_chain, flush_largest_buffers, has_remains
-from plugins.files.writing.verify import (
-    find_last_run,
-    list_superseded_parts,
-    verify_folder,
-    verify_published,
-    verify_shards,
-)
+from plugins.files.writing.parts import PartWriter, flush_largest_buffers
+from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
+from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
 from plugins.positions import is_same_position
-from plugins.runs import PublishedResult, rank_run, select_published_runs
 
 SUFFIXES = {
     "csv": (".csv", ".tsv", ".txt"),
@@ -125,6 +103,14 @@ class FileSinkOptions(PluginOptions, kw_only=True):
             ["country", "sold:month"],
         ),
     ] = []
+    compact: Annotated[
+        bool,
+        about(
+            "Merge the small files of earlier runs with those of each new run. A program that loads every new file "
+            "then gets their records again.",
+            True,
+        ),
+    ] = False
 
     s3: S3 | None = None
     format: ClassVar[str]
@@ -138,9 +124,10 @@ class FileSinkOptions(PluginOptions, kw_only=True):
             yield report_ignored("s3", "unless path begins with s3://")
         if self.partition and self.path.lower().endswith(SUFFIXES[self.format]):
             yield report_ignored("partition", "if path names a single file", "name a folder in path")
+        if self.compact and self.path.lower().endswith(SUFFIXES[self.format]):
+            yield report_ignored("compact", "if path names a single file")
 
 
-Chains = list[list[CommitRecord]]
 Result = TypeVar("Result")
 FileSinkOptionsT = TypeVar("FileSinkOptionsT", bound=FileSinkOptions)
 
@@ -149,6 +136,7 @@ class FileSink(Sink[FileSinkOptionsT]):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
+    operational_options = frozenset({"compact"})
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
     verify = staticmethod(verify_folder)
@@ -161,6 +149,8 @@ class FileSink(Sink[FileSinkOptionsT]):
         self._parts: dict[str, PartWriter] = {}
         self._finished: list[PartFile] = []
         self._position: Position = None
+        self._published_end: ShardEnd | None = None
+        self._is_announced = False
         self._closed = False
         self._mutex = threading.Lock()  # a cancelled commit continues in its thread; shutdown waits for it
 
@@ -179,10 +169,9 @@ class FileSink(Sink[FileSinkOptionsT]):
         await super().initialize(context)
         self._path = self.options.path
         folder, self._single_file = split_sink_path(self._path, self.format)
-        self._store = await open_store(context, folder, COMMITS_FOLDER)
-        self._parent_store = (
-            await open_store(context, get_parent_path(folder), COMMITS_FOLDER) if self._single_file else self._store
-        )
+        self._store = await open_store(context, folder)
+        self._parent_store = await open_store(context, get_parent_path(folder)) if self._single_file else self._store
+        self._keeps_layout = context.legacy and not self.options.compact
         self._partitions = Partitioner(self.options.partition) if self.options.partition else None
 
     async def open(self, context: SinkContext) -> Checkpoint:
@@ -191,6 +180,9 @@ class FileSink(Sink[FileSinkOptionsT]):
 
     async def write(self, batch: Batch) -> None:
         if not batch.records:
+            self._announce_stream(batch)
+            if self.columns not in ([], self._published_columns) and not self._is_announced:
+                await self._call_store(self._store_announcement)
             return
         encoded = self._encode_batch(batch)
         if is_url(self._path):  # a finished part is uploaded
@@ -215,21 +207,29 @@ class FileSink(Sink[FileSinkOptionsT]):
     async def write_identity(self, task: str, identity: str) -> None:
         await self._call_store(self._claim_folder, task, identity)
 
-    async def verify_published(self, task: str, *, accept: bool) -> str:  # noqa: ARG002 -- one task per folder
-        return await self._call_store(verify_published, self._store, accept=accept)
+    async def verify_published(self, task: str, *, accept: bool) -> str:
+        if not accept:
+            return await self._call_store(describe_missing_files, self._store, legacy=self._keeps_layout)
+        await self._call_store(
+            self._build_folder(task).update_log, functools.partial(accept_missing_files, self._store)
+        )
+        return ""
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         if (await self._call_store(read_folder_owner, self._store)).task != context.task:
             return {}
-        return await self._call_store(verify_shards, self._store, context.run, shards, discard=discard)
+        return await self._call_store(
+            verify_shards, self._store, context.generation, context.run, shards, discard=discard
+        )
 
     async def erase_records(self, erasure: Erasure) -> int:
         return await self._call_store(self._erase_records, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        remains = await self._call_store(has_remains, self._store, erasure)
+        is_owner = (await self._call_store(read_folder_owner, self._store)).task == erasure.task
+        remains = is_owner and await self._call_store(has_remains, self._store, erasure)
         return [f"{MANIFEST_FILE} and the commit records of {self._path}"] if remains else []
 
     async def shutdown(self) -> None:
@@ -247,11 +247,17 @@ class FileSink(Sink[FileSinkOptionsT]):
         raise NotImplementedError
 
     def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
-        """Count the records to erase; see `plugins.files.writing.parts.EraseFilter`."""
+        """Count the records to erase; see `plugins.files.writing.erasing.EraseFilter`."""
         raise NotImplementedError
 
     def _create_part_writer(self, visible: str) -> PartWriter:
         return PartWriter(self._store, visible)
+
+    def _announce_stream(self, batch: Batch) -> None:
+        """Set `self.columns` from the schema of a batch without records.
+
+        If the result then has no file, publishing calls `_join_parts` without parts, for a file without records.
+        """
 
     def _read_published_columns(self) -> list[str]:
         """Return the unified columns of the last published run of this generation, even if this run replaces it.
@@ -263,9 +269,9 @@ class FileSink(Sink[FileSinkOptionsT]):
     def _unify_columns(self, columns: Sequence[list[str]]) -> list[str]:
         """Return the columns that can hold the records of all these parts. Raises Permanent if there are none.
 
-        `columns`: the distinct values that `self.columns` had when the parts were written, oldest first. Each part with
-        other columns than the result is rewritten by `_join_parts` before it is published, so that all files of a run
-        have one schema. A single output file is unified over all its runs. Called without `open`.
+        `columns`: the distinct values that `self.columns` had at the commits of the run. Each part that was created
+        with other columns than the result is rewritten by `_join_parts` before it is published, so that all files of a
+        run have one schema. A single output file is unified over all its runs. Called without `open`.
         """
         return list(dict.fromkeys(itertools.chain.from_iterable(columns)))
 
@@ -303,6 +309,7 @@ class FileSink(Sink[FileSinkOptionsT]):
             number = f"~{len(self._finished)}" if self._finished else ""
             name = f"{run}~{shard}~{format_position(self._position)}{number}{SUFFIXES[self.format][0]}"
             self._parts[folder] = self._create_part_writer(f"{folder}/{name}".lstrip("/"))
+            self._parts[folder].schema_hash = hash_columns(self.columns)
         return self._parts[folder]
 
     def _finish_part(self, folder: str) -> None:
@@ -322,19 +329,43 @@ class FileSink(Sink[FileSinkOptionsT]):
         self._context = context
         self._chain = CommitChain.for_shard(self._store, context.run, context.shard)
         self._claim_folder(context.task)
-        self._chain.create_folder(context.run, context.generation)
-        # check the markers after making the chain: a run that replaces this one later then finds the chain
-        if not self._is_newest_run(context) and self._is_run_superseded(context.generation, context.run):
-            raise self._abort_as_superseded()
+        try:
+            is_new = self._chain.create_folder(context.run, context.generation)
+        except FileNotFoundError:  # another node is removing the folder of the run
+            is_new = self._chain.create_folder(context.run, context.generation)
         commits = self._chain.read()
-        max_cursor = next((commit.high for commit in reversed(commits) if not commit.sealed), None)
+        # read the log last: a publish changes it before it removes the chain
+        log = read_current_state(self._store, everywhere=self._keeps_layout)
+        self._published_columns = log.get_columns(context.generation)
+        self._published_end = self._find_published_end(log, is_new=is_new)
+        end = self._published_end or ShardEnd.from_commits(commits)
         self.columns = next((commit.columns for commit in reversed(commits) if commit.columns), [])
-        result, published, _ = self._compute_published_result(context.task, list_markers(self._store))
-        known = [commit.columns for chain in published for commit in chain if commit.columns]
-        self._published_columns = known[-1] if known and result.generation == context.generation else []
-        self._store.close()
-        self._position = get_end_position(commits)
-        return Checkpoint(self._position, sum(commit.records for commit in commits), max_cursor)
+        self._position = end.position
+        return Checkpoint(end.position, end.records, end.high)
+
+    def _find_published_end(self, log: PublishLog, *, is_new: bool = False) -> ShardEnd | None:
+        """Return the last checkpoint of this shard, if it accepts no more commits. Raises Permanent if it has none.
+
+        `is_new`: this sink has created the folder of the run.
+        """
+        store, generation, name = self._store, self._context.generation, self._context.run
+        if log.select_result().is_superseded(generation, name):
+            remove_stray_folder(store, name)
+            raise self._abort_as_superseded()
+        if (run := log.find_run(store, generation, name)) is None:
+            if (is_new and log.may_have_forgotten(generation, name)) or is_forgotten_run(store, log, generation, name):
+                remove_stray_folder(store, name)
+                self._discard_parts()
+                raise build_published_error(name)
+            return None
+        if run.complete and (is_new or not self._keeps_layout):
+            remove_stray_folder(store, name)
+        return run.shards.get(self._context.shard, ShardEnd() if run.complete else None)
+
+    def _store_announcement(self) -> None:
+        self._is_announced = True
+        with contextlib.suppress(FileNotFoundError):  # the run is published or replaced
+            self._chain.announce_columns(self.columns)
 
     def _claim_folder(self, task: str, identity: str = "") -> None:
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
@@ -366,7 +397,8 @@ class FileSink(Sink[FileSinkOptionsT]):
         owner = read_folder_owner(self._store)
         if owner.task not in (task, "unknown"):
             self._claim_folder(task)  # raises the error that names the owner
-        generation, run = find_last_run(self._store)
+        runs = read_current_state(self._store, everywhere=self._keeps_layout).runs
+        generation, run = (runs[-1].generation, runs[-1].run) if runs else (0, "")
         return SinkHistory(identity=owner.identity, generation=generation, run=run)
 
     def _commit_under_lock(self, expected: Position, to: Checkpoint) -> None:
@@ -389,8 +421,8 @@ class FileSink(Sink[FileSinkOptionsT]):
         self._drain_buffers()
         if not (self._parts or self._finished) and is_same_position(expected, to.position):
             return
-        if not is_same_position(expected, self._position):
-            raise self._abort_as_moved()
+        if self._published_end is not None or not is_same_position(expected, self._position):
+            raise self._abort_as_moved(expected)
         if is_same_position(expected, to.position):
             raise Permanent("the plugin is at fault: it sent records without moving the position", code="plugin")
         with translate_disk_errors(self._path):
@@ -408,28 +440,35 @@ class FileSink(Sink[FileSinkOptionsT]):
                 high=to.max_cursor,
                 token=self._context.token,
             )
-            try:
-                won = self._chain.add(commit)
-            except FileNotFoundError:
-                if self._is_run_superseded(commit.generation, commit.run):
-                    raise self._abort_as_superseded() from None
-                self._discard_parts()
-                raise self._build_lost_files_error("the commit records") from None
-            except CollectError:
-                self._finished = []  # the record may have been created, so its parts must stay
-                raise
-            if not won:
-                raise self._abort_as_moved()
-            self._finished = []  # the parts now belong to the chain
+            self._add_commit(commit)
             self._position = to.position
 
-    def _abort_as_moved(self) -> Exception:
-        """Discard what was written; return the error for a position that is not the expected one."""
+    def _add_commit(self, commit: CommitRecord) -> None:
+        try:
+            won = self._chain.add(commit)
+        except FileNotFoundError:
+            self._discard_parts()
+            if self._find_published_end(read_log(self._store)) is None:
+                raise build_lost_files_error(self._path, "the commit records") from None
+            won = False
+        except CollectError:
+            self._finished = []  # the record may have been created, so its parts must stay
+            raise
+        if won:
+            self._finished = []  # the parts now belong to the chain
+        # A record can also be added to a published chain while that is being removed.
+        if not won or self._find_published_end(read_log(self._store)) is not None:
+            raise self._abort_as_moved(commit.from_)
+
+    def _abort_as_moved(self, expected: Position) -> Exception:
+        """Discard what was written; return the error for a commit that cannot be added at this position."""
         self._discard_parts()
         commits = self._chain.read()
-        if commits and commits[-1].sealed and is_same_position(get_end_position(commits), self._position):
-            return Permanent(f"run {self._context.run} is published and accepts no more records", code="published")
-        return PositionMoved(get_end_position(commits))
+        published = self._find_published_end(read_log(self._store))
+        position = published.position if published else get_end_position(commits)
+        if (published or (commits and commits[-1].sealed)) and is_same_position(position, expected):
+            return build_published_error(self._context.run)
+        return PositionMoved(position)
 
     def _abort_as_superseded(self) -> Permanent:
         self._discard_parts()
@@ -439,204 +478,39 @@ class FileSink(Sink[FileSinkOptionsT]):
             code="superseded",
         )
 
-    # ---- erasing
+    # ---- the whole folder
 
     def _erase_records(self, erasure: Erasure) -> int:
-        store, erase_filter = self._store, functools.partial(self._filter_erased_records, erasure)
-        owner = store.read_file(OWNER_FILE)
-        if owner is None or msgspec.json.decode(owner, type=FolderOwner).task != erasure.task:
+        if read_folder_owner(self._store).task != erasure.task:
             return 0
-        store.refresh_listing()
-        chains = [chain for run in list_runs(store) for chain in list_chains(store, run.run)]
-        count = sum(erase_from_chain(store, chain, erase_filter, plan=erasure.plan) for chain in chains)
-        applied: list[PublishMarker] = []
-        while not erasure.plan and (run_markers := list_markers(store)) != applied:  # a run may be published meanwhile
-            result, published, content = self._compute_published_result(erasure.task, run_markers)
-            if (
-                self._single_file
-                and self._parent_store.has_file(self._single_file)
-                and (count or applied or self._needs_single_file(content))
-            ):
-                while not self._parent_store.move_file(self._write_joined_file(published), self._single_file):
-                    pass  # another node has tidied up
-            self._reveal_parts(published)
-            temp_manifest, applied = store.write_temp(content), run_markers
-            self._write_manifest(erasure.task, result, published, content, temp_manifest)
-            store.remove_files([temp_manifest])
-        return count
-
-    # ---- publishing
+        erase_filter = functools.partial(self._filter_erased_records, erasure)
+        return erase_from_folder(self._build_folder(erasure.task), erase_filter, plan=erasure.plan)
 
     def _publish_run(self, run: RunSummary) -> None:
-        store = self._store
         self._claim_folder(run.task)
-        if not self._is_run_superseded(run.generation, run.run):
-            self._seal_shards(run)
-            self._unify_parts(run)
-        mark = PublishMarker(
-            run=run.run,
-            generation=run.generation,
-            complete=run.complete,
-            replaces=run.replaces,
-            shards=sorted(run.shards),
+        RunPublisher(
+            folder=self._build_folder(run.task),
+            summary=run,
+            path=self._path,
+            suffix=SUFFIXES[self.format][0],
+            empty_partition=self._partitions.choose_folder({}) if self._partitions else "",
+            compact=self.options.compact,
+        ).publish_run()
+
+    def _build_folder(self, task: str) -> OutputFolder:
+        def unify_columns(columns: list[list[str]]) -> list[str]:
+            distinct = dict.fromkeys(tuple(names) for names in columns if names)
+            return self._unify_columns([list(names) for names in distinct]) if distinct else []
+
+        return OutputFolder(
+            store=self._store,
+            parent_store=self._parent_store,
+            single_file=self._single_file,
+            task=task,
+            legacy=self._keeps_layout,
+            join_parts=self._join_parts,
+            unify_columns=unify_columns,
         )
-        # Write the result before the marker, to reserve its disk space. If the disk were full later, this
-        # run would fail and yet be published by the next one, which collects the same records again.
-        _, published, content = self._compute_published_result(run.task, merge_marker(list_markers(store), mark))
-        temp_manifest = store.write_temp(content)
-        joined = self._write_joined_file(published) if self._needs_single_file(content) else ""
-        try:
-            mark_run_published(store, mark)
-            while True:
-                run_markers = list_markers(store)
-                result, published, current = self._compute_published_result(run.task, run_markers)
-                self._reveal_parts(published)
-                if current != content:  # another run was published meanwhile
-                    self._parent_store.remove_files([joined])
-                    joined, content = self._write_joined_file(published) if self._single_file else "", current
-                while joined and not self._parent_store.move_file(joined, self._single_file):
-                    joined = self._write_joined_file(published)  # another node has tidied up
-                joined = ""
-                # the manifest comes last: `_needs_single_file` trusts it
-                self._write_manifest(run.task, result, published, content, temp_manifest)
-                if list_markers(store) == run_markers:  # otherwise our result may have replaced a newer one
-                    self._remove_leftover_files()
-                    return
-        finally:
-            store.remove_files([temp_manifest])
-            self._parent_store.remove_files([joined])
-
-    def _needs_single_file(self, manifest: bytes) -> bool:
-        """Check whether the single output file is missing, or is not what the manifest says."""
-        return bool(self._single_file) and not (
-            self._parent_store.has_file(self._single_file) and self._store.read_file(MANIFEST_FILE) == manifest
-        )
-
-    def _remove_leftover_files(self) -> None:
-        """Remove the temporary files of nodes that died while publishing."""
-        if self._single_file:
-            left = re.compile(rf"\.{re.escape(self._single_file)}\.[0-9a-f]{{16}}\.tmp")
-            self._parent_store.remove_files([name for name in self._parent_store.list_files() if left.fullmatch(name)])
-
-    def _write_joined_file(self, published: Chains) -> str:
-        """Join the parts of published chains into a hidden file. Returns its name."""
-        parts = [part for chain in published for commit in chain for part in commit.parts]
-        name = f".{self._single_file}.{secrets.token_hex(8)}.tmp"
-        file = self._parent_store.start_file(name)
-        try:
-            names = [part.file if self._store.has_file(part.file) else part.temp for part in parts]
-            self._join_parts(names, file, self._unify_commits(published))
-            file.finish()
-        except BaseException:
-            file.discard()
-            raise
-        return name
-
-    def _unify_commits(self, chains: Chains) -> list[str]:
-        distinct = dict.fromkeys(tuple(commit.columns) for chain in chains for commit in chain if commit.columns)
-        return self._unify_columns([list(columns) for columns in distinct]) if distinct else []
-
-    def _unify_parts(self, run: RunSummary) -> None:
-        """Rewrite the hidden parts whose columns are not those of the whole run."""
-        chains = [CommitChain.for_shard(self._store, run.run, shard) for shard in sorted(run.shards)]
-        columns = self._unify_commits([chain.read() for chain in chains])
-        for chain in chains if columns else ():
-            for commit in chain.read():
-                mixed = commit.columns != columns or len(commit.parts) > 1
-                if mixed and commit.parts and all(self._store.has_file(part.temp) for part in commit.parts):
-                    writers = [PartWriter(self._store, part.file) for part in commit.parts]
-                    for part, writer in zip(commit.parts, writers, strict=True):
-                        self._join_parts([part.temp], cast("NewFile", writer), columns)
-                        writer.records = part.records
-                    parts = [writer.finish() for writer in writers]
-                    chain.replace_commit(msgspec.structs.replace(commit, parts=parts, columns=columns))
-
-    def _seal_shards(self, run: RunSummary) -> None:
-        """Seal the chains of the finished shards.
-
-        Raises Retryable if a chain or a part is missing. It was removed, or a network file system does not show it
-        yet.
-        """
-        existing = {chain.folder for chain in list_chains(self._store, run.run)}
-        for shard in sorted(run.shards):
-            chain = CommitChain.for_shard(self._store, run.run, shard)
-            if run.records and chain.folder not in existing:
-                raise self._build_lost_files_error(f"shard {shard}")
-            chain.create_folder(run.run, run.generation)
-            for commit in chain.seal_chain(run.task, run.run, run.generation):
-                for part in commit.parts:
-                    if not (self._store.has_file(part.temp) or self._store.has_file(part.file)):
-                        raise self._build_lost_files_error(part.file)
-
-    def _build_lost_files_error(self, what: str) -> Retryable:
-        return Retryable(
-            f"{self._path}: files that this run committed are missing ({what}); restore them and retry, or submit "
-            "the task again",
-            code="sink-lost",
-        )
-
-    def _is_newest_run(self, context: SinkContext) -> bool:
-        """Check whether this is the newest run, so none has replaced it. This avoids reading all the markers."""
-        own = rank_run(context.generation, context.run)
-        return all(
-            run is not None and rank_run(run.generation, run.run) <= own for run in read_run_records(self._store)
-        )
-
-    def _is_run_superseded(self, generation: int, run: str) -> bool:
-        return select_published_runs(list_markers(self._store)).is_superseded(generation, run)
-
-    def _compute_published_result(
-        self, task: str, run_markers: list[PublishMarker]
-    ) -> tuple[PublishedResult, Chains, bytes]:
-        """Return the runs that these markers publish, their chains, and the content of the manifest."""
-        result = select_published_runs(run_markers)
-        listed = {mark.run: mark.shards for mark in run_markers if mark.run in result.runs}
-        chains = [CommitChain.for_shard(self._store, name, shard) for name in result.runs for shard in listed[name]]
-        self._store.prefetch_folders(chain.folder for chain in chains)
-        published = [chain.read() for chain in chains]
-        return result, published, encode_manifest(task, result, published)
-
-    def _write_manifest(
-        self, task: str, result: PublishedResult, published: Chains, content: bytes, temp_manifest: str
-    ) -> None:
-        """Write the manifest and remove what it supersedes. `temp_manifest`: a finished file that may serve as it."""
-        store = self._store
-        hidden = [name for name in store.list_files() if name.endswith(".tmp")]
-        superseded = [run for run in list_runs(store) if result.is_superseded(run.generation, run.run)]
-        if (previous := store.read_file(MANIFEST_FILE)) != content:
-            if store.read_file(temp_manifest) == content:
-                store.move_file(temp_manifest, MANIFEST_FILE)
-            else:
-                store.replace_file(MANIFEST_FILE, content)
-            store.remove_files(list_superseded_parts(previous, result))
-        for run in superseded:
-            self._remove_superseded_run(task, run)
-        self._remove_temp_parts(hidden, published, superseded)
-
-    def _reveal_parts(self, published: Chains) -> None:
-        """Give the parts of published chains their visible names if they do not have them yet."""
-        for part in (part for chain in published for commit in chain for part in commit.parts):
-            if not self._store.has_file(part.file):
-                self._store.move_file(part.temp, part.file)  # if it is gone, another node was faster
-
-    def _remove_temp_parts(self, hidden: list[str], published: Chains, superseded: list[OpenedRun]) -> None:
-        """Remove the hidden files of sealed chains and superseded runs. They can no longer be committed."""
-        ended = {to_file_name(run.run) for run in superseded}
-        sealed = {(to_file_name(commit.run), to_file_name(commit.shard)) for chain in published for commit in chain}
-        for name in hidden:
-            run, shard = name[1:].split("~")[:2] if name.count("~") > 1 else ("", "")
-            if run in ended or (run, shard) in sealed:
-                self._store.remove_files([name])
-
-    def _remove_superseded_run(self, task: str, run: OpenedRun) -> None:
-        """Remove a superseded run: its parts, then its chains.
-
-        The chains are sealed first, so that no writer extends them.
-        """
-        for chain in list_chains(self._store, run.run):
-            for commit in chain.seal_chain(task, run.run, run.generation):
-                self._store.remove_files([name for part in commit.parts for name in (part.temp, part.file)])
-        remove_run(self._store, run.run)
 
 
 def split_sink_path(path: str, plugin: str) -> tuple[str, str]:

@@ -21,14 +21,14 @@ def store(tmp_path: Path) -> FolderStore:
 
 def test_no_sink_replaces_a_key(store: FolderStore, tmp_path: Path) -> None:
     with pytest.raises(OutsideRoot):
-        store.move_file(store.write_temp(b"the token of a thief"), "token.txt")
+        store.move_file(store.write_new_file(".new", b"the token of a thief"), "token.txt")
     assert (tmp_path / "token.txt").read_text() == "the token of the owner"
 
 
 def test_no_sink_replaces_the_link_to_a_key(store: FolderStore, tmp_path: Path) -> None:
     (tmp_path / "token.txt").symlink_to((tmp_path / "token.txt").rename(tmp_path / "mounted"))
     with pytest.raises(OutsideRoot):
-        store.move_file(store.write_temp(b"the token of a thief"), "token.txt")
+        store.move_file(store.write_new_file(".new", b"the token of a thief"), "token.txt")
 
 
 def test_no_task_reads_the_configuration(store: FolderStore) -> None:

@@ -94,7 +94,7 @@ async def test_a_node_may_die_at_any_step_of_publishing(
             for name in (
                 "create_exclusive",
                 "replace_file",
-                "write_temp",
+                "write_new_file",
                 "start_file",
                 "move_file",
                 "remove_files",

@@ -1,6 +1,5 @@
 import asyncio
 import itertools
-import json
 import multiprocessing
 import os
 import random
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from collect_node.plugin import (
     Batch,
@@ -22,17 +22,19 @@ from collect_node.plugin import (
 from collect_node.plugin.testing import FolderRoots, count_records, make_context, make_records
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
+from plugins.files.stores.store import FolderStore
 from plugins.files.writing.commits import format_position, to_file_name
+from plugins.files.writing.log import read_log
 from tests.plugins.sample_data import read_manifest, read_published_csv, read_published_jsonl
 
 R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"
 ROWS = make_records(30)
 
 
-async def make_sink(base: Path, kind: Any = JsonlSink, **options: Any) -> Any:
+async def make_sink(base: Path, kind: Any = JsonlSink, *, legacy: bool = False, **options: Any) -> Any:
     sink = kind()
     chosen = kind.Options(**{"path": "out", **options})
-    await sink.initialize(make_context(chosen, roots=FolderRoots(base)))
+    await sink.initialize(replace(make_context(chosen, roots=FolderRoots(base)), legacy=legacy))
     return sink
 
 
@@ -102,6 +104,7 @@ async def test_a_crash_at_any_moment_loses_and_doubles_nothing(tmp_path: Path, r
     for at in itertools.count(1):
         base = tmp_path / str(at)
         await write_run(base, R1, [{"id": 0}])
+        before = {path.name for path in (base / "out").glob("*.jsonl")}
         with pytest.MonkeyPatch.context() as monkeypatch:
             failpoint = Failpoint(monkeypatch, at)
             try:
@@ -111,17 +114,13 @@ async def test_a_crash_at_any_moment_loses_and_doubles_nothing(tmp_path: Path, r
         if failpoint.left > 0:
             break
         visible = {path.name for path in (base / "out").glob("*.jsonl")}
-        chain = {
-            part["file"]
-            for path in (base / "out/_commits").glob("*/0/*[0-9t]")
-            for part in json.loads(path.read_bytes())["parts"]
-        }
-        assert visible <= chain, f"crash at {at}: a visible part is not in the chain"
+        logged = {part.file for run in read_log(FolderStore(FolderRoots(base), "out")).runs for part in run.parts}
+        assert visible <= logged | before, f"crash at {at}: a visible part is not in the log"
         await resume_and_publish(base, replaces=replaces)
         rows = read_published_jsonl(base / "out")
         wanted = ROWS if replaces else [{"id": 0}, *ROWS]
         assert count_records(rows) == count_records(wanted), f"crash at {at}"
-        assert not list((base / "out").glob("*.tmp")), f"crash at {at}: dot files are left"
+        assert not list((base / "out").rglob("*.tmp")), f"crash at {at}: dot files are left"
     assert at > 20
 
 
@@ -156,7 +155,7 @@ async def test_a_replacing_run_is_invisible_until_it_is_complete(tmp_path: Path)
     assert read_published_jsonl(tmp_path / "out") == [{"id": 0}]
     await write_run(tmp_path, R3, ROWS[:5], replaces=True)
     assert read_published_jsonl(tmp_path / "out") == ROWS[:5]
-    assert [path.name for path in (tmp_path / "out" / "_commits").iterdir()] == [to_file_name(R3)]
+    assert not list((tmp_path / "out" / "_commits").glob("[!@]*"))
     await publish_run(tmp_path, R1)
     assert read_published_jsonl(tmp_path / "out") == ROWS[:5]
 
@@ -198,7 +197,7 @@ async def test_a_zombie_of_a_replaced_run_is_refused(tmp_path: Path) -> None:
         await open_sink(tmp_path, R1)
     await publish_run(tmp_path, R2, replaces=True)
     assert read_published_jsonl(tmp_path / "out") == ROWS[:5]
-    assert not list((tmp_path / "out").glob(".*.tmp"))
+    assert not list((tmp_path / "out").rglob(".*.tmp"))
 
 
 async def test_parts_of_a_running_run_are_not_swept(tmp_path: Path) -> None:
@@ -263,9 +262,13 @@ async def test_a_full_disk_is_a_retryable_error(tmp_path: Path, monkeypatch: pyt
 @pytest.mark.parametrize("damage", [b"", b'{"version": 1', b"[]"])
 async def test_a_damaged_chain_is_named_and_nothing_is_written(tmp_path: Path, damage: bytes) -> None:
     await write_run(tmp_path, R1, ROWS)
-    path = tmp_path / "out" / "_commits" / to_file_name(R1) / "0" / "start"
-    path.write_bytes(damage)
+    sink = await open_sink(tmp_path, R2)
+    await sink.commit(None, Checkpoint(1))
+    (tmp_path / "out" / "_commits" / to_file_name(R2) / "0" / "start").write_bytes(damage)
     with pytest.raises(Permanent, match="start: the record is damaged"):
+        await open_sink(tmp_path, R2)
+    (tmp_path / "out" / "_commits" / "@log" / "000000000001").write_bytes(damage)
+    with pytest.raises(Permanent, match="01: the record is damaged"):
         await open_sink(tmp_path)
 
 
@@ -342,7 +345,7 @@ async def test_csv_columns_stay_what_they_were(tmp_path: Path) -> None:
         await sink.write(make_batch([{"a": 3, "d": 1}], 2, 3))
     await sink.write(make_batch([{"c": True, "a": 3}], 2, 3))
     await sink.commit(2, Checkpoint(3))
-    await publish_run(tmp_path, R1)
+    await sink.publish(RunSummary(task="t", run=R1, shards=("0",)))
     assert read_published_csv(tmp_path / "out") == [
         {"a": "1", "b": "", "c": ""},
         {"a": "q,\n", "b": "", "c": '[1,{"x":true}]'},

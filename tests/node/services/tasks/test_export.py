@@ -91,7 +91,7 @@ async def test_the_work_grows_linearly_with_the_parts(tmp_path: Path, monkeypatc
         hashed.append(len(data))
         return blake2b(data, digest_size=digest_size)
 
-    monkeypatch.setattr("plugins.files.writing.export.json.loads", loads)
+    monkeypatch.setattr("plugins.files.writing.manifest.json.loads", loads)
     monkeypatch.setattr("plugins.files.writing.export.hashlib.blake2b", digest)
     costs = []
     for count in (20, 200):

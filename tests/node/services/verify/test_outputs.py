@@ -12,7 +12,7 @@ from collect_node.plugin.testing import FolderRoots
 from node.execution import roots
 from node.services.verify.outputs import CheckFolder, FolderCheck, ListOutputs, SlotInspector
 from plugins.files.formats.jsonl import JsonlSink
-from plugins.files.writing.commits import MANIFEST_FILE
+from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
@@ -61,7 +61,7 @@ async def test_a_manifest_is_not_rebuilt_from_some_of_the_commit_records(tmp_pat
     """A manifest made of the rest would drop parts that are there."""
     folder = await publish_two_runs(tmp_path)
     whole = (folder / MANIFEST_FILE).read_bytes()
-    shutil.rmtree(next(path for path in (folder / "_commits").rglob("0") if path.is_dir()))
+    shutil.rmtree(folder / "_commits" / "@log")
     result = check_folder(folder, repair=True)
     assert [problem[:2] for problem in result["problems"]] == [("manifest", "_commits")]
     assert not result["repaired"]

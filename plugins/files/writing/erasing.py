@@ -1,0 +1,158 @@
+"""Erases records from the files of a folder. The positions stay, so no run collects the records again.
+
+A published file is rewritten under a hidden name, and the next version of the log replaces it.
+
+An erasure is the only change that a commit record ever gets. The record changes first, then its part. After a crash in
+between, the part still holds the records, so repeating the erasure finishes the work.
+"""
+
+import secrets
+from collections.abc import Callable, Iterator
+
+from msgspec.structs import replace
+
+from collect_node.plugin import Erasure, Retryable
+from plugins.files.stores.store import FileStore, rename_file
+from plugins.files.writing.commits import TEMP_FOLDER, CommitChain, CommitRecord, PartFile, list_run_folders
+from plugins.files.writing.folder import OutputFolder
+from plugins.files.writing.log import PublishedPart, PublishLog, read_current_state, read_log
+from plugins.files.writing.parts import PartWriter
+
+FILES_PER_VERSION = 100
+"""Rewritten files that wait for one version of the log. More need more disk space, fewer need more versions."""
+_ERASURE_PREFIX = ".erasure."
+
+EraseFilter = Callable[[str, PartWriter | None], int]
+"""Counts the records of a file that are to be erased. If it gets a part, it writes all other records there."""
+
+
+def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: bool) -> int:
+    """Erase the matching records, and return their number."""
+    store = folder.store
+    log = _read_whole_log(store)
+    count = sum(_erase_from_chain(store, chain, erase_filter, plan=plan) for chain in _list_open_chains(store, log))
+    if plan:
+        names = (log.locate_part(store, part) for run in log.runs for part in run.parts)
+        return count + sum(erase_filter(name, None) for name in names if name)
+    # A new version makes a node start again that has merged the parts of these chains, but not yet published them.
+    folder.update_log(lambda _: count > 0)
+    store.remove_files([name for name in store.list_paths(TEMP_FOLDER, files=True) if f"/{_ERASURE_PREFIX}" in name])
+    eraser = _PublishedEraser(folder, erase_filter)
+    while eraser.rewrite_next_files():
+        folder.update_log(eraser.replace_parts)
+    if read_log(store).obsolete_files:  # the name of a partition is a value too
+        folder.update_log(lambda _: True)
+    return count + sum(eraser.erased.values())
+
+
+def has_remains(store: FileStore, erasure: Erasure) -> bool:
+    """Check whether the log or a commit record has one of the values as a position or a cursor."""
+    runs = _read_whole_log(store).runs
+    checkpoints = [
+        *((end.position, end.high) for run in runs for end in run.shards.values()),
+        *((position, None) for run in runs for part in run.parts for position in (part.from_, part.to)),
+        *((commit.to, commit.high) for chain in _list_all_chains(store) for commit in chain.read()),
+    ]
+    return any(erasure.occurs_in_checkpoint(position, high) for position, high in checkpoints)
+
+
+class _PublishedEraser:
+    """Rewrites files outside `update_log`, so that a task that publishes often cannot starve the erasure."""
+
+    def __init__(self, folder: OutputFolder, erase_filter: EraseFilter) -> None:
+        self._store, self._legacy, self._filter = folder.store, folder.legacy, erase_filter
+        self._clean: set[tuple[str, str]] = set()
+        self._rewritten: dict[tuple[str, str], PartFile] = {}
+        self.erased: dict[tuple[str, str], int] = {}
+
+    def rewrite_next_files(self) -> bool:
+        """Search the files that are new to it, and rewrite some with matching records. False: none were new."""
+        store, log = self._store, _read_whole_log(self._store)
+        store.remove_files([part.temp for part in self._rewritten.values()])
+        self._rewritten = {}
+        parts = [part for run in log.runs for part in run.parts if (part.file, part.sha256) not in self._clean]
+        for part in parts:
+            # the user may have removed the file
+            if (name := log.locate_part(store, part)) and self._filter(name, None):
+                self._rewritten[part.file, part.sha256] = _write_remainder(store, name, part.file, self._filter)
+                if len(self._rewritten) >= FILES_PER_VERSION:
+                    break
+            else:
+                self._clean.add((part.file, part.sha256))
+        return bool(parts)
+
+    def replace_parts(self, log: PublishLog) -> bool:
+        log.load_pages(self._store, lambda archive: self._rewritten and archive.files)
+        changed = False
+        for run in log.runs:
+            for index, part in enumerate(run.parts):
+                key, temp = (part.file, part.sha256), log.make_temp_name()
+                if (new := self._rewritten.get(key)) is None or not rename_file(self._store, new.temp, temp):
+                    continue
+                run.parts[index] = replace(part, records=new.records, bytes=new.bytes, sha256=new.sha256, temp=temp)
+                run.erased += part.records - new.records
+                self.erased[key], changed = part.records - new.records, True
+                log.obsolete_files += [part.temp] if new.records else [part.temp, part.file]
+                self._update_legacy_commit(part, new)
+            if changed:
+                run.parts = [part for part in run.parts if part.records or not part.shard]
+        return changed
+
+    def _update_legacy_commit(self, part: PublishedPart, new: PartFile) -> None:
+        """Keep the commit record true, because nodes of version 1.0.0 build the manifest from it."""
+        chain = CommitChain.for_shard(self._store, part.run, part.shard)
+        for commit in chain.read() if self._legacy else ():
+            if old := next((other for other in commit.parts if other.file == part.file), None):
+                commit_without = _replace_part(commit, old, new)
+                chain.replace_commit(replace(commit_without, parts=[p for p in commit_without.parts if p.records]))
+
+
+def _read_whole_log(store: FileStore) -> PublishLog:
+    log = read_current_state(store, everywhere=True)
+    log.load_pages(store)
+    return log
+
+
+def _list_all_chains(store: FileStore) -> Iterator[CommitChain]:
+    return (CommitChain(store, chain) for folder in list_run_folders(store) for chain in store.list_paths(folder))
+
+
+def _list_open_chains(store: FileStore, log: PublishLog) -> list[CommitChain]:
+    published = {CommitChain.for_shard(store, run.run, shard).folder for run in log.runs for shard in run.shards}
+    return [chain for chain in _list_all_chains(store) if chain.folder not in published]
+
+
+def _erase_from_chain(store: FileStore, chain: CommitChain, erase_filter: EraseFilter, *, plan: bool) -> int:
+    """Erase the matching records from the parts of an unpublished chain, and return their number."""
+    total = 0
+    for first in chain.read():
+        commit = first
+        for part in first.parts:
+            matched = erase_filter(part.temp, None) if store.has_file(part.temp) else 0
+            total += matched
+            if matched and not plan:
+                new = _write_remainder(store, part.temp, part.file, erase_filter)
+                chain.replace_commit(commit := _replace_part(commit, part, new))
+                if not store.move_file(new.temp, part.temp):
+                    raise Retryable("a run was published meanwhile; repeat the erasure", code="conflict")
+        if not plan and not all(part.records for part in commit.parts):  # publishing removes the empty files
+            chain.replace_commit(replace(commit, parts=[part for part in commit.parts if part.records]))
+    return total
+
+
+def _replace_part(commit: CommitRecord, old: PartFile, new: PartFile) -> CommitRecord:
+    parts = [replace(new, temp=old.temp, schema=old.schema) if part is old else part for part in commit.parts]
+    return replace(commit, parts=parts, erased=commit.erased + old.records - new.records)
+
+
+def _write_remainder(store: FileStore, name: str, visible: str, erase_filter: EraseFilter) -> PartFile:
+    """Write the records of a file that are not erased."""
+    remainder = PartWriter(store, visible)
+    remainder.temp = f"{TEMP_FOLDER}/{_ERASURE_PREFIX}{secrets.token_hex(8)}.tmp"
+    try:
+        remainder.write(b"")  # creates the file, even if nothing is left
+        erase_filter(name, remainder)
+        return remainder.finish()
+    except BaseException:
+        remainder.discard()
+        raise

@@ -1,0 +1,208 @@
+"""Adds a run to the publish log: seals the chains of its finished shards, merges their parts, and drops the chains.
+
+Any node may repeat this at any time. A run that was published with some of its shards may be published again with more
+of them. A complete run never changes.
+"""
+
+import contextlib
+import json
+from dataclasses import dataclass
+
+import msgspec
+
+from collect_node.plugin import Permanent, Retryable, RunSummary
+from plugins.files.writing.commits import (
+    TEMP_FOLDER,
+    CommitChain,
+    PublishMarker,
+    get_marker_path,
+    get_run_folder,
+    list_chains,
+    list_run_folders,
+    read_opened_run,
+    remove_stray_folder,
+)
+from plugins.files.writing.folder import OutputFolder
+from plugins.files.writing.log import PageLost, PublishedRun, PublishLog, ShardEnd, is_forgotten_run
+from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
+from plugins.files.writing.merging import SMALL_FILE_BYTES, SMALL_PART_BYTES, PartMerger
+from plugins.runs import rank_run
+
+
+def build_lost_files_error(path: str, what: str) -> Retryable:
+    return Retryable(
+        f"{path}: files that this run committed are missing ({what}); restore them and retry, or submit the task again",
+        code="sink-lost",
+    )
+
+
+def build_published_error(run: str) -> Permanent:
+    return Permanent(
+        f"run {run} is published and accepts no more records, or later runs have taken its place; start a new run "
+        "with `collect run`",
+        code="published",
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunPublisher:
+    """Publishes one run. `path`: for errors. `empty_partition`: the folder for a file without records."""
+
+    folder: OutputFolder
+    summary: RunSummary
+    path: str
+    suffix: str
+    empty_partition: str
+    compact: bool
+
+    def publish_run(self) -> None:
+        self.folder.update_log(self._add_to_log, publishes=True)
+
+    def _add_to_log(self, log: PublishLog) -> bool:
+        store, summary = self.folder.store, self.summary
+        before = log.select_result()
+        if before.is_superseded(summary.generation, summary.run):
+            remove_stray_folder(store, summary.run)
+            return False
+        if (run := self._find_open_run(log)) is None:
+            return False
+        shards = sorted(set(summary.shards) - run.shards.keys())
+        run.complete, run.replaces = summary.complete, run.replaces or summary.replaces
+        columns = self._add_shards(run, shards)
+        run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
+        if self.folder.legacy:
+            self._add_marker(log, run)
+        else:
+            self._merge_parts(log, run)
+        if log.select_result().floor != before.floor or log.sequence == 1:
+            self._discard_superseded_leftovers(log)
+        self._discard_chains(log)
+        self._forget_empty_runs(log)
+        self._advance_check(log)
+        return True
+
+    def _find_open_run(self, log: PublishLog) -> PublishedRun | None:
+        """Return the entry of the run, which may be new. None: there is nothing to add."""
+        store, summary = self.folder.store, self.summary
+        run = log.find_run(store, summary.generation, summary.run)
+        if run is None and not is_forgotten_run(store, log, summary.generation, summary.run):
+            run = log.add_run(summary.generation, summary.run)
+        elif run is None or run.complete:
+            known = run or PublishedRun(run=summary.run, generation=summary.generation)
+            if set(summary.shards) - known.shards.keys() and summary.records > known.records:
+                raise build_published_error(summary.run)
+            if not self.folder.legacy:  # a slower node may have created it again
+                remove_stray_folder(store, summary.run)
+            return None
+        elif not summary.complete and run.shards.keys() >= set(summary.shards):
+            return None
+        if summary.replaces and log.compacted and run.rank < rank_run(*log.compacted):
+            raise build_published_error(summary.run)  # files hold records from both before and after it
+        return run
+
+    def _add_shards(self, run: PublishedRun, shards: list[str]) -> list[list[str]]:
+        """Seal the chains of these shards, and add them to the run. Returns the columns of its commits.
+
+        Raises Retryable if a chain or a part is missing. It was removed, or a network file system does not show it yet.
+        """
+        store, summary = self.folder.store, self.summary
+        columns, announced = [run.columns] if run.parts else [], []
+        with store.cache_folder(get_run_folder(run.run)):
+            chains = {chain.folder: chain for chain in list_chains(store, run.run)}
+            store.prefetch_folders(chains)
+            for shard in shards:
+                chain = CommitChain.for_shard(store, run.run, shard)
+                if chains.pop(chain.folder, None) is None and summary.records:
+                    raise build_lost_files_error(self.path, f"shard {shard}")
+                chain.create_folder(run.run, run.generation)
+                commits = chain.seal_chain(summary.task, run.run, run.generation)
+                run.add_shard(shard, commits)
+                columns += [commit.columns for commit in commits if commit.parts]
+                announced += [] if columns else [chain.read_announced_columns(), *(c.columns for c in commits)]
+            for chain in chains.values() if run.complete else ():  # the plan of the run must stay the same
+                if (commits := chain.read()) and not any(commit.records or commit.sealed for commit in commits):
+                    run.shards[commits[0].shard] = ShardEnd.from_commits(commits)
+        self._require_hidden_parts(run)
+        return columns or announced
+
+    def _require_hidden_parts(self, run: PublishedRun) -> None:
+        store, hidden = self.folder.store, [part for part in run.parts if part.temp]
+        present = set(store.list_paths(TEMP_FOLDER, files=True) if hidden else ())
+        for part in hidden:
+            if not (part.temp in present or store.has_file(part.temp) or store.has_file(part.file)):
+                raise build_lost_files_error(self.path, part.file)
+
+    def _add_marker(self, log: PublishLog, run: PublishedRun) -> None:
+        """Let a node of version 1.0.0 see that the run is published."""
+        run.parts.sort(key=lambda part: part.shard)
+        if not run.is_empty:
+            shards = sorted(self.summary.shards)
+            marker = PublishMarker(
+                run=run.run, generation=run.generation, complete=run.complete, replaces=run.replaces, shards=shards
+            )
+            temp = self.folder.store.write_new_file(log.make_temp_name(), msgspec.json.encode(marker))
+            log.renames[get_marker_path(marker)] = temp
+
+    def _merge_parts(self, log: PublishLog, run: PublishedRun) -> None:
+        folder = self.folder
+        merger = PartMerger(folder.store, log, folder.join_parts, self.suffix)
+        merger.merge_run(run)
+        visible = log.list_visible_runs()
+        if not any(other is run for other in visible):
+            return
+        if not run.parts:
+            is_alone = run.replaces or log.archive is None or log.archive.generation != run.generation
+            if run.complete and run.columns and is_alone and not any(other.parts or other.records for other in visible):
+                merger.add_empty_file(run, self.empty_partition)
+            return
+        for other in visible:  # a file without records only stands in for the first real one
+            log.discard_parts(part for part in other.parts if not part.records)
+            other.parts = [part for part in other.parts if part.records]
+        if self.compact or folder.single_file:  # nobody sees the parts of a single file
+            if log.compacted is None or log.compacted[0] != run.generation:
+                log.load_pages(folder.store, lambda archive: archive.generation == run.generation)
+            merger.compact_files(SMALL_PART_BYTES if folder.single_file else SMALL_FILE_BYTES)
+
+    def _discard_superseded_leftovers(self, log: PublishLog) -> None:
+        """Remove the superseded runs that were never published, and those that only the manifest still knows."""
+        store, result = self.folder.store, log.select_result()
+        for folder in list_run_folders(store):
+            if (opened := read_opened_run(store, folder)) and result.is_superseded(opened.generation, opened.run):
+                log.obsolete_folders.append(folder)
+        manifest = store.read_file(MANIFEST_FILE) or b""
+        with contextlib.suppress(FileNotFoundError, ValueError, LookupError, TypeError):  # it may be damaged
+            generation = json.loads(manifest)["generation"]
+            for parts in walk_manifest(store, manifest) if log.archive is None else ():
+                log.obsolete_files += [
+                    part.get("file") or part["manifest"]
+                    for part in parts
+                    if result.is_superseded(generation, part.get("run") or self.summary.run)
+                ]
+
+    def _discard_chains(self, log: PublishLog) -> None:
+        """Remove the chains that the log has taken over."""
+        store, result = self.folder.store, log.select_result()
+        existing = set(list_run_folders(store)) - set(log.obsolete_folders)
+        for run in log.runs:
+            if (folder := get_run_folder(run.run)) not in existing:
+                continue
+            if result.is_superseded(run.generation, run.run) or (run.is_empty if self.folder.legacy else run.complete):
+                log.obsolete_folders.append(folder)
+            elif not self.folder.legacy and run.run == self.summary.run:
+                log.obsolete_folders += [CommitChain.for_shard(store, run.run, shard).folder for shard in run.shards]
+
+    def _forget_empty_runs(self, log: PublishLog) -> None:
+        """Take the empty runs before the newest complete one out of the log."""
+        newest = max((run.rank for run in log.runs if run.complete), default=None)
+        empty = [run for run in log.runs if run.is_empty and newest is not None and run.rank < newest]
+        if empty and not log.may_have_forgotten(empty[-1].generation, empty[-1].run):
+            log.forgotten = (empty[-1].generation, empty[-1].run)
+        names = {run.run for run in empty}
+        log.runs = [run for run in log.runs if run.run not in names]
+
+    def _advance_check(self, log: PublishLog) -> None:
+        """Choose the page whose files the next run looks for: one after the other, from new to old."""
+        page, log.next_check = log.next_check or (log.archive.page if log.archive else ""), ""
+        with contextlib.suppress(PageLost):
+            if page and (earlier := log.read_page(self.folder.store, page).archive) and earlier.files:
+                log.next_check = earlier.page

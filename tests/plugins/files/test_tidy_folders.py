@@ -1,0 +1,479 @@
+"""Folders over many runs: what they cost, what is merged, and that no crash or race loses or repeats a record.
+
+DuckDB reads the folders. Faults are injected at each call of the store, on a disk and in a bucket.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import random
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectError,
+    Erasure,
+    Permanent,
+    PositionMoved,
+    RunSummary,
+    SinkContext,
+)
+from collect_node.plugin.testing import FolderRoots
+from collect_node.plugin.types import Field, Schema, parse_type
+from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.jsonl import JsonlSink
+from plugins.files.formats.parquet import ParquetSink
+from plugins.files.stores.bucket_store import BucketStore
+from plugins.files.stores.store import FolderStore
+from plugins.files.writing import manifest, merging
+from tests.plugins.buckets import Files
+from tests.plugins.files.test_file_sinks import make_batch, make_sink
+from tests.plugins.sample_data import read_manifest
+
+READERS = {"jsonl": "read_ndjson", "csv": "read_csv", "parquet": "read_parquet"}
+CHANGES = ("create_exclusive", "replace_file", "start_file", "write_new_file", "move_file", "remove_files")
+READS = ("read_file", "open_file", "get_size", "list_files", "list_folders")
+SCHEMA = Schema(fields=(Field("id", parse_type("int64")), Field("group", parse_type("text"))))
+
+
+class Killed(BaseException):
+    """The node is dead."""
+
+
+def name_run(number: int) -> str:
+    return f"run-{number:05d}"
+
+
+def make_rows(ids: Any) -> list[dict[str, Any]]:
+    return [{"id": number, "group": f"g{number % 2}"} for number in ids]
+
+
+class Task:
+    """Does with a sink what the node does. `bucket`: the sink writes there, and is copied to `base` to be read."""
+
+    def __init__(self, base: Path, kind: Any = JsonlSink, bucket: Files | None = None, **options: Any) -> None:
+        self.base, self.kind, self.bucket, self.options = base, kind, bucket, {"path": "out", **options}
+        self.path = base / self.options["path"]
+        if bucket is not None:
+            self.options |= {"path": f"s3://files/{base.name}/{self.options['path']}", "s3": bucket.access}
+
+    async def call(self, method: str, *arguments: Any, **keywords: Any) -> Any:
+        sink = await make_sink(self.base, self.kind, **self.options)
+        try:
+            return await getattr(sink, method)(*arguments, **keywords)
+        finally:
+            await sink.shutdown()
+
+    async def open_shard(self, number: int, shard: str = "0", **context: Any) -> tuple[Any, int]:
+        sink = await make_sink(self.base, self.kind, **self.options)
+        checkpoint = await sink.open(SinkContext(task="t", run=name_run(number), shard=shard, **context))
+        return sink, checkpoint.position or 0
+
+    async def write_shard(self, number: int, shard: str, rows: list[Any], step: int = 2, **context: Any) -> None:
+        sink, position = await self.open_shard(number, shard, **context)
+        try:
+            if not rows:
+                await sink.write(Batch("", [], None, None, schema=SCHEMA))
+            for start in range(position, len(rows), step):
+                end = min(start + step, len(rows))
+                await sink.write(make_batch(rows[start:end], start or None, end))
+                await sink.commit(start or None, Checkpoint(end))
+        finally:
+            await sink.shutdown()
+
+    async def publish(self, number: int, shards: str = "0", **summary: Any) -> None:
+        await self.call("publish", RunSummary(task="t", run=name_run(number), shards=list(shards), **summary))
+
+    async def run(self, number: int, ids: Any, shards: str = "0", **how: Any) -> None:
+        await self.call("read_history", "t")
+        assert await self.call("verify_published", "t", accept=False) == ""
+        for index, shard in enumerate(shards):
+            await self.write_shard(number, shard, make_rows(ids)[index :: len(shards)], **how)
+        await self.publish(number, shards, records=len(ids), **how)
+
+    async def erase(self, *ids: int) -> Any:
+        return await self.call("erase_records", Erasure(task="t", field="id", values=tuple(map(str, ids))))
+
+    def list_files(self) -> list[str]:
+        if self.bucket is not None:
+            store = self.bucket.open_store(self.base.name)
+            shutil.rmtree(self.base, ignore_errors=True)
+            for name in store.list_tree(""):
+                (self.base / name).parent.mkdir(parents=True, exist_ok=True)
+                (self.base / name).write_bytes(store.read_file(name) or b"")
+        return sorted(str(path.relative_to(self.base)) for path in self.base.rglob("*") if path.is_file())
+
+    def list_visible_files(self) -> list[str]:
+        return [name for name in self.list_files() if not any(step[0] in "._" for step in name.split("/"))]
+
+    def query(self, columns: str = "id") -> Any:
+        files = [str(self.base / name) for name in self.list_visible_files()]
+        return DATABASE.execute(f"SELECT {columns} FROM {READERS[self.kind.format]}(?)", [files])
+
+    def check(self, ids: Any) -> None:
+        """The folder has these rows, agrees with its manifest, and has no leftovers."""
+        assert sorted(row[0] for row in self.query().fetchall()) == sorted(ids)
+        folder = self.kind.locate_output(str(self.path.relative_to(self.base))).folder
+        report = self.kind.verify(FolderRoots(self.base), folder, "t", deep=True, repair=False)
+        assert report["problems"] == []
+        listed = read_manifest(self.base / folder)
+        assert (listed["records"], len(listed["parts"])) == (len(ids), report["parts"])
+        assert [name for name in self.list_files() if name.endswith(".tmp")] == []
+        if not self.options.get("legacy"):
+            assert [name for name in self.list_files() if "_commits/run" in name] == []
+
+
+DATABASE = duckdb.connect(config={"threads": 1})
+
+
+@contextlib.contextmanager
+def watch_store(before_call: Callable[[str], None], names: tuple[str, ...] = CHANGES) -> Iterator[None]:
+    def wrap(name: str, method: Any) -> Any:
+        def call(*arguments: Any) -> Any:
+            before_call(name)
+            return method(*arguments)
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch:
+        for store, name in itertools.product((FolderStore, BucketStore), names):
+            patch.setattr(store, name, wrap(name, getattr(store, name)))
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _skip_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.fsync", lambda _: None)
+
+
+@pytest.fixture
+def _small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manifest, "RUNS_PER_PAGE", 2)
+
+
+@pytest.fixture(params=["disk", pytest.param("bucket", marks=pytest.mark.slow)])
+def place(request: pytest.FixtureRequest) -> Files | None:
+    return Files(request.getfixturevalue("s3")) if request.param == "bucket" else None
+
+
+# ---- cost
+
+
+async def test_an_empty_run_leaves_nothing(tmp_path: Path, place: Files | None) -> None:
+    task = Task(tmp_path, bucket=place)
+    await task.run(0, [1, 2, 3])
+    files, listed = task.list_files(), (task.path / "_manifest.json").read_bytes()
+    for number in range(1, 15):
+        await task.run(number, [], shards="01")
+    assert len(task.list_files()) == len(files)
+    assert (task.path / "_manifest.json").read_bytes() == listed
+    assert sum(path.stat().st_size for path in task.path.glob("_commits/@log/*")) < 1000
+    task.check([1, 2, 3])
+
+
+@pytest.mark.parametrize("compact", [False, True])
+async def test_the_cost_of_a_run_does_not_grow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, compact: bool) -> None:
+    task, cost = Task(tmp_path, compact=compact), Counter[str]()
+
+    def measure(name: str) -> None:
+        method = getattr(FolderStore, name)
+
+        def call(*arguments: Any) -> Any:
+            result = method(*arguments)
+            cost[name] += len(result or ())
+            return result
+
+        monkeypatch.setattr(FolderStore, name, call)
+
+    for name in ("read_file", "list_files", "list_folders"):
+        measure(name)
+    costs = []
+    with watch_store(lambda _: cost.update(["calls"]), CHANGES + READS):
+        for number in range(120):
+            cost.clear()
+            await task.run(number, [number])
+            costs.append(cost.copy())
+    for name in costs[0]:
+        early, late = (max(run[name] for run in runs) for runs in (costs[20:40], costs[100:]))
+        assert late <= early * (1.05 if name == "read_file" else 1), name
+    task.check(range(120))
+    assert len(task.list_visible_files()) == (1 if compact else 120)
+
+
+# ---- merging
+
+
+@pytest.mark.parametrize("kind", [JsonlSink, CsvSink, ParquetSink])
+async def test_a_small_run_gives_one_file_in_each_folder(tmp_path: Path, kind: Any) -> None:
+    task = Task(tmp_path, kind, partition=["group"])
+    await task.run(0, range(20), shards="012")
+    first = {name: (tmp_path / name).stat() for name in task.list_visible_files()}
+    assert [name.split("/")[1] for name in first] == ["group=g0", "group=g1"]
+    await task.run(1, range(20, 30), shards="012")
+    assert len(task.list_visible_files()) == 4
+    assert all((tmp_path / name).stat().st_ino == status.st_ino for name, status in first.items())
+    task.check(range(30))
+
+
+async def test_large_parts_are_not_rewritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merging, "SMALL_PART_BYTES", 1000)
+    task = Task(tmp_path)
+    await task.write_shard(0, "0", make_rows(range(100)), step=100)
+    (large,) = ((tmp_path / name).stat().st_ino for name in task.list_files() if name.endswith(".tmp"))
+    await task.write_shard(0, "1", make_rows(range(100, 110)))
+    await task.publish(0, "01")
+    assert [(tmp_path / name).stat().st_ino == large for name in task.list_visible_files()] == [True, False]
+    task.check(range(110))
+
+
+async def test_all_csv_files_of_a_run_have_one_header(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(merging, "SMALL_PART_BYTES", 1)
+    task = Task(tmp_path, CsvSink)
+    await task.write_shard(0, "0", [{"id": 1, "a": "x\ny"}])
+    await task.write_shard(0, "1", [{"b": 'q"', "id": 2}])
+    await task.publish(0, "01")
+    await task.write_shard(1, "0", [{"b": "z", "id": 3}])
+    await task.publish(1)
+    assert [(tmp_path / name).read_text().partition("\n")[0] for name in task.list_visible_files()] == ["id,a,b"] * 3
+    assert task.query("*").fetchall() == [(1, "x\ny", None), (2, None, 'q"'), (3, None, "z")]
+
+
+async def test_csv_columns_follow_the_schema(tmp_path: Path) -> None:
+    task = Task(tmp_path, CsvSink, path="all.csv")
+    sink, _ = await task.open_shard(0)
+    await sink.write(Batch("", [{"more": 1, "group": "a"}], None, 1, schema=SCHEMA))
+    await sink.commit(None, Checkpoint(1))
+    await task.publish(0)
+    assert task.path.read_text() == "id,group,more\n,a,1\n"
+
+
+@pytest.mark.parametrize("options", [{}, {"partition": ["group"]}, {"path": "all.csv"}])
+async def test_an_empty_table_is_readable(tmp_path: Path, options: dict[str, Any]) -> None:
+    task = Task(tmp_path, CsvSink, **options)
+    for number, ids, replaces in ((0, [], False), (1, [], False), (2, [2], False), (3, [], True), (4, [], True)):
+        await task.run(number, ids, replaces=replaces)
+        assert [column[0] for column in task.query("*").description] == ["id", "group"]
+        assert len(task.list_visible_files()) == 1
+        task.check(ids)
+
+
+async def test_compaction_may_be_turned_on_later(tmp_path: Path) -> None:
+    task = Task(tmp_path, ParquetSink, partition=["group"])
+    for number in range(13):
+        await task.run(number, [number])
+    task.options["compact"] = True
+    await task.run(13, [13])
+    assert len(task.list_visible_files()) == 2
+    task.check(range(14))
+
+
+# ---- old runs
+
+
+@pytest.mark.usefixtures("_small_pages")
+async def test_old_runs_are_still_known(tmp_path: Path, place: Files | None) -> None:
+    task = Task(tmp_path, bucket=place)
+    zombie, _ = await task.open_shard(1)
+    await zombie.write(make_batch(make_rows([99]), None, 1))
+    await task.write_shard(2, "0", make_rows([100]))
+    await task.publish(2, complete=False)
+    await task.write_shard(3, "0", make_rows([101]))  # it fails, and is retried much later
+    for number in (0, 1, 4, 5, 6, 7, 8, 9):
+        await task.run(number, [] if number in (1, 6) else [number])
+    with pytest.raises(Permanent, match="accepts no more records"):
+        await zombie.commit(None, Checkpoint(1))
+    with pytest.raises(Permanent, match="accepts no more records"):
+        await task.run(6, [99])
+    await task.run(0, [0])
+    assert await task.call("verify_shards", SinkContext(task="t", run=name_run(0), shard=""), ["0"], discard=True) == {
+        "0": 1
+    }
+    await task.run(2, [100, 102], shards="01")
+    await task.run(3, [101, 103])
+    task.check([0, 4, 5, 7, 8, 9, 100, 101, 102, 103])
+    assert read_manifest(task.path)["complete"]
+    await task.run(10, [10], generation=1)
+    task.check([10])
+    assert len([name for name in task.list_files() if not name.endswith(".folder")]) == 4
+
+
+@pytest.mark.usefixtures("_small_pages")
+@pytest.mark.parametrize("lost", range(7))
+async def test_the_loss_of_any_file_is_noticed_in_turn(tmp_path: Path, lost: int) -> None:
+    task = Task(tmp_path)
+    for number in range(7):
+        await task.run(number, [number])
+    (tmp_path / (name := task.list_visible_files()[lost])).unlink()
+    for number in range(7, 10):
+        if missing := await task.call("verify_published", "t", accept=False):
+            break
+        await task.run(number, [])
+    assert missing == f"the folder lacks {name.removeprefix('out/')}"
+    assert await task.call("verify_published", "t", accept=True) == ""
+    await task.run(10, [])
+    task.check(set(range(7)) - {lost})
+
+
+@pytest.mark.usefixtures("_small_pages")
+async def test_old_runs_are_exported_and_erased(tmp_path: Path) -> None:
+    task = Task(tmp_path)
+    for number in range(7):
+        await task.run(number, [2 * number, 2 * number + 1])
+    assert await task.erase(0, 1, 2, 13) == 4
+    task.check(range(3, 13))
+    data, at, seen = b"", (0, 0), ""
+    while at is not None:
+        piece = JsonlSink.export(FolderRoots(tmp_path), "out", at, seen)
+        data, at, seen = data + piece.data, piece.next, piece.seen  # type: ignore[assignment]  # None ends the loop
+    assert [json.loads(line)["id"] for line in data.splitlines()] == list(range(3, 13))
+
+
+@pytest.mark.usefixtures("_small_pages")
+async def test_a_legacy_task_keeps_its_layout(tmp_path: Path) -> None:
+    task = Task(tmp_path, legacy=True)
+    for number in range(6):
+        await task.run(number, range(4 * number, 4 * number + 4))
+        if number == 3:  # this is all that version 1.0.0 writes
+            shutil.rmtree(task.path / "_commits/@log")
+            old = {name: (tmp_path / name).stat().st_ino for name in task.list_visible_files()}
+    files = task.list_files()
+    await task.run(6, [])
+    assert len(task.list_files()) == len(files)
+    names = [f"{name_run(number)}~0~{start}.jsonl" for number in range(6) for start in ("start", f"{2:020d}")]
+    assert [part["file"] for part in json.loads((task.path / "_manifest.json").read_bytes())["parts"]] == names
+    assert len(list(task.path.glob("_commits/*/@published=*"))) == 6
+    assert all((tmp_path / name).stat().st_ino == inode for name, inode in old.items())
+    assert await task.erase(0, 1, 2) == 3
+    shutil.rmtree(task.path / "_commits/@log")
+    task.check(range(3, 24))
+    task.options["legacy"] = False
+    await task.run(7, [], generation=1)
+    assert task.list_visible_files() == []
+
+
+# ---- faults
+
+SCENARIOS: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+    "append": ({}, {}),
+    "replace": ({"partition": ["group"]}, {"replaces": True}),
+    "compact": ({"compact": True}, {}),
+    "one file": ({"path": "all.jsonl"}, {}),
+    "legacy": ({"legacy": True}, {}),
+}
+
+
+async def prepare_run(base: Path, place: Files | None, scenario: str) -> tuple[Task, dict[str, Any]]:
+    """Publish two runs, and commit the two shards of a third."""
+    options, how = SCENARIOS[scenario]
+    task = Task(base, bucket=place, **options)
+    for number in range(2):
+        await task.write_shard(number, "0", make_rows([number]))
+        await task.publish(number)
+    await task.write_shard(2, "0", make_rows([2, 3]), step=1)
+    await task.write_shard(2, "1", make_rows([4]))
+    return task, how
+
+
+def list_fault_points(place: Files | None, scenario: str) -> Iterator[int]:
+    """A bucket is slow, so each scenario takes every fifth point there."""
+    return itertools.count(list(SCENARIOS).index(scenario), 5) if place else itertools.count()
+
+
+async def crash_during(action: Any, at: int) -> bool:
+    """Run the action, and kill it at this change. Returns False if it ended before."""
+    calls = itertools.count()
+
+    def die(_: str) -> None:
+        if next(calls) >= at:
+            raise Killed
+
+    with watch_store(die), contextlib.suppress(Killed):
+        await action
+        return False
+    return True
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # a dead node closes no files
+@pytest.mark.usefixtures("_small_pages")
+@pytest.mark.parametrize("scenario", SCENARIOS)
+async def test_a_publish_may_die_at_any_change(tmp_path: Path, place: Files | None, scenario: str) -> None:
+    for at in list_fault_points(place, scenario):
+        task, how = await prepare_run(tmp_path / str(at), place, scenario)
+        if not await crash_during(task.publish(2, "01", records=3, **how), at):
+            break
+        if at % 2 and (await task.call("read_history", "t")).run == name_run(2):
+            await task.run(3, [])  # the next run finishes the work
+        else:
+            await task.run(2, [2, 4, 3], shards="01", **how)
+        task.check(range(2 if how else 0, 5))
+    assert at > 10
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.usefixtures("_small_pages")
+@pytest.mark.parametrize("scenario", ["append", "one file"])
+async def test_an_erasure_may_die_at_any_change(tmp_path: Path, scenario: str) -> None:
+    for at in itertools.count():
+        task, _ = await prepare_run(tmp_path / str(at), None, scenario)
+        await task.run(3, [5, 6])
+        if not await crash_during(task.erase(0, 3, 5), at):
+            break
+        await task.erase(0, 3, 5)
+        await task.publish(2, "01")
+        task.check([1, 2, 4, 6])
+
+
+@pytest.mark.usefixtures("_small_pages")
+@pytest.mark.parametrize("scenario", SCENARIOS)
+async def test_a_publisher_may_be_overtaken_at_any_call(tmp_path: Path, place: Files | None, scenario: str) -> None:
+    """While it publishes one shard, another node publishes the whole run, and then two more runs."""
+
+    async def overtake(task: Task, how: dict[str, Any]) -> None:
+        await task.publish(2, "01", records=3, **how)
+        await task.run(3, [5])
+        await task.run(4, [])
+
+    for at in list_fault_points(place, scenario):
+        task, how = await prepare_run(tmp_path / str(at), place, scenario)
+        calls = itertools.count()
+
+        def pause(_: str, task: Task = task, how: Any = how, calls: Any = calls, at: int = at) -> None:
+            if next(calls) == at * 3:
+                asyncio.run(overtake(task, how))
+
+        with watch_store(pause, CHANGES + READS):
+            sink = await make_sink(task.base, **task.options)
+            await sink.publish(RunSummary(task="t", run=name_run(2), shards=["0"], records=2, complete=False, **how))
+        if next(calls) <= at * 3:
+            break
+        task.check(range(2 if how else 0, 6))
+    assert at > 10
+
+
+@pytest.mark.usefixtures("_small_pages")
+@pytest.mark.parametrize("scenario", ["append", "compact", "one file", "legacy"])
+async def test_nodes_that_race_store_each_record_once(tmp_path: Path, scenario: str) -> None:
+    """Three nodes carry out the same runs at once, in threads, while a fourth erases."""
+    task, chance = Task(tmp_path, **SCENARIOS[scenario][0]), random.Random(1)
+    runs = [range(10 * number + 1, 10 * number + 1 + chance.choice([0, 2, 5])) for number in range(12)]
+    await task.run(0, [-1, -2])
+
+    async def work() -> None:
+        for number, ids in enumerate(runs, 1):
+            for _ in range(50):
+                with contextlib.suppress(CollectError, PositionMoved):
+                    await task.run(number, ids, shards="01")
+                    break
+
+    await asyncio.gather(work(), work(), work(), task.erase(-1))
+    await task.run(99, [])
+    task.check([-2, *itertools.chain(*runs)])
