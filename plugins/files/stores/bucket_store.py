@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO
 
+from collect_node.plugin import Permanent
 from plugins.files.stores.bucket import Bucket
 from plugins.files.stores.inputs import MAX_PARALLEL_REQUESTS
 from plugins.files.stores.store import FileStore
@@ -149,6 +150,10 @@ class BucketStore(FileStore):
                 self._bucket.store.copy(self._prefix + name, self._prefix + to)
         except FileNotFoundError:
             return False
+        except Permanent:
+            if self._fetch_size(name) is None:  # SeaweedFS answers 400 if the source is missing
+                return False
+            raise
         if self._listing is not None:
             self._update_listing(to, self.get_size(name) or 0)
         self.remove_files([name])
@@ -164,7 +169,10 @@ class BucketStore(FileStore):
                 self._listing.discard(name)
 
     def remove_folder(self, folder: str) -> None:
-        self.remove_files(self.list_tree(folder))
+        names = self.list_tree(folder)
+        self.remove_files(names)
+        # Some stores, such as SeaweedFS, have real folders and keep listing the empty ones.
+        self.remove_files(sorted({folder, *(name.rpartition("/")[0] for name in names)}, reverse=True))
 
     def close(self) -> None:
         """Do nothing: the client has no state."""

@@ -37,7 +37,7 @@ def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: 
     # A new version makes a node start again that has merged the parts of these chains, but not yet published them.
     folder.update_log(lambda _: count > 0)
     store.remove_files([name for name in store.list_paths(TEMP_FOLDER, files=True) if f"/{_ERASURE_PREFIX}" in name])
-    eraser = _PublishedEraser(folder, erase_filter)
+    eraser = _PublishedEraser(store, erase_filter)
     while eraser.rewrite_next_files():
         folder.update_log(eraser.replace_parts)
     if read_log(store).obsolete_files:  # the name of a partition is a value too
@@ -59,8 +59,8 @@ def has_remains(store: FileStore, erasure: Erasure) -> bool:
 class _PublishedEraser:
     """Rewrites files outside `update_log`, so that a task that publishes often cannot starve the erasure."""
 
-    def __init__(self, folder: OutputFolder, erase_filter: EraseFilter) -> None:
-        self._store, self._legacy, self._filter = folder.store, folder.legacy, erase_filter
+    def __init__(self, store: FileStore, erase_filter: EraseFilter) -> None:
+        self._store, self._filter = store, erase_filter
         self._clean: set[tuple[str, str]] = set()
         self._rewritten: dict[tuple[str, str], PartFile] = {}
         self.erased: dict[tuple[str, str], int] = {}
@@ -99,9 +99,9 @@ class _PublishedEraser:
         return changed
 
     def _update_legacy_commit(self, part: PublishedPart, new: PartFile) -> None:
-        """Keep the commit record true, because nodes of version 1.0.0 build the manifest from it."""
+        """Update the commit record, if it was kept, because nodes of version 1.0.0 build the manifest from it."""
         chain = CommitChain.for_shard(self._store, part.run, part.shard)
-        for commit in chain.read() if self._legacy else ():
+        for commit in chain.read():
             if old := next((other for other in commit.parts if other.file == part.file), None):
                 commit_without = _replace_part(commit, old, new)
                 chain.replace_commit(replace(commit_without, parts=[p for p in commit_without.parts if p.records]))

@@ -83,7 +83,7 @@ class OutputFolder:
                     return not current.sequence or self._apply_version(current, restore=publishes)
                 self._remove_superseded_runs(log)
                 self._plan_renames(log)
-                if not self.legacy and (publishes or current.archive):
+                if current.archive or (publishes and not self.legacy):
                     write_pages(store, log)
                 # Write the outputs before the log, to reserve their disk space. If the disk were full later, this run
                 # would fail and yet be published, and the next one would collect the same records again.
@@ -196,7 +196,7 @@ class OutputFolder:
         names = [f"{TEMP_FOLDER}/{name}" for name in self.store.list_files(TEMP_FOLDER)]
         if log.archive is None:  # version 1.0.0 kept them next to the visible files
             names += [name for name in self.store.list_files() if _SHARD_TEMP.fullmatch(name)]
-        opened = set(list_run_folders(self.store) if names else ())
+        opened = set(list_run_folders(self.store) if names else ()) - set(log.obsolete_folders)
         hidden = {part.temp for run in log.runs for part in run.parts}
         sealed = {(get_run_folder(run.run), to_file_name(shard)) for run in log.runs for shard in run.shards}
 

@@ -90,7 +90,7 @@ def make_solo_job(source: dict[str, Any], **fields: Any) -> Job:
 
 async def test_a_single_shard_is_repeated_if_its_part_is_gone(bench: JobHarness) -> None:
     first = await bench.run(make_solo_job({"size": 2, "fail_at": 4}))
-    (part,) = bench.folder.glob("out/.*.tmp")
+    (part,) = bench.folder.glob("out/**/.*.tmp")
     part.unlink()
     second = await bench.run(make_solo_job({"size": 2}, resume=first.position))
     assert (second.state, second.code, second.retryable) == ("failed", "sink-lost", True)

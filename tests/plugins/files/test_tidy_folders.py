@@ -35,6 +35,7 @@ from plugins.files.formats.parquet import ParquetSink
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import manifest, merging
+from plugins.files.writing.commits import list_run_folders
 from tests.plugins.buckets import Files
 from tests.plugins.files.test_file_sinks import make_batch, make_sink
 from tests.plugins.sample_data import read_manifest
@@ -178,6 +179,8 @@ async def test_an_empty_run_leaves_nothing(tmp_path: Path, place: Files | None) 
     assert (task.path / "_manifest.json").read_bytes() == listed
     assert sum(path.stat().st_size for path in task.path.glob("_commits/@log/*")) < 1000
     task.check([1, 2, 3])
+    if place is not None:
+        assert list_run_folders(place.open_store(f"{tmp_path.name}/out")) == []
 
 
 @pytest.mark.parametrize("compact", [False, True])
