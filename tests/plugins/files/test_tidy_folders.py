@@ -31,7 +31,7 @@ from collect_node.plugin.testing import FolderRoots
 from collect_node.plugin.types import Field, Schema, parse_type
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
-from plugins.files.formats.parquet import ParquetSink
+from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import manifest, merging
@@ -259,9 +259,10 @@ async def test_csv_columns_follow_the_schema(tmp_path: Path) -> None:
     assert task.path.read_text() == "id,group,more\n,a,1\n"
 
 
-@pytest.mark.parametrize("options", [{}, {"partition": ["group"]}, {"path": "all.csv"}])
-async def test_an_empty_table_is_readable(tmp_path: Path, options: dict[str, Any]) -> None:
-    task = Task(tmp_path, CsvSink, **options)
+@pytest.mark.parametrize("kind", [CsvSink, ParquetSink])
+@pytest.mark.parametrize(("path", "partition"), [("out", []), ("out", ["group"]), ("all.{}", [])])
+async def test_an_empty_table_is_readable(tmp_path: Path, kind: Any, path: str, partition: list[str]) -> None:
+    task = Task(tmp_path, kind, path=path.format(kind.format), partition=partition)
     for number, ids, replaces in ((0, [], False), (1, [], False), (2, [2], False), (3, [], True), (4, [], True)):
         await task.run(number, ids, replaces=replaces)
         assert [column[0] for column in task.query("*").description] == ["id", "group"]
