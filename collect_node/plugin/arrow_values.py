@@ -11,8 +11,10 @@ column is read both ways, and the two results together give the exact time.
 import base64
 import itertools
 import math
+import struct
 from collections.abc import Sequence
 from datetime import timedelta
+from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
@@ -125,19 +127,55 @@ def _format_times(column: pa.Array) -> list[Any]:
     if not pc.any(pc.starts_with(text, "<")).as_py():  # Arrow prints "<value out of range>" after the year 32767
         return list(text.to_pylist())
     if pa.types.is_time(kind):
-        raise ValueError("a time of day is not between 00:00 and 24:00")
+        return [None if value is None else times.format_clock(value) for value in _to_nanoseconds(column)]
     if pa.types.is_date(kind):
         days = column.cast(pa.date32()).view(pa.int32()).to_pylist()
         return [None if day is None else times.format_date(day) for day in days]
     return [None if value is None else times.format_instant(value) + zone for value in _to_nanoseconds(column)]
 
 
+def _list_time_columns(column: pa.Array) -> list[pa.Array]:
+    """Return the dates and timestamps that a column has at any depth, as flat columns."""
+    kind = column.type
+    if pa.types.is_date32(kind) or pa.types.is_timestamp(kind):
+        return [column]
+    if pa.types.is_struct(kind):
+        return [leaf for index in range(kind.num_fields) for leaf in _list_time_columns(column.field(index))]
+    return _list_time_columns(column.values) if isinstance(kind, LIST_TYPES) else []
+
+
+def _view_ticks(column: pa.Array) -> pa.Array:
+    return column.view(pa.int32() if column.type.bit_width == 32 else pa.int64())
+
+
+def _find_largest_tick(column: pa.Array) -> int:
+    """Return the largest distance from 1970 in a flat column, in the column's unit."""
+    limits = pc.min_max(_view_ticks(column)).as_py()
+    return int(max(limits["max"] or 0, -(limits["min"] or 0)))
+
+
 def has_infinite_times(column: pa.Array) -> bool:
-    """Check whether a flat column has one of the `INFINITE_TIMES`."""
-    if not (pa.types.is_date32(column.type) or pa.types.is_timestamp(column.type)):
-        return False
-    limits = pc.min_max(column.view(pa.type_for_alias(f"int{column.type.bit_width}"))).as_py()
-    return bool(max(limits["max"] or 0, -(limits["min"] or 0)) >= 2 ** (column.type.bit_width - 1) - 1)
+    """Check whether a column has one of the `INFINITE_TIMES`, at any depth."""
+    return any(_find_largest_tick(leaf) >= 2 ** (leaf.type.bit_width - 1) - 1 for leaf in _list_time_columns(column))
+
+
+def fits_nanoseconds(column: pa.Array) -> bool:
+    """Check whether the timestamps of a column, at any depth, are between the years 1677 and 2262."""
+    stamps = (leaf for leaf in _list_time_columns(column) if pa.types.is_timestamp(leaf.type))
+    return all((_find_largest_tick(leaf) + 1) * NANOSECONDS[leaf.type.unit] < 2**63 for leaf in stamps)
+
+
+def has_nanoseconds(column: pa.Array) -> bool:
+    """Check whether a timestamp of a column, at any depth, is more precise than a microsecond."""
+    ticks = (leaf.view(pa.int64()) for leaf in _list_time_columns(column) if getattr(leaf.type, "unit", "") == "ns")
+    return any(pc.any(pc.not_equal(pc.multiply(pc.divide(leaf, 1000), 1000), leaf)).as_py() for leaf in ticks)
+
+
+def format_intervals(column: pa.Array) -> pa.Array:
+    """Format Parquet's intervals as in ISO 8601. Arrow reads them as 12 bytes: months, days and milliseconds."""
+    parts = (value and struct.unpack("<III", value) for value in column.to_pylist())
+    texts = [part and f"P{part[0]}M{part[1]}DT{Decimal(part[2]) / 1000}S" for part in parts]
+    return pa.array(texts, pa.string())
 
 
 def _name_infinite_times(column: pa.Array, texts: list[Any]) -> list[Any]:
@@ -145,17 +183,16 @@ def _name_infinite_times(column: pa.Array, texts: list[Any]) -> list[Any]:
         return texts
     bits = column.type.bit_width
     names = {sign * (2 ** (bits - 1) - 1): name for name, sign in INFINITE_TIMES.items()}
-    return list(map(names.get, column.view(pa.type_for_alias(f"int{bits}")).to_pylist(), texts))
+    return list(map(names.get, _view_ticks(column).to_pylist(), texts))
 
 
 def _to_nanoseconds(column: pa.Array) -> list[int | None]:
     factor = NANOSECONDS[column.type.unit]
-    return [None if value is None else value * factor for value in column.view(pa.int64()).to_pylist()]
+    return [None if value is None else value * factor for value in _view_ticks(column).to_pylist()]
 
 
 def _format_int96(column: pa.Array, wrapped: pa.Array) -> list[Any]:
-    largest = pc.max(pc.abs(column.view(pa.int64()))).as_py() or 0
-    if (largest + 1) * NANOSECONDS[column.type.unit] < 2**63:  # all fit into nanoseconds
+    if fits_nanoseconds(column):
         return _format_times(wrapped)
     return [
         None if rough is None or fine is None else times.format_instant(_restore_int96(rough, fine))

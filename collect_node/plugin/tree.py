@@ -21,6 +21,8 @@ from typing import IO
 MAX_LINKS = 40
 SEARCH_TIMEOUT = 60.0
 """The time limit of `Tree.find_files`, in seconds."""
+WORK_FOLDERS = ("_temporary", "_delta_log", "_spark_metadata", "_commits")
+"""Spark, Delta Lake and the file sinks keep unfinished files and logs there. Wildcards treat these names as hidden."""
 _WILDCARD = re.compile(r"[*?\[]")
 _FOLDER_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _FILE_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK  # opening a pipe must not wait for a writer
@@ -173,7 +175,7 @@ class Tree:
                 matched = {index + 1 for index in indexes if _matches_part(name, parts[index], exact)}
                 literal = any(parts[index - 1] == name for index in matched)
                 is_folder = entry.is_dir(follow_symlinks=False) or (literal and entry.is_dir())
-                if is_folder and not name.startswith("."):
+                if is_folder and not _is_hidden(name):
                     matched |= {index for index in indexes if parts[index] == "**"}
                 if matched and (is_folder or entry.is_file()):
                     yield name, is_folder, _skip_globstars(matched, parts)
@@ -250,7 +252,7 @@ def matches_pattern(path: str, pattern: str) -> bool:
     indexes = _skip_globstars({0}, parts)
     for name in path.split("/"):
         ahead = indexes - {len(parts)}
-        below = {index for index in ahead if parts[index] == "**" and not name.startswith(".")}
+        below = {index for index in ahead if parts[index] == "**" and not _is_hidden(name)}
         indexes = _skip_globstars(
             below | {index + 1 for index in ahead if _matches_part(name, parts[index], set())}, parts
         )
@@ -280,5 +282,9 @@ def _matches_part(name: str, part: str, exact: set[str]) -> bool:
     name = unicodedata.normalize("NFC", name)  # a Mac decomposes letters with accents
     if not is_pattern(part):
         return name == unicodedata.normalize("NFC", part)
-    is_hidden = name.startswith(".") and not part.startswith(".")
-    return not is_hidden and fnmatch.fnmatchcase(name, unicodedata.normalize("NFC", part))
+    is_skipped = _is_hidden(name) and not part.startswith(name[0])
+    return not is_skipped and fnmatch.fnmatchcase(name, unicodedata.normalize("NFC", part))
+
+
+def _is_hidden(name: str) -> bool:
+    return name.startswith(".") or name in WORK_FOLDERS

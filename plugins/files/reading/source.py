@@ -425,7 +425,7 @@ class FileSource(Source[FileOptionsT]):
             number, segment = numbered
             reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
             with contextlib.closing(reader):
-                reader.prepare_output(context, legacy=self.context.legacy)
+                await self._call_blocking(functools.partial(reader.prepare_output, context, legacy=self.context.legacy))
                 reader.schema, first = self._add_file_field(reader.schema), position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
                     end = [number, reader.position] if is_bundle else reader.position

@@ -51,7 +51,7 @@ async def test_values_of_all_types_become_json(tmp_path: Path) -> None:
         "day": "2024-01-31",
         "price": Decimal("1.50"),
         "data": "AP8=",
-        "half": None,
+        "half": "nan",
         "more": {"at": "2024-01-31T10:00:00.12Z", "list": ["YQ=="]},
         "kind": "a",
     }
@@ -76,7 +76,7 @@ async def test_a_copy_has_typed_columns(tmp_path: Path) -> None:
         "null",
     ]
     copy = await read_parquet(tmp_path, "out/x.parquet")
-    assert copy[0] == {**rows[0], "at": "2024-01-31T08:00:00Z", "more": "[1]"}
+    assert copy[0] == {**rows[0], "at": "2024-01-31T08:00:00Z"}
     assert [row["id"] for row in copy] == [1, 1, 2, 2]
 
 

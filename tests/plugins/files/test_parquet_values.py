@@ -14,7 +14,8 @@ import pytest
 
 from collect_node.plugin import Permanent
 from plugins.files.formats.parquet_source import ParquetSource
-from tests.plugins.sample_data import DATA, collect_drops, collect_run, make_request, needs_data, shared
+from tests.plugins.files.parquet_runs import read_batches
+from tests.plugins.sample_data import DATA, collect_run, make_request, needs_data, shared
 
 pa = pytest.importorskip("pyarrow")
 import duckdb  # noqa: E402 -- pyarrow may be missing
@@ -63,7 +64,7 @@ def expect_value(scalar: Any) -> Any:
         case bytes():
             return base64.b64encode(value).decode()
         case float() if not math.isfinite(value):
-            return None
+            return str(value)
         case date() | UUID() | timedelta():
             return str(value)
     return value
@@ -173,10 +174,13 @@ async def test_rare_types_are_converted_inside_structs_too(tmp_path: Path) -> No
     assert await read_parquet(tmp_path / "x.parquet") == [{**expected, "nested": expected}]
 
 
-async def test_floats_that_become_null_are_counted(tmp_path: Path) -> None:
-    pq.write_table(pa.table({"v": [[math.inf, None], [1.0, math.nan]]}), tmp_path / "x.parquet")
-    (drop,) = await collect_drops(ParquetSource, ParquetSource.Options(path="x.parquet"), tmp_path)
-    assert (drop.count, drop.example) == (2, "v")
+async def test_a_legacy_task_gets_null_for_nan_and_json_as_text(tmp_path: Path) -> None:
+    table = pa.table({"v": [[math.inf, None], [1.0, math.nan]], "j": pa.array(["{}", None], pa.json_())})
+    pq.write_table(table, tmp_path / "x.parquet")
+    (batch,) = await read_batches(tmp_path / "x.parquet", columns=False, legacy=True)
+    assert batch.records == [{"v": [None, None], "j": "{}"}, {"v": [1.0, None], "j": None}]
+    assert [(drop.count, drop.example) for drop in batch.dropped] == [(2, "v")]
+    assert not batch.schema.fields
 
 
 def write_with_total(file: Path, total: int) -> None:
@@ -207,3 +211,5 @@ async def test_a_damaged_file_fails_with_its_name(tmp_path: Path, damage: str) -
         write_with_total(file, 4)
     with pytest.raises(Permanent, match=r"x\.parquet: this is not a valid Parquet file"):
         await read_parquet(file)
+    with pytest.raises(Permanent, match=r"x\.parquet: this is not a valid Parquet file"):
+        await read_batches(file)

@@ -1,0 +1,329 @@
+"""Parquet files keep types and values. pyarrow and DuckDB judge what the sink has written."""
+
+import asyncio
+import datetime as dt
+import tempfile
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from collect_node.plugin import Columns, Erasure, Field, JsonText, Permanent, Range, Schema, Since, Type, arrow
+from collect_node.plugin.types import build_schema
+from collect_node.plugin.values import to_json_value
+from plugins.files.formats.parquet_columns import format_columns, parse_columns
+from tests.plugins.files.parquet_runs import ParquetTask, make_batch, query_duckdb, read_batches
+from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
+from tests.plugins.sample_data import DATA, needs_data, shared
+
+CORPUS = DATA / "parquet-testing" / "data"
+EXCEPTIONS = {
+    "column_chunk_key_value_metadata.parquet": "it has no rows",
+    "large_string_map.brotli.parquet": "it unpacks to more than 2 GB",
+    "incorrect_map_schema.parquet": "its map keys are optional, which the format forbids and pyarrow refuses",
+    "nested_structs.rust.parquet": "DuckDB reads TIMESTAMP_MICROS without a zone, although the format defines UTC",
+}
+"""The files of the corpus that DuckDB copies and we do not, besides those with a wrong checksum."""
+
+
+def describe_file(file: Path) -> list[Any]:
+    return [row[:2] for row in query_duckdb(f"DESCRIBE FROM '{file}'")]
+
+
+def is_same_table(first: Path, second: Path) -> bool:
+    differences = f"(FROM '{first}' EXCEPT ALL FROM '{second}') UNION ALL (FROM '{second}' EXCEPT ALL FROM '{first}')"
+    return describe_file(first) == describe_file(second) and query_duckdb(f"SELECT count(*) FROM ({differences})") == [
+        (0,)
+    ]
+
+
+def to_plain_value(value: Any) -> Any:
+    """Return a value as pyarrow gives it, so that `repr` compares it."""
+    match value:
+        case JsonText():
+            return "".join(value)
+        case dt.datetime() if value.tzinfo:
+            return value.astimezone(dt.UTC)
+        case list() | tuple():
+            return [to_plain_value(item) for item in value]
+        case dict():
+            return sorted((name, to_plain_value(item)) for name, item in value.items())
+    return value
+
+
+def generate_column(kinds: st.SearchStrategy[Type]) -> st.SearchStrategy[tuple[Type, list[Any]]]:
+    return kinds.flatmap(lambda kind: st.tuples(st.just(kind), st.lists(generate_values(kind), min_size=1, max_size=5)))
+
+
+@settings(max_examples=120, deadline=None)
+@given(generate_column(TYPES))
+def test_generated_values_survive_a_sink_a_source_and_a_sink(column: tuple[Type, list[Any]]) -> None:
+    kind, values = column
+    schema = Schema((Field("v", kind),))
+
+    async def copy_twice(base: Path) -> None:
+        batches = [make_batch([{"v": None}], schema), make_batch([{"v": value} for value in values], schema)]
+        await ParquetTask(base, {"path": "first.parquet"}).run(batches)
+        await ParquetTask(base, {"path": "second.parquet"}).run(await read_batches(base / "first.parquet"))
+
+    with tempfile.TemporaryDirectory() as folder:
+        asyncio.run(copy_twice(Path(folder)))
+        for name in ("first", "second"):
+            stored = pq.ParquetFile(f"{folder}/{name}.parquet").read()["v"]
+            assert arrow.from_arrow_type(stored.type) == kind
+            assert repr(to_plain_value(stored.to_pylist())) == repr(to_plain_value([None, *values]))
+
+
+@settings(max_examples=120, deadline=None)
+@given(generate_column(FLAT_TYPES), st.none() | FLAT_TYPES, st.booleans())
+def test_columns_and_rows_give_the_same_files_and_dead_letters(
+    column: tuple[Type, list[Any]], named: Type | None, partitioned: bool
+) -> None:
+    kind, values = column
+    options = {"types": {"v": str(named)} if named else {}, "partition": ["v"] if partitioned else []}
+    table = pa.table({"n": range(len(values)), "v": arrow.build_array(values, kind)})
+    schema, results = Schema((Field("n", Type("int64")), Field("v", kind))), []
+    for records in (Columns(table), [{"n": n, "v": value} for n, value in enumerate(values)]):
+        with tempfile.TemporaryDirectory() as folder:
+            task = ParquetTask(Path(folder), options)
+            asyncio.run(task.run([make_batch(records, schema)]))
+            tables = {file.parent.name: pq.ParquetFile(file).read() for file in task.list_files()}
+            files = {
+                name: (rows.schema, repr(Columns(rows).to_json_records())) for name, rows in tables.items() if rows
+            }
+            results.append((files, task.refused, task.changed_values))
+    assert results[0] == results[1]
+
+
+DUCKDB_VALUES = {
+    "BOOLEAN": ["true"],
+    "TINYINT": ["-128"],
+    "UBIGINT": ["18446744073709551615"],
+    "FLOAT": ["nan", "0.1", "-inf"],
+    "DOUBLE": ["nan", "-0.0", "5e-324"],
+    "DECIMAL(4,1)": ["-999.9"],
+    "DECIMAL(38,10)": ["9999999999999999999999999999.9999999999"],
+    "VARCHAR": ["", "007"],
+    "BLOB": ["\\x00\\xFF"],
+    "DATE": ["infinity", "-infinity", "0044-03-15 (BC)", "123456-01-01"],
+    "TIME": ["23:59:59.999999"],
+    "TIMESTAMP": ["infinity", "-infinity", "0001-01-01", "294246-01-01 00:00:00.000001"],
+    "TIMESTAMP_NS": ["2262-04-11 00:00:00.000000001"],
+    "TIMESTAMPTZ": ["infinity", "2024-01-31 10:00:00.5+02"],
+    "UUID": ["ffffffff-0000-4000-8000-000000000001"],
+    "JSON": ['{"a": 1.10, "b": 1e400}', "null"],
+    "DATE[]": ["[infinity, NULL]", "[]"],
+    "STRUCT(a UUID, b DECIMAL(5,2)[])": ["{a: NULL, b: [1.50]}"],
+    "MAP(INTEGER, TIMESTAMP)": ["{1=2024-01-31, 2=NULL, 3=-infinity}"],
+}
+
+
+@pytest.mark.parametrize("kind", DUCKDB_VALUES)
+async def test_duckdb_reads_its_own_types_and_extremes_from_a_copy(tmp_path: Path, kind: str) -> None:
+    rows = ", ".join(["(NULL)", *(f"('{text}')" for text in DUCKDB_VALUES[kind])])
+    query_duckdb(f"COPY (SELECT v::{kind} AS v FROM (VALUES {rows}) t(v)) TO '{tmp_path}/x.parquet'")
+    task = ParquetTask(tmp_path)
+    await task.run(await read_batches(tmp_path / "x.parquet"))
+    (copy,) = task.list_files()
+    assert is_same_table(tmp_path / "x.parquet", copy)
+
+
+async def test_intervals_are_text_and_durations_are_counts(tmp_path: Path) -> None:
+    query_duckdb(f"COPY (SELECT INTERVAL '14 months 3 days 1.5 seconds' AS v) TO '{tmp_path}/x.parquet'")
+    task = ParquetTask(tmp_path)
+    await task.run(await read_batches(tmp_path / "x.parquet"))
+    await task.run([make_batch([{"d": "-838:59:59"}], build_schema(d="duration"))])
+    assert task.select("v, to_microseconds(d)::VARCHAR", "ORDER BY v") == [("P14M3DT1.5S", None), (None, "-838:59:59")]
+
+
+@shared
+@needs_data
+@pytest.mark.parametrize(
+    "file",
+    [file for file in sorted(CORPUS.rglob("*.parquet")) if file.name not in EXCEPTIONS],
+    ids=lambda file: file.name,
+)
+async def test_a_file_that_duckdb_copies_exactly_is_copied_exactly(tmp_path: Path, file: Path) -> None:
+    task = ParquetTask(tmp_path, {"path": "ours.parquet"})
+    if "corrupt-checksum" in file.name:
+        with pytest.raises(Permanent, match="checksum"):
+            await read_batches(file)
+        return
+    await task.run(await read_batches(file))
+    assert not task.refused
+    try:
+        query_duckdb(f"COPY (FROM '{file}') TO '{tmp_path}/duckdb.parquet'")
+    except duckdb.Error:
+        return
+    assert is_same_table(file, tmp_path / "ours.parquet") or not is_same_table(file, tmp_path / "duckdb.parquet")
+
+
+@pytest.mark.parametrize(("moment", "unit"), [("2024-01-31T00:00:00.000000001", "ns"), ("9999-12-31T00:00:00", "us")])
+async def test_int96_gets_the_unit_that_holds_its_values(tmp_path: Path, moment: str, unit: str) -> None:
+    column = pa.array(["2024-01-31"] * 300 + [moment]).cast(pa.timestamp(unit))
+    table = pa.table({"at": column, "nested": pa.StructArray.from_arrays([column], ["at"])})
+    pq.write_table(table, tmp_path / "x.parquet", use_deprecated_int96_timestamps=True, store_schema=False)
+    task = ParquetTask(tmp_path)
+    await task.run(await read_batches(tmp_path / "x.parquet"))
+    assert pq.read_table(task.list_files()) == table
+
+
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        {"mode": "range", "range": Range(field="n", from_=100, to=2500, step=700)},
+        {"mode": "incremental", "since": Since("n", 100)},
+    ],
+)
+async def test_columns_and_rows_select_the_same_records(tmp_path: Path, wanted: dict[str, Any]) -> None:
+    (tmp_path / "year=2024").mkdir()
+    file = tmp_path / "year=2024" / "x.parquet"
+    pq.write_table(pa.table({"n": [None, *range(3000)]}), file, row_group_size=1000)
+    columns, rows = [await read_batches(file, base=tmp_path, columns=choice, **wanted) for choice in (True, False)]
+    assert all(isinstance(batch.records, Columns) for batch in columns if batch.records)
+    records = [record for batch in columns for record in batch.records]
+    assert records == [record for batch in rows for record in batch.records]
+    assert records[-1]["year"] == 2024
+
+
+async def test_a_batch_of_long_texts_is_bounded_in_bytes(tmp_path: Path) -> None:
+    """The dictionary hides their size."""
+    pq.write_table(pa.table({"text": ["x" * 10_000] * 2000}), tmp_path / "x.parquet")
+    assert max(batch.bytes for batch in await read_batches(tmp_path / "x.parquet")) < 3 << 20
+
+
+# ---- decimals without a precision
+
+
+@pytest.mark.parametrize("columnar", [False, True])
+async def test_a_decimal_without_precision_gains_the_digits_that_it_needs(tmp_path: Path, columnar: bool) -> None:
+    runs = [["19.99", None, "NaN"], ["0.33333333333333333333", "-123456789012345678"], ["1e80", "2"]]
+    task = ParquetTask(tmp_path)
+    for texts in runs:
+        table = pa.table({"v": texts})
+        await task.run([make_batch(Columns(table) if columnar else table.to_pylist(), build_schema(v="decimal"))])
+    assert [describe_file(file)[0][1] for file in task.list_files()] == ["DECIMAL(27,9)", *["DECIMAL(38,20)"] * 2]
+    assert task.select("sum(v)") == [(Decimal("-123456789012345655.67666666666666666667"),)]
+    assert task.changes == ["column v was widened from decimal(27,9) to decimal(38,20)"]
+    assert task.changed_values == {("v", "NaN was stored as null"): 1}
+    assert [reason[:22] for reason in task.refused] == ["v: '1e80' does not fit"]
+
+
+async def test_nested_decimals_without_precision_are_exact(tmp_path: Path) -> None:
+    task, numbers = ParquetTask(tmp_path), [Decimal("1e-15"), None, Decimal(10**20)]
+    await task.run([make_batch([{"v": {"a": numbers}}], build_schema(v="struct<a: list<decimal>>"))])
+    assert task.select("v.a") == [(numbers,)]
+
+
+# ---- the stored schema
+
+
+async def test_later_runs_keep_add_and_widen_columns(tmp_path: Path) -> None:
+    task = ParquetTask(tmp_path)
+    await task.run([make_batch([{"a": 1, "b": 1, "void": None}], build_schema(a="int32", b="int64"))])
+    await task.run([make_batch([{"a": 2, "b": 2, "void": [1], "c": "x"}], build_schema(a="int64", b="int8"))])
+    await task.run([make_batch([{"void": None}])])
+    expected = [("a", "BIGINT"), ("b", "BIGINT"), ("void", "JSON"), ("c", "VARCHAR")]
+    assert [describe_file(file) for file in task.list_files()[1:]] == [expected] * 2
+    assert task.select("a, void", "ORDER BY a") == [(1, None), (2, "[1]"), (None, None)]
+    assert task.changes == [
+        "column a was widened from int32 to int64",
+        "column void was added as json",
+        "column c was added as text",
+    ]
+
+
+async def test_another_type_stops_until_the_task_starts_over(tmp_path: Path) -> None:
+    task, changed = ParquetTask(tmp_path), [make_batch([{"a": "x"}], build_schema(a="text"))]
+    await task.run([make_batch([{"a": 1}], build_schema(a="int32"))])
+    with pytest.raises(Permanent, match="'a' is now text in the source, but its column is int32"):
+        await task.run(changed)
+    await task.run(changed, generation=1)
+    assert task.select("a") == [("x",)]
+
+
+@pytest.mark.parametrize("options", [{}, {"partition": ["n"]}, {"path": "out/x.parquet"}])
+async def test_all_files_of_a_run_have_one_schema(tmp_path: Path, options: dict[str, Any]) -> None:
+    task = ParquetTask(tmp_path, options)
+    first = [make_batch([{"n": 0, "v": 1, "void": None}]), make_batch([{"n": 1, "late": True}])]
+    await task.run(first, [make_batch([{"n": 2, "v": 0.5, "void": dt.date(2024, 1, 31)}])])
+    expected = {"n": "int64", "v": "double", "void": "date32[day]", "late": "bool"}
+    for file in task.list_files():
+        assert {field.name: str(field.type) for field in pq.read_schema(file)} == expected
+
+
+@pytest.mark.parametrize("values", [(2**53 + 1, 0.5), (1, "x"), (0.1, Decimal("0.12345678901234567890"))])
+async def test_shards_without_a_common_type_are_not_published(tmp_path: Path, values: tuple[Any, Any]) -> None:
+    task, shards = ParquetTask(tmp_path), [[make_batch([{"v": value}])] for value in values]
+    with pytest.raises(Permanent, match=r"all values of the field 'v' exactly.*types = "):
+        await task.run(*shards)
+    assert not task.list_files()
+    task.options["types"] = {"v": "text"}
+    await task.run(*shards, generation=1)
+    assert sorted(task.select("v")) == sorted((str(value),) for value in values)
+
+
+async def test_large_integers_never_become_floats(tmp_path: Path) -> None:
+    task = ParquetTask(tmp_path)
+    await task.run([make_batch([{"id": 2**53 + 1, "price": 1}])])
+    await task.run([make_batch([{"id": 0.5, "price": 1}, {"id": 1, "price": 0.5}])])
+    assert task.select("id, price", "ORDER BY id") == [(1, 0.5), (2**53 + 1, 1.0)]
+    assert len(task.refused) == 1
+
+
+async def test_a_legacy_task_keeps_the_types_of_its_files(tmp_path: Path) -> None:
+    task = ParquetTask(tmp_path, legacy=True)
+    schema = build_schema(id="int32", price="decimal(10,2)", data="binary", more="json", day="date")
+    record = {"id": 1, "price": Decimal("0.10"), "data": b"\0", "more": JsonText("[1]"), "day": dt.date(2024, 1, 31)}
+    await task.run([make_batch([{"id": 1, "price": 0.1, "data": "AA==", "more": [1], "day": "2024-01-31"}])])
+    await task.run([make_batch([to_json_value(record)], schema)])
+    assert task.select("*") == [(1, 0.1, "AA==", "[1]", "2024-01-31")] * 2
+    assert not task.changes
+
+
+def test_the_columns_of_version_1_are_read_and_written_in_its_words() -> None:
+    words = ("string", "int64", "double", "bool", "date32", "timestamp", "timestamp[us]", "decimal 9")
+    columns = [f"{word}\tc\t{number}" for number, word in enumerate(words)]
+    fields = parse_columns(columns).schema.fields
+    kinds = "text int64 float64 boolean date timestamp datetime decimal(38,9)"
+    assert " ".join(str(field.type) for field in fields) == kinds
+    assert format_columns(fields, ()) == columns
+
+
+@pytest.mark.parametrize(
+    ("kind", "erased", "kept", "named"),
+    [
+        ("uuid", "00000000-0000-0000-0000-00000000000a", None, "00000000-0000-0000-0000-00000000000a"),
+        ("decimal", "700", "7", "700"),
+        ("decimal(5,2)", "7.50", "7", "7.50"),
+        ("float64", 7, "nan", "7"),
+        ("binary", "AP8=", "AA==", "AP8="),
+        ("date", "2024-01-31", "infinity", "2024-01-31"),
+        ("timestamp(ns)", "2024-01-31T10:00:00Z", "2024-01-31T10:00:00.000000001Z", "2024-01-31T10:00:00Z"),
+        ("json", "ann", {"a": 1}, "ann"),
+    ],
+)
+async def test_records_are_erased_by_a_field_of_any_type(
+    tmp_path: Path, kind: str, erased: Any, kept: Any, named: str
+) -> None:
+    task = ParquetTask(tmp_path)
+    records = [{"n": n, "v": value, "more": [{"id": None}]} for n, value in enumerate((erased, kept))]
+    await task.run([make_batch(records, build_schema(v=kind, more="list<struct<id: uuid>>"))])
+    before = task.select("typeof(v), v::VARCHAR, more", "WHERE n = 1")
+    async with task.open_sink() as sink:
+        assert await sink.erase_records(Erasure(task="t", field="v", values=(named,))) == 1
+    assert task.select("typeof(v), v::VARCHAR, more") == before
+
+
+async def test_wildcards_skip_the_work_folders_of_spark(tmp_path: Path) -> None:
+    for number, folder in enumerate(["day=1", "_temporary/0/day=1", ".staging", "_delta_log", "_2023"]):
+        (tmp_path / folder).mkdir(parents=True)
+        pq.write_table(pa.table({"n": [number]}), tmp_path / folder / "x.parquet")
+    batches = await read_batches(tmp_path / "**" / "*.parquet", base=tmp_path)
+    assert sorted(record["n"] for batch in batches for record in batch.records) == [0, 4]
