@@ -31,7 +31,9 @@ class SqlPublisher(SinkPart):
 
     async def publish(self) -> None:
         run, state = self.run, self.state
-        tables = await state.select_rows(TABLES, "name, staging", run=run.run)
+        async with self.db.combine_statements():
+            tables = await state.select_rows(TABLES, "name, staging", run=run.run)
+            await self.ownership.refresh_claims()
         await self.transfer.prepare_tables(tables)
         async with self.db.transaction():
             last_published = await state.read_last_published_run()
@@ -47,15 +49,19 @@ class SqlPublisher(SinkPart):
             if run.replaces and run.complete and self.on_delete != "keep":
                 await self._sweep_missing_rows()
             await state.update_shard_status(run.run, run.shards, MOVING, PUBLISHED)
-            await self.record_publication([name for name, _ in tables])
-        await self.drop_leftovers()
+            leftovers = await self.record_publication([name for name, _ in tables])
+        await self.drop_leftovers(leftovers)
 
-    async def record_publication(self, names: Iterable[str]) -> None:
-        """Record that the rows of the run are in these tables of the user. Needs a transaction."""
+    async def record_publication(self, names: Iterable[str]) -> Sequence[Row]:
+        """Record that the rows of the run are in these tables of the user. Needs a transaction.
+
+        Returns the run and the staging table of each table that the task has filled, for `drop_leftovers`.
+        """
         for name in names:
             await self.ownership.add_claim(name, TableClaim.PUBLISHED)
         await self.verifier.record_counts()
         await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
+        return await self.state.select_rows(TABLES, "run, staging")
 
     async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
         """Move the rows of the shards that are being published. `tables`: name and staging table, for this run.
@@ -119,7 +125,7 @@ class SqlPublisher(SinkPart):
                 code="sink-lost",
             )
 
-    async def drop_leftovers(self) -> None:
+    async def drop_leftovers(self, tables: Sequence[Row]) -> None:
         """Drop the staging tables that nobody needs, and forget older runs.
 
         The positions of shards whose records were never published stay, as NULL. `_check_run_superseded` needs them.
@@ -127,7 +133,7 @@ class SqlPublisher(SinkPart):
         """
         this_rank = rank_run(0, self.run.run)
         older = set()
-        for run, staging in await self.state.select_rows(TABLES, "run, staging"):
+        for run, staging in tables:
             if rank_run(0, run) < this_rank:
                 older.add(run)
             if staging and (run in older or (run == self.run.run and self.run.complete)):

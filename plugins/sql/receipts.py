@@ -32,18 +32,17 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
         return PREFIX + msgspec.json.encode(self, order="deterministic").decode()
 
 
-async def expand_receipt(ownership: TableOwnership, table: str, *, lock: bool = False) -> None:
-    """Replace the task's receipt, if it has one, by ordinary state. `lock`: its row, until the transaction ends."""
-    db, state = ownership.db, ownership.state
-    rows = await state.select_rows(IDENTITIES, "identity", db.for_update if lock else "")
-    if not (rows and (rows[0][0] or "").startswith(PREFIX)):
-        return
-    async with db.transaction():
-        if lock:
-            await _write_state(ownership, table, msgspec.json.decode(rows[0][0].removeprefix(PREFIX), type=Receipt))
-        else:
-            await expand_receipt(ownership, table, lock=True)
-    await ownership.refresh_claims()
+def is_receipt(identity: str | None) -> bool:
+    return (identity or "").startswith(PREFIX)
+
+
+async def expand_receipt(ownership: TableOwnership, table: str) -> None:
+    """Replace the task's receipt, if it has one, by ordinary state. Its row stays locked until the transaction ends."""
+    async with ownership.db.transaction():
+        for (identity,) in await ownership.state.select_rows(IDENTITIES, "identity", ownership.db.for_update):
+            if is_receipt(identity):
+                await _write_state(ownership, table, msgspec.json.decode(identity.removeprefix(PREFIX), type=Receipt))
+                await ownership.refresh_claims()
 
 
 async def _write_state(ownership: TableOwnership, table: str, receipt: Receipt) -> None:

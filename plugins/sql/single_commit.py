@@ -4,10 +4,11 @@ This is only for the ordinary case. If a column must be added or widened, or if 
 and the run takes the usual steps.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from collect_node.plugin import Checkpoint, CollectError, PositionMoved
 from plugins.runs import Publication, decide_publication
+from plugins.sql.database import Row
 from plugins.sql.publish import SqlPublisher
 from plugins.sql.state import PUBLISHED
 from plugins.sql.writer import PendingRecords, ShardWriter
@@ -23,22 +24,23 @@ async def commit_and_publish(
     await db.enforce_constraints()
     schemas.may_alter = False
     try:
-        stored = await _store_run(writer, publisher, pending, to)
+        tables = await _store_run(writer, publisher, pending, to)
     except CollectError as error:
         if error.code not in _DECLINED_CODES:
             raise
-        stored = False
+        tables = None
     finally:
         schemas.may_alter = True
     await db.enforce_constraints(enabled=not writer.staged)
-    if stored:
-        await publisher.drop_leftovers()
-    return stored
+    if tables is not None:
+        await publisher.drop_leftovers(tables)
+    return tables is not None
 
 
 async def _store_run(
     writer: ShardWriter, publisher: SqlPublisher, pending: Mapping[str, PendingRecords], to: Checkpoint
-) -> bool:
+) -> Sequence[Row] | None:
+    """Return the result of `record_publication`, or None if the run cannot be published in this way."""
     db, state, context, direct = writer.db, writer.state, writer.context, writer.bypass_staging()
     writes = [write for name, records in pending.items() for write in await direct.prepare_writes(name, records)]
     async with db.transaction():
@@ -49,11 +51,10 @@ async def _store_run(
         if stored is not None and stored.position is not None:
             raise PositionMoved(stored.position)
         if not adds_rows or stored is None:
-            return False
+            return None
         await db.make_constraints_immediate()
         if refusals := await direct.write(writes, search=False):
             raise refusals[0].error
         checkpoint = Checkpoint(to.position, publisher.run.records, to.max_cursor)
         await state.write_checkpoint(context.run, context.shard, checkpoint, PUBLISHED)
-        await publisher.record_publication(pending)
-    return True
+        return await publisher.record_publication(pending)

@@ -41,7 +41,7 @@ from plugins.sql.database import KIND_PATTERN, KINDS, Database
 from plugins.sql.group_commit import commit_in_group
 from plugins.sql.ownership import TableOwnership
 from plugins.sql.publish import SqlPublisher
-from plugins.sql.receipts import expand_receipt
+from plugins.sql.receipts import expand_receipt, is_receipt
 from plugins.sql.single_commit import commit_and_publish
 from plugins.sql.state import IDENTITIES, NEW_CHECKPOINT, POSITIONS, PUBLISHED, STAGED, TARGETS, StateTables
 from plugins.sql.transfer import RowTransfer, erase_rows
@@ -230,15 +230,16 @@ class SqlSink(Sink[SqlSinkOptions]):
         await (await self._create_publisher(run)).publish()
 
     async def read_history(self, task: str) -> SinkHistory:
-        db = await self._ensure_connected(task)
-        async with db.combine_statements():
-            await expand_receipt(self._ownership, self.options.table)
-            return await self._verifier.read_history()
+        if self._db is None:
+            await self._ensure_connected(task)
+        else:
+            await self._load_history(self._db)
+        return self._history
 
     async def write_identity(self, task: str, identity: str) -> None:
         async with (await self._ensure_connected(task)).transaction():
             await self._state.upsert_row(IDENTITIES, {})  # so that there is a row to lock
-            await expand_receipt(self._ownership, self.options.table, lock=True)
+            await expand_receipt(self._ownership, self.options.table)
             await self._state.upsert_row(IDENTITIES, {"identity": identity})
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
@@ -299,8 +300,15 @@ class SqlSink(Sink[SqlSinkOptions]):
     async def _load_state(self, db: Database) -> None:
         """Raise Permanent (code "source-missing") if the tables of the state do not exist yet."""
         async with db.combine_statements():
-            await expand_receipt(self._ownership, self.options.table)
+            await self._load_history(db)
             await self._ownership.load_claims()
+
+    async def _load_history(self, db: Database) -> None:
+        async with db.combine_statements():
+            self._history = await self._verifier.read_history()
+            if is_receipt(self._history.identity):
+                await expand_receipt(self._ownership, self.options.table)
+                self._history = await self._verifier.read_history()
 
     async def _try_commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
         """Store records and position in one transaction. `search`: find each row that the database refuses.

@@ -70,9 +70,10 @@ class StateTables:
             else:
                 return
             with contextlib.suppress(CollectError):
-                for name, columns in _COLUMNS.items():
-                    definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
-                    await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}")
+                async with self._db.combine_statements():
+                    for name, columns in _COLUMNS.items():
+                        definition = f"{self.quoted_names[name]} ({columns.format_map(self._db.types)})"
+                        await self._db.execute(f"CREATE TABLE IF NOT EXISTS {definition}")
 
     async def claim_target(self, context: SinkContext) -> tuple[int, str] | None:
         """Claim the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""

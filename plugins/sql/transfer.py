@@ -25,7 +25,6 @@ class RowTransfer:
 
     async def prepare_tables(self, tables: Sequence[Sequence[str]]) -> None:
         """Create or change the user's tables to hold their staged rows. `tables`: pairs of table and staging table."""
-        await self._ownership.refresh_claims()
         for name, staging in tables:
             staged = await self._schemas.describe_columns(staging) if staging else {}
             written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
