@@ -269,6 +269,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     refreshes: the user has asked for this generation, so it replaces whatever the sinks hold.
     sink_generation: the newest generation in a sink that has stopped the stream.
     source_state: values that later runs pass to the source. schema: the inferred types, as JSON text to save memory.
+    after: the streams that run first, because its records refer to theirs in a sink.
     """
 
     name: str
@@ -289,6 +290,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     error: str = ""
     warnings: list[str] = []
     schema: str = ""
+    after: list[str] = []
 
 
 class StreamState(Fact, frozen=True, array_like=True):

@@ -220,9 +220,13 @@ class Client(Connection):
         """Group the 1000 most recently failed tasks by the cause of their failure."""
         return await self._get(FailureSummary, "failures")
 
-    async def export_records(self, ref: str, file: Path | str, *, tenant: str | None = None) -> None:
-        """Write the published records of a task to `file`, in the format of its sink. The file is overwritten."""
-        await self.download_file(_build_path("tasks", ref, "export"), Path(file), query={"tenant": tenant})
+    async def export_records(
+        self, ref: str, file: Path | str, *, tenant: str | None = None, stream: str | None = None
+    ) -> None:
+        """Write the published records of a task, or of one `stream`, to `file`. The file is overwritten."""
+        await self.download_file(
+            _build_path("tasks", ref, "export"), Path(file), query={"tenant": tenant, "stream": stream}
+        )
 
     # ---- changing tasks
 

@@ -386,6 +386,13 @@ class Sink(Plugin[OptionsT]):
         """Name the places where the sink's own state, such as a stored position, still contains an erased value."""
         return []
 
+    async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
+        """Return the name of the place that the sink writes to, and those of the places that its records refer to.
+
+        A stream then runs after the streams that it refers to, as a foreign key requires. Called without `open`.
+        """
+        return "", ()
+
     async def read_history(self, task: str) -> SinkHistory:
         """Return what the sink remembers of the task with this id."""
         raise NotImplementedError

@@ -99,6 +99,7 @@ class StreamStatus(msgspec.Struct, kw_only=True):
     - `mode`, `write_modes`: how it is read ("full" or "incremental"), and how each sink writes it.
     - `key`: the fields by which the sinks recognise its records.
     - `cursor_field`, `cursor`: the field that grows, and the value after which the next run continues.
+    - `label`: what stands for `{stream}` in the sinks, if that is not the name.
     - `warnings`: why it is collected differently from the rest of the task.
     - `dead_letters`: its rejected records of all runs that still wait to be replayed or discarded.
     """
@@ -115,6 +116,7 @@ class StreamStatus(msgspec.Struct, kw_only=True):
     dead_letters: int = 0
     error: str | None = None
     warnings: list[str] = []
+    label: str | None = None
 
 
 class Task(msgspec.Struct, kw_only=True):
@@ -176,6 +178,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     - `runs_at`: the time of the first run, or null for at once.
     - `ranges`, `since`: the parts of the range that are missing, or the cursor at which an incremental run begins.
     - `sinks`: where the records would go.
+    - `streams`: those of the existing task, with the cursors at which the run begins.
     """
 
     name: str | None
@@ -189,6 +192,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     sinks: list[str] = []
     warnings: list[str] = []
     anew: Annotated[bool, Meta(description="With the changes, the task would lose cursor and coverage.")] = False
+    streams: list[StreamStatus] = []
 
 
 class Shard(msgspec.Struct, kw_only=True):

@@ -134,7 +134,14 @@ async def _fetch_comparable_state(client: Client, name: str | None, tenant: str 
 
 
 def export_records(
-    ref: Ref, file: Path, /, *, force: Flag = False, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_ENDPOINT
+    ref: Ref,
+    file: Path,
+    /,
+    *,
+    stream: str | None = None,
+    force: Flag = False,
+    tenant: Tenant = None,
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
     """Write the published rows of a task to one file, in the format of its sink.
 
@@ -144,13 +151,14 @@ def export_records(
 
     Args:
         file: The file to write. It appears when it is complete.
+        stream: The stream to export, if the task has several.
         force: Replace the file if it exists.
     """
     if file.exists() and not force:
         raise UsageError(f"{file} exists; add --force to replace it")
     part = file.with_name(f".{file.name}.{os.getpid()}.part")
     try:
-        call_mesh(endpoint, lambda client: client.export_records(ref, part, tenant=tenant))
+        call_mesh(endpoint, lambda client: client.export_records(ref, part, tenant=tenant, stream=stream))
         size = part.stat().st_size
         part.replace(file)
     except OSError as error:

@@ -187,6 +187,8 @@ def _describe_run_extent(plan: SubmitPlan) -> str | None:
     """Say which part of the data the run would collect. None means all of it."""
     if plan.ranges is not None:
         return ", ".join(f"{low} to {high}" for low, high in plan.ranges) or "nothing: all of it is there"
+    if names := [stream.name for stream in plan.streams if stream.name and stream.cursor_field]:
+        return f"{len(names)} of {len(plan.streams)} streams from their own cursors; `collect show` lists them"
     return None if plan.since is None else f"records from {plan.since}"
 
 

@@ -10,6 +10,7 @@ from cyclopts import Parameter
 from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, sanitize_text
 from node.cli.output import format_pairs, format_table, print_result, print_warning
 from node.cli.session import Output, load_node_config
+from node.cli.show import format_streams
 from node.cli.spec_files import read_specs
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ def try_task(
     file: Annotated[str, Parameter(help="Task file. - reads standard input.")],
     *,
     records: Annotated[int, Parameter(help="How many records to show.")] = 5,
+    stream: Annotated[str, Parameter(help="The stream whose records to show. By default the first that has any.")] = "",
     config: Annotated[Path | None, Parameter(help="node.toml with the roots and networks to use.")] = None,
     output: Output = "table",
 ) -> int:
@@ -39,6 +41,7 @@ def try_task(
         collect try weather.toml
     """
     from node.spec.sinks import describe_destinations
+    from plugins.registry import Registry
 
     (label, spec), *more = read_specs(file)
     if more:
@@ -47,14 +50,16 @@ def try_task(
     tasks = _check_spec(label, spec, settings)
     for hint in dict.fromkeys(hint for task in tasks for hint in task.hints):
         print_warning(f"{label}: {hint}")
-    result = asyncio.run(_run_trial(tasks[0], settings, max(1, records)))
+    result = asyncio.run(_run_trial(tasks[0], settings, max(1, records), stream))
     folders = {name: str(root.path) for name, root in settings.roots.items()}
-    result.sinks = [line for task in tasks for line in describe_destinations(task.spec, folders)]
+    result.sinks = [
+        line for task in tasks for line in describe_destinations(task.spec, folders, Registry.from_entry_points())
+    ]
     if output == "table":
         _print_sample(result)
     else:
         print_result(result, result.records, output)
-    return OK if result.records else FAILED
+    return OK if result.records and not any(stream.error for stream in result.streams) else FAILED
 
 
 def _check_spec(label: str, spec: dict[str, Any], config: "Config") -> list["CheckedSpec"]:
@@ -80,7 +85,7 @@ def _check_spec(label: str, spec: dict[str, Any], config: "Config") -> list["Che
         raise build_refusal_error(label, build_validation_error(error.items).problem) from None
 
 
-async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int) -> "Sample":
+async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int, stream: str) -> "Sample":
     """Read the first records, with the plugins set up as a node that starts here would run them."""
     from node.execution.job import classify_error, locate_error
     from node.execution.plugin_context import PluginCounters
@@ -109,7 +114,7 @@ async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int)
     try:
         job = JobPlugins(build_trial_job(checked.data), host)
         try:
-            return await read_sample(job, max_records, timeout=TRIAL_TIMEOUT, queues=True)
+            return await read_sample(job, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream)
         except Exception as error:  # noqa: BLE001 -- a plugin may raise anything
             fault = classify_error(error, f"source {job.source}", job.secret_values)
             location = "" if fault.expected else f"\n  at {locate_error(error)}"
@@ -120,6 +125,10 @@ async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int)
 
 def _print_sample(result: "Sample") -> None:
     print(format_pairs({"source": result.source, "shards": result.shards, "would write to": ", ".join(result.sinks)}))
+    if result.streams:
+        print(f"\n{format_streams(result.streams)}")
+    if result.stream and result.records:
+        print(f"\nthe stream {sanitize_text(result.stream)} (--stream shows another):")
     if not result.records:
         print("\nthe source has no records for this task")
     else:

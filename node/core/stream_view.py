@@ -2,10 +2,10 @@
 
 import functools
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from collect_node.plugin import ordering
-from collect_node.schema.tasks import StreamStatus
+from collect_node.schema.tasks import StreamStatus, Task
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.shard_view import ShardReader, ShardStatus
 from node.core.task_view import TaskReader, totals_to_records
@@ -16,7 +16,14 @@ _Shards = dict[str, tuple[str, ShardStatus | None]]
 """Shard key -> its state and its last progress."""
 
 
-def list_streams(reader: TaskReader) -> list[StreamStatus]:
+def describe_with_streams(reader: TaskReader) -> Task:
+    """Describe a task together with its streams. Lists of tasks leave them out."""
+    task = reader.describe_task()
+    task.streams = _list_streams(reader)
+    return task
+
+
+def _list_streams(reader: TaskReader) -> list[StreamStatus]:
     """Describe the streams of the last run that has a plan. Empty if the source has no streams or keys."""
     runs, live = reader.facts.runs, reader.live_run
     for name in sorted(runs.keys() - reader.live_task.replay_runs, reverse=True):
@@ -49,8 +56,17 @@ def describe_stream_plan(stream: StreamPlan) -> StreamStatus:
         cursor_field=stream.cursor_field or None,
         cursor=ordering.unwrap_cursor(stream.cursor),
         error=stream.error or None,
-        warnings=stream.warnings,
+        warnings=[*stream.warnings, *_describe_order(stream)],
+        label=stream.label or None,
     )
+
+
+def _describe_order(stream: StreamPlan) -> Iterator[str]:
+    if stream.after and not stream.status:
+        yield (
+            f"runs after {', '.join(stream.after)} because of foreign keys in the sink; to publish all tables in one "
+            "transaction instead, set combine_streams = true"
+        )
 
 
 def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int) -> StreamStatus:

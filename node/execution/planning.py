@@ -9,16 +9,28 @@ over would delete the history in its sinks.
 """
 
 import contextlib
+import graphlib
 import hashlib
 import re
 import zlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Checkpoint, Effect, Permanent, PositionMoved, Schema, ShardPlan, Since, Sink, Source
+from collect_node.plugin import (
+    Checkpoint,
+    CollectError,
+    Effect,
+    Permanent,
+    PositionMoved,
+    Schema,
+    ShardPlan,
+    Since,
+    Sink,
+    Source,
+)
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
 from node.execution.first_run import is_small_first_run, publish_small_run
@@ -37,6 +49,10 @@ PATIENT_ATTEMPTS = 2
 """Attempts at the plan in which a temporary error of one stream repeats it. After that the others run without it."""
 MAX_FAILURES_IN_A_ROW = 5
 """After temporary errors of this many streams in a row, the source or a sink counts as down: the plan is retried."""
+MIXED_FOLDER_WARNING = (
+    "each stream now has a subfolder of {!r}, but the files of the earlier runs are still in that folder itself; "
+    "delete them once this run has succeeded"
+)
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 DescribeError = Callable[[BaseException, str], tuple[str, bool]]
@@ -57,6 +73,9 @@ class RunPlanner:
         """The temporary errors of the streams since the last one that was planned."""
         self.published: dict[str, Any] = {}
         """More fields for the report, if the run was small enough to be published at once."""
+        self._warnings: list[str] = []
+        self._references: dict[tuple[int, str], tuple[str, Sequence[str]]] = {}
+        """(index of a sink, place) -> the stream that it writes there, and the places that its records refer to."""
 
     async def plan_run(self) -> FixedPlan:
         """Raises PlanInterrupted, and the errors of plugins."""
@@ -73,9 +92,10 @@ class RunPlanner:
         return plan
 
     async def _plan_streams(self, source: Source) -> FixedPlan:
-        chosen = await self._control.wait_interruptibly(lambda: self._choose_streams(source))
+        chosen = await self._control.wait_interruptibly(lambda: self.choose_streams(source))
         if chosen is None:
             raise PlanInterrupted
+        await self._report_mixed_folders()
         shards, planned = list[ShardPlan](), list[StreamPlan]()
         for stream in chosen:
             plan = FixedPlan((), streams=(stream,)) if stream.status else await self._plan_stream(source, stream)
@@ -84,9 +104,9 @@ class RunPlanner:
         shards += [ShardPlan(key=make_publish_key(stream.name), weight=0) for stream in planned if not stream.status]
         if self._temporary and not shards:
             raise self._temporary[0]
-        return FixedPlan(tuple(shards), streams=tuple(planned))
+        return FixedPlan(tuple(shards), streams=tuple(order_by_references(planned, self._references)))
 
-    async def _choose_streams(self, source: Source) -> list[StreamPlan]:
+    async def choose_streams(self, source: Source) -> list[StreamPlan]:
         """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed."""
         job, chosen = self._plugins.job, []
         names = await source.list_streams()
@@ -122,6 +142,20 @@ class RunPlanner:
             await self._plugins.raise_alert(f"stream {name}: {warning}")
         return [] if skipped else [replace(_recall_stream(name, state), status="missing", warnings=[warning])]
 
+    async def _report_mixed_folders(self) -> None:
+        """Alert about the files that the task wrote before it started over with a subfolder for each stream."""
+        plugins = self._plugins
+        if not plugins.job.generation or plugins.job.stream_states.keys() - {""}:
+            return
+        for index, table in enumerate(plugins.spec.sink):
+            if streams.makes_subfolders(table, plugins.registry.get_sink(table["plugin"])):
+                with contextlib.suppress(CollectError, NotImplementedError):  # the streams report it
+                    async with contextlib.AsyncExitStack() as stack:
+                        stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)
+                        if (await sink.read_history(plugins.job.key.task)).run:
+                            self._warnings.append(MIXED_FOLDER_WARNING.format(table["path"]))
+                            await plugins.raise_alert(self._warnings[-1])
+
     async def _plan_stream(self, source: Source, stream: StreamPlan) -> FixedPlan:
         try:
             plan = await self._plan_shards(source, narrow_to_stream(self._plugins, stream))
@@ -129,8 +163,9 @@ class RunPlanner:
             return FixedPlan((), streams=(self._mark_stream_failed(stream, error),))
         self._temporary.clear()
         (agreed,) = plan.streams
+        warnings, self._warnings = [*agreed.warnings, *self._warnings], []
         schema = "" if plan.schema is None else msgspec.json.encode(plan.schema).decode()
-        return replace(plan, streams=(replace(agreed, source_state=plan.notes, schema=schema),))
+        return replace(plan, streams=(replace(agreed, source_state=plan.notes, schema=schema, warnings=warnings),))
 
     def _mark_stream_failed(self, stream: StreamPlan, error: Exception) -> StreamPlan:
         """Return the plan of a stream that cannot run. Raises the error if the whole plan should be tried again."""
@@ -182,6 +217,9 @@ class RunPlanner:
         try:
             if sink.verifiable:
                 await verify_sink(plugins, index, sink)
+            if plugins.stream_name:
+                place, parents = await sink.find_references(plugins.job.key.task)
+                self._references[index, place] = plugins.stream_name, parents
             yield sink
         finally:
             with contextlib.suppress(Exception):  # the plan is stored whatever happens here
@@ -202,6 +240,24 @@ async def agree_on_plan(plugins: JobPlugins, index: int, sink: Sink, plan: Fixed
         except PositionMoved as moved:
             stored = moved.position
     return plan if stored is None else msgspec.convert(stored, FixedPlan)
+
+
+def order_by_references(
+    planned: Sequence[StreamPlan], references: Mapping[tuple[int, str], tuple[str, Sequence[str]]]
+) -> Iterator[StreamPlan]:
+    """Let each stream run after those that it refers to. One reference of each cycle is ignored."""
+    parents: dict[str, set[str]] = {stream.name: set() for stream in planned if not stream.status}
+    for (index, _), (name, places) in references.items():
+        if name in parents:
+            parents[name] |= {references[index, at][0] for at in places if (index, at) in references} & parents.keys()
+    while True:
+        try:
+            graphlib.TopologicalSorter(parents).prepare()
+            break
+        except graphlib.CycleError as error:
+            parent, child = error.args[1][:2]
+            parents[child].remove(parent)
+    return (replace(stream, after=sorted(parents.get(stream.name, ()))) for stream in planned)
 
 
 def collects_several_streams(plugins: JobPlugins, source: Source) -> bool:

@@ -3,18 +3,22 @@
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import msgspec
 
 from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardPlan, Since, Source
 from collect_node.schema.spec import TaskSpec
+from collect_node.schema.tasks import StreamStatus
 from node.core.protocol.jobs import Job, JobKey
+from node.core.stream_view import describe_stream_plan
 from node.execution.dead_letters import DeadLetters
+from node.execution.loop import JobControl
 from node.execution.pipeline import ShardTransforms, check_batch_type, close_stream
+from node.execution.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.plugins import JobPlugins
-from node.execution.secrets import mask_record, replace_surrogates
+from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.effective import compute_lower_bound
 
 TRIAL_TIMEOUT = 15.0
@@ -28,6 +32,7 @@ class Sample(msgspec.Struct, kw_only=True):
     """The first records as the sinks would get them.
 
     `fields`: name -> type. `left_out`: reason -> number. `note`: why there are not more records.
+    `streams`: how each stream would be collected. `stream`: the one from which the records are.
     """
 
     source: str
@@ -37,6 +42,8 @@ class Sample(msgspec.Struct, kw_only=True):
     left_out: dict[str, int] = {}
     note: str = ""
     sinks: list[str] = []
+    streams: list[StreamStatus] = []
+    stream: str = ""
 
 
 def build_trial_job(data: bytes, run: str = "try") -> Job:
@@ -50,20 +57,28 @@ def build_trial_job(data: bytes, run: str = "try") -> Job:
     )  # fmt: skip
 
 
-async def read_sample(plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool) -> Sample:
-    """Read a sample. `queues`: also from a queue, which gets its records back. Raises what the plugins raise."""
+async def read_sample(
+    plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool, stream: str = ""
+) -> Sample:
+    """Read a sample. `queues`: also from a queue, which gets its records back. Raises what the plugins raise.
+
+    `stream`: the one to read, if there are several. By default the first that has records.
+    """
     result = Sample(source=plugins.source)
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
             source = await plugins.create_source()
             stack.push_async_callback(source.shutdown)
             await source.check_connection()
-            plans = await source.plan(plugins.build_request())
-            result.shards = len(plans)
-            if queues or plugins.replayable:
-                await _fill_sample(result, source, plugins, plans, max_records)
-            else:
-                result.note = QUEUE_NOTE
+            for narrowed in await _narrow_to_streams(result, source, plugins, stream):
+                plans = await source.plan(narrowed.build_request())
+                result.stream, result.shards = narrowed.stream_name, len(plans)
+                if queues or plugins.replayable:
+                    await _fill_sample(result, source, narrowed, plans, max_records)
+                else:
+                    result.note = QUEUE_NOTE
+                if result.records:
+                    break
     except TimeoutError:
         if not limit.expired():
             raise
@@ -73,6 +88,24 @@ async def read_sample(plugins: JobPlugins, max_records: int, *, timeout: float, 
     result.fields = _infer_types(result.records, result.fields)
     del result.records[max_records:]
     return result
+
+
+async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins, wanted: str) -> Iterable[JobPlugins]:
+    """List the streams in `result`, and return the plugins of each that may give the sample."""
+    if not collects_several_streams(plugins, source):
+        if wanted:
+            raise Permanent("has a single stream; leave out --stream", code="options")
+        narrowed = await narrow_to_only_stream(plugins, source)
+        result.streams = [describe_stream_plan(narrowed.job.stream)] if narrowed.job.stream else []
+        return [narrowed]
+    chosen = await RunPlanner(
+        plugins, JobControl(), lambda error, _: (mask_secrets(str(error), plugins.secret_values), False)
+    ).choose_streams(source)
+    result.streams = [*map(describe_stream_plan, chosen)]
+    readable = [stream for stream in chosen if not stream.status and wanted in ("", stream.name)]
+    if wanted and not readable:
+        raise Permanent(f"would not collect a stream {wanted!r}; leave out --stream to list them", code="options")
+    return (narrow_to_stream(plugins, stream) for stream in readable)
 
 
 async def read_short_sample(plugins: JobPlugins) -> Sample:

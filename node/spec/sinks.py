@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from collect_node.schema.spec import MAX_SINKS, PluginTable, TaskSpec
+from node.spec import streams
 from node.spec.model import split_path
 from node.spec.problems import SpecProblems, escape_pointer, redact_value
+from plugins.registry import PluginRegistry
 
 DESTINATION_OPTIONS = (
     "program", "url", "path", "schema", "table", "collection", "exchange", "routing_key", "hash", "list", "stream",
@@ -38,12 +40,15 @@ def split_sinks(table: Any) -> dict[str, Any]:
     }
 
 
-def describe_destinations(spec: TaskSpec, folders: Mapping[str, str]) -> list[str]:
+def describe_destinations(spec: TaskSpec, folders: Mapping[str, str], registry: PluginRegistry) -> list[str]:
     """Name each sink's plugin and the places in its options. `folders`: root name -> absolute path.
 
     The paths of an isolated task stay relative: a tenant must not learn the folders of the host.
     """
-    return [_describe_destination(sink, {} if spec.isolated else folders) for sink in spec.sink]
+    sinks = streams.narrow_spec(spec, None, registry).sink
+    if not spec.combine_streams and streams.has_several_streams(spec, registry.get_source(spec.source["plugin"])):
+        sinks = [streams.add_subfolder(table, registry.get_sink(table["plugin"])) for table in sinks]
+    return [_describe_destination(sink, {} if spec.isolated else folders) for sink in sinks]
 
 
 def _describe_destination(sink: PluginTable, folders: Mapping[str, str]) -> str:

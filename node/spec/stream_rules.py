@@ -6,17 +6,13 @@ from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
 from node.spec import streams
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
-from plugins.option_decoding import decode_options
 
 
 def check_streams(
     spec: TaskSpec, source: type[Source], plugins: PluginChecker, problems: SpecProblems, *, placed: bool, single: bool
 ) -> None:
     """Check a task whose source has no errors. `single`: the user gave one sink as a table, not a list."""
-    options = {name: value for name, value in spec.source.items() if name != "plugin"}
-    several = source.has_streams is not Source.has_streams and source.has_streams(
-        decode_options(source.Options, options)
-    )
+    several = streams.has_several_streams(spec, source)
     separate = several and not spec.combine_streams and spec.mode != "range"
     if spec.combine_streams and not several:
         problems.add("/combine_streams", "has no effect, because the source has a single stream", remedy="remove it")

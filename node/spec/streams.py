@@ -218,22 +218,35 @@ def locate_stream_sink(table: PluginTable, stream: StreamPlan, plugin: type[Sink
     """Return the table of the sink for one of several streams. Raises Permanent if they would all share one place."""
     if obstacle := explain_shared_sink(table, plugin):
         raise Permanent(f"sink {table['plugin']} would mix several streams; {obstacle}", code="options")
-    if not has_placeholder(table) and _writes_folder(table, plugin):
-        table = {**table, "path": f"{table['path'].rstrip('/')}/{PLACEHOLDER}"}
-    return fill_stream_name(table, stream.label or stream.name)
+    return fill_stream_name(add_subfolder(table, plugin), stream.label or stream.name)
+
+
+def add_subfolder(table: PluginTable, plugin: type[Sink]) -> PluginTable:
+    """Append `{stream}` to the path of a sink that `makes_subfolders`."""
+    return {**table, "path": f"{table['path'].rstrip('/')}/{PLACEHOLDER}"} if makes_subfolders(table, plugin) else table
 
 
 def explain_shared_sink(table: PluginTable, plugin: type[Sink]) -> str:
     """Return the remedy if the sink would write several streams to one place; "" if it keeps them apart."""
-    if has_placeholder(table) or plugin.separates_streams or _writes_folder(table, plugin):
+    if has_placeholder(table) or plugin.separates_streams or makes_subfolders(table, plugin):
         return ""
     option = next((name for name in ("table", "collection", "path") if name in table), "")
     return f"put {PLACEHOLDER} into {f'its option {option}' if option else 'one of its options'}, {COMBINE_REMEDY}"
 
 
-def _writes_folder(table: PluginTable, plugin: type[Sink]) -> bool:
+def makes_subfolders(table: PluginTable, plugin: type[Sink]) -> bool:
+    """Check whether the sink writes a folder and has no `{stream}`, so that each stream gets a subfolder."""
     output = plugin.locate_output(path) if isinstance(path := table.get("path"), str) else None
-    return output is not None and output.example != path
+    return output is not None and output.example != path and not has_placeholder(table)
+
+
+def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:
+    """Check whether the options of a valid source select several streams."""
+    if source.has_streams is Source.has_streams:
+        return False
+    return source.has_streams(
+        decode_options(source.Options, {name: value for name, value in spec.source.items() if name != "plugin"})
+    )
 
 
 def has_placeholder(table: PluginTable) -> bool:

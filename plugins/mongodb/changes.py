@@ -61,6 +61,7 @@ class MongoChanges(MongoBaseSource[MongoChangesOptions]):
 
     modes = frozenset({"incremental"})
     resumes_last_run = True
+    stream_options = ("stream", "collection")
     operational_options = frozenset({"idle_timeout", "password", "timeout"})
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:

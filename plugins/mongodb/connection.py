@@ -111,24 +111,29 @@ class MongoConnection:
             self._start_host_check(server.address).result()
         return checked
 
-    async def get_collection(self) -> Collection:
-        return (await self.get_client()).get_default_database()[self._options.collection]
+    async def get_collection(self, name: str = "") -> Collection:
+        """Return the collection of this name; by default that of the options."""
+        return (await self.get_client()).get_default_database()[name or self._options.collection]
 
-    async def list_collections(self) -> list[Collection]:
+    async def list_collections(self, *, views: bool = True) -> list[Collection]:
         """List the collections that the user may read."""
         database = (await self.get_client()).get_default_database()
-        names = await database.list_collection_names(authorizedCollections=True)
+        async with await database.list_collections(nameOnly=True, authorizedCollections=True) as entries:
+            names = [entry["name"] async for entry in entries if views or entry.get("type") != "view"]
         return [database[name] for name in sorted(names) if not name.startswith(("system.", INTERNAL_PREFIX))]
 
-    async def require_collection(self) -> Collection:
+    async def require_collection(self, name: str = "") -> Collection:
         """Return the collection. Raises Permanent if the database has none of this name."""
-        wanted, known = self._options.collection, [collection.name for collection in await self.list_collections()]
+        wanted, known = (
+            name or self._options.collection,
+            [collection.name for collection in await self.list_collections()],
+        )
         if wanted not in known:
             near = find_nearest_name(wanted, known)
             available = f"it has: {', '.join(known)}" if known else "it is empty; check the database in url"
             hint = f"did you mean {near}?" if near else available
             raise Permanent(f"the database has no collection {wanted!r}; {hint}", code="source-missing")
-        return await self.get_collection()
+        return await self.get_collection(wanted)
 
     async def close(self) -> None:
         client, self._client = self._client, None
@@ -193,5 +198,5 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
                 f"{server} is a single server, which has no change streams; make it a replica set of one", code="server"
             )
         case errors.OperationFailure(code=code) if code not in PERMANENT_CODES:
-            return Retryable(f"{options.collection}: {text}", code="server")
-    return Permanent(f"{options.collection}: {text}", code="refused")
+            return Retryable(f"{options.collection or server}: {text}", code="server")
+    return Permanent(f"{options.collection or server}: {text}", code="refused")

@@ -12,7 +12,7 @@ for its field; see `plugins.mongodb.incremental`.
 
 import functools
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -24,6 +24,7 @@ from collect_node.plugin import (
     CollectContext,
     CollectRequest,
     Dropped,
+    Permanent,
     PluginContext,
     Record,
     Schema,
@@ -32,7 +33,7 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.options import about
+from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_upper_bound
@@ -63,6 +64,9 @@ OptionsT = TypeVar("OptionsT", bound=MongoOptions)
 
 
 class MongoSourceOptions(MongoOptions, kw_only=True):
+    collection: Annotated[
+        str, about("The collection. Without it, each collection of the database is collected as a stream.", "orders")
+    ] = ""
     filter: Annotated[
         dict[str, Any],
         about(
@@ -71,6 +75,10 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
         ),
     ] = msgspec.field(default_factory=dict)
     stream: Annotated[str, about("A label for the records.", "orders")] = ""
+
+    def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- the contract's
+        if self.stream and not self.collection:
+            yield report_ignored("stream", "without collection, because each stream is named after its collection")
 
 
 class MongoBaseSource(Source[OptionsT]):
@@ -95,14 +103,43 @@ class MongoBaseSource(Source[OptionsT]):
 
 
 class MongoSource(MongoBaseSource[MongoSourceOptions]):
-    """Documents of a MongoDB collection."""
+    """Documents of a MongoDB collection, or of all collections of a database."""
 
     modes = frozenset({"full", "incremental", "range"})
     operational_options = frozenset({"password", "timeout"})
+    stream_options = ("stream", "collection")
+
+    @staticmethod
+    def has_streams(options: MongoSourceOptions) -> bool:
+        return not options.collection
+
+    async def check_connection(self) -> None:
+        await (super().check_connection() if self.options.collection else self.list_streams())
+
+    async def list_streams(self) -> list[str]:
+        with translate_mongo_errors(self.options):
+            if collections := await self._mongo.list_collections(views=False):
+                return [collection.name for collection in collections]
+        raise Permanent("the database has no collections; check its name in url", code="source-missing")
+
+    async def describe_stream(self, name: str) -> Stream:
+        return Stream(name=name or self.options.stream, schema=Schema(key=("_id",)))
+
+    async def has_field(self, stream: Stream, field: str) -> bool:
+        """Tell whether any document has the field. An empty collection may still get such documents."""
+        with translate_mongo_errors(self.options):
+            collection = await self._mongo.get_collection(stream.name)
+            return (
+                bool(await collection.find_one({field: {"$exists": True}}, {"_id": 1}))
+                or not await collection.find_one()
+            )
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        if not (request.stream or self.options.collection):
+            remedy = "set collection, or remove combine_streams and [range]"
+            raise Permanent(f"several collections cannot be read as one stream; {remedy}", code="options")
         with translate_mongo_errors(self.options):
-            collection = await self._mongo.require_collection()
+            collection = await self._mongo.require_collection(request.stream)
             if (selector := request.range or request.since) is not None:
                 await _check_field_exists(collection, selector.field)
             self.schema = Schema() if self.context.legacy else await _sample_schema(collection, self._user_filter)
@@ -147,12 +184,12 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
         within = None if window is None or since is None else WindowFilter(window, since)
         grouped = window is not None and window.group is not None
         selection = None if grouped else build_record_filter(context, reports=context.shard.key == FIRST_SHARD)
-        position, stream = context.resume, self.options.stream
+        position, stream = context.resume, context.request.stream or self.options.stream
         schema = mark_native_fields(context.request.schema) if context.accepts_columns else context.request.schema
         # Documents are selected by their JSON forms, whichever form the sinks get.
         selects = within is not None or (selection is not None and selection.keep is not None)
         with translate_mongo_errors(self.options):
-            collection = await self._mongo.get_collection()
+            collection = await self._mongo.get_collection(context.request.stream)
             if selection is not None and selection.keep and position is None and context.shard.key == FIRST_SHARD:
                 position = to_position(MinKey())
                 missing = await _count_missing_values(

@@ -36,7 +36,7 @@ class SqlPublisher(SinkPart):
             await self.ownership.refresh_claims()
         await self.transfer.prepare_tables(tables)
         async with self.db.transaction():
-            last_published = await state.read_last_published_run()
+            last_published = await state.read_last_published_run(run.generation)
             publication = decide_publication(run, last_published)
             if last_published is not None and publication is Publication.LATE:
                 await self._check_run_superseded(last_published)

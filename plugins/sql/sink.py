@@ -43,13 +43,21 @@ from plugins.sql.ownership import TableOwnership
 from plugins.sql.publish import SqlPublisher
 from plugins.sql.receipts import expand_receipt, is_receipt
 from plugins.sql.single_commit import commit_and_publish
-from plugins.sql.state import IDENTITIES, NEW_CHECKPOINT, POSITIONS, PUBLISHED, STAGED, TARGETS, StateTables
+from plugins.sql.state import (
+    IDENTITIES,
+    NEW_CHECKPOINT,
+    POSITIONS,
+    PUBLISHED,
+    STAGED,
+    STREAM_PLACEHOLDER,
+    TARGETS,
+    StateTables,
+)
 from plugins.sql.transfer import RowTransfer, erase_rows
 from plugins.sql.url import load_dialects
 from plugins.sql.verify import SqlVerifier
 from plugins.sql.writer import OnDelete, PendingRecords, RefusedWrite, ShardWriter
 
-STREAM_PLACEHOLDER = "{stream}"
 MAX_ROWS_PER_COMMIT = 20_000
 """The sink asks for a commit at this many records: about 30 MB, and a transaction of less than a second."""
 MAX_BYTES_PER_COMMIT = 8 << 20
@@ -228,6 +236,11 @@ class SqlSink(Sink[SqlSinkOptions]):
 
     async def publish(self, run: RunSummary) -> None:
         await (await self._create_publisher(run)).publish()
+
+    async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
+        await self._ensure_connected(task)
+        keys = await self._schemas.find_foreign_keys(self.options.table, incoming=False)
+        return self._schemas.quote_table(self.options.table), [key.parent for key in keys]
 
     async def read_history(self, task: str) -> SinkHistory:
         if self._db is None:

@@ -40,6 +40,7 @@ _COLUMNS = {
     COUNTS: "task {name}, target {name}, name {name}, min_rows {integer}, PRIMARY KEY (task, target, name)",
     IDENTITIES: "task {name}, target {name}, identity {text}, PRIMARY KEY (task, target)",
 }
+STREAM_PLACEHOLDER = "{stream}"
 SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
 STAGED, MOVING, PUBLISHED = range(3)
@@ -82,7 +83,23 @@ class StateTables:
         if row[1] is not None:
             _refuse_older_run(context, *row[:2])
         await self.upsert_row(TARGETS, {"generation": context.generation, "run": context.run})
-        return None if row[3] is None else (row[2], row[3])
+        return await self._find_predecessor(context.generation) if row[3] is None else (row[2], row[3])
+
+    async def _find_predecessor(self, generation: int) -> tuple[int, str] | None:
+        """Return a run older than any other if an earlier generation has filled the table under another target.
+
+        That happens when a task starts over and its streams are separated or combined: the target is then either the
+        name of each table, or one pattern for all of them. The rows of that generation must be replaced.
+        """
+        if not generation:
+            return None
+        task, target = self._scope["task"], self._scope["target"]
+        where, values = f"task = {PLACEHOLDER} AND target <> {PLACEHOLDER}", [task, target]
+        if STREAM_PLACEHOLDER not in target:
+            where, values = f"{where} AND name = {PLACEHOLDER}", [*values, target]
+        published = f"SELECT target FROM {self.quoted_names[TARGETS]} WHERE task = {PLACEHOLDER} AND published <> ''"
+        statement = f"SELECT 1 FROM {self.quoted_names[TABLES]} WHERE {where} AND target IN ({published}) LIMIT 1"
+        return (-1, "0") if await self._db.fetch_rows(statement, *values, task) else None
 
     async def claim_table(self, name: str) -> None:
         """Raise Permanent if another task fills the table. Without a key, their rows could not be told apart."""
@@ -106,10 +123,10 @@ class StateTables:
         for generation, run in await self.select_rows(TARGETS, "generation, run", self._db.for_share):
             _refuse_older_run(context, generation, run)
 
-    async def read_last_published_run(self) -> tuple[int, str] | None:
-        """Return generation and name of the run that was published last."""
+    async def read_last_published_run(self, generation: int = 0) -> tuple[int, str] | None:
+        """Return generation and name of the run that was published last. `generation`: that of the next one."""
         rows = await self.select_rows(TARGETS, "published_generation, published", self._db.for_update)
-        return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else None
+        return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else await self._find_predecessor(generation)
 
     async def read_checkpoint(self, run: str, shard: str) -> Checkpoint | None:
         """Read the checkpoint of a shard, or return None if the shard was never opened."""

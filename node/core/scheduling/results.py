@@ -343,6 +343,9 @@ class ResultRecorder:
             self.scheduler.schedule_wakeup(task, shard.retry_at)
             self.scheduler.emit_notice(task, "retrying", shard=shard.key, error=report.error, after=round(delay, 3))
             return
+        if run.stream_runs and run.is_stream_publish(shard) and run.stream_runs.defer_publish(shard):
+            self._advance_run(task, run)
+            return
         shard.state = "failed"
         run.error, run.sink_generation = report.error, report.sink_generation
         if shard is run.step:

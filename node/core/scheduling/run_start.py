@@ -70,7 +70,14 @@ def _plan_replay(task: LiveTask, request: RunRequest) -> tuple[list[PlannedShard
         return [PlannedShard("letters")] if names else [], [current[""]] if "" in current else []
     outdated = "it was not published with its current settings; run the task, then replay its dead letters"
     streams = [
-        structs.replace(current[name], status="", error="", since=None, source_state={})
+        structs.replace(
+            current[name],
+            status="",
+            error="",
+            since=None,
+            source_state={},
+            after=[*names & current.keys() & {*current[name].after}],
+        )
         if name in current
         else structs.replace(plans.get(name, StreamPlan(name or "?", generation=-1)), status="failed", error=outdated)
         for name in sorted(names)

@@ -31,6 +31,14 @@ def collect_stream_states(task: TaskFacts, *, without: str = "") -> dict[str, St
     return states
 
 
+def has_separate_streams(task: TaskFacts) -> bool:
+    """Check whether the last run that was planned has collected several streams, each into its own place."""
+    plans = (merge.pick_plan(run) for _, run in sorted(task.runs.items(), reverse=True))
+    last = next(filter(None, plans), None)
+    streams = last.streams if last else [state.plan for summary in task.summaries for state in summary.streams]
+    return any(stream.name for stream in streams)
+
+
 def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
     """Yield what one run adds to the state of each stream."""
     plan, fact = merge.pick_plan(run), merge.pick_run_fact(run.facts)

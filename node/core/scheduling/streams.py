@@ -2,6 +2,10 @@
 
 The shard that publishes a stream is leased, retried and recorded like any other (see `stream_state`). It is held back
 until the stream's other shards have succeeded. If one of them fails, it is cancelled, and the other streams continue.
+
+If the sinks have foreign keys, a stream is read only after the streams that it refers to are published or have failed.
+Rows can only be deleted in the opposite order. So if a sink refuses to publish a stream that others refer to, it is
+published once more after them.
 """
 
 import functools
@@ -39,6 +43,12 @@ class RunStreams:
         self._reading = dict.fromkeys(self._readers)
         self._ready = deque[LiveShard]()
         self._publishing: list[LiveShard] = []
+        self._held = {name: self.plans[name].after for name in self._readers if self.plans[name].after}
+        """The streams that are not read yet -> the streams that they wait for."""
+        self._deferred: dict[str, list[str]] = {}
+        """The streams that are published once more -> the streams that they still wait for."""
+        for shard in (shard for name in self._held for shard in self._readers[name]):
+            shard.retry_at = math.inf
 
     def list_reading_shards(self, stream: str) -> list[LiveShard]:
         """Return the shards that read the stream from the source."""
@@ -56,7 +66,9 @@ class RunStreams:
         """
         names = [*self._reading] if ended is None else [split_shard_key(ended.key)[0]]
         closed = [shard for name in names if name in self._reading for shard in self._finish_reading(name)]
-        if blocker := explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records):
+        blocker = explain_unusable_run(0, self._shards.sum_totals().written, {}, min_records=self._min_records)
+        self._release_waiting_streams(publishes=not blocker)
+        if blocker:
             while self._ready and not self._reading:
                 closed.append(_close_shard(self._ready.popleft(), "failed", blocker))
             return closed
@@ -84,14 +96,45 @@ class RunStreams:
         else:
             self._ready.append(publish)
 
-    def repeat_shards(self, publish: LiveShard, lost: Collection[str]) -> None:
-        """Hold the stream back again, and run these shards again. `lost`: their keys as the sinks know them."""
+    def _release_waiting_streams(self, *, publishes: bool) -> None:
+        """Continue with the streams that no longer wait for others. `publishes`: streams may be published by now."""
+
+        def is_open(name: str) -> bool:
+            return self._shards[make_publish_key(name)].state in OPEN_STATES
+
+        def holds_back(name: str) -> bool:
+            return is_open(name) and name not in self._deferred if publishes else name in self._reading
+
+        for name in [name for name, parents in self._held.items() if not any(map(holds_back, parents))]:
+            del self._held[name]
+            for shard in self._readers[name]:
+                self._shards.lease_next(shard)
+        for name, children in self._deferred.items():
+            if children and not any(map(is_open, children)):
+                children.clear()
+                self._ready.append(self._shards[make_publish_key(name)])
+
+    def defer_publish(self, publish: LiveShard) -> bool:
+        """Publish a stream again after the streams that refer to it. Returns False if that cannot help."""
         name = split_shard_key(publish.key)[0]
-        self._shards.reopen_shards([shard for shard in self._readers[name] if split_shard_key(shard.key)[1] in lost])
+        children = [child for child in self._readers if name in self.plans[child].after]
+        if not children or name in self._deferred:
+            return False
+        self._deferred[name] = children
+        self._hold_publish(publish)
+        return True
+
+    def _hold_publish(self, publish: LiveShard) -> None:
         publish.release()
         publish.attempt, publish.retry_at = publish.attempt + 1, math.inf
         self._publishing = [shard for shard in self._publishing if shard is not publish]
         self._ready = deque(shard for shard in self._ready if shard is not publish)
+
+    def repeat_shards(self, publish: LiveShard, lost: Collection[str]) -> None:
+        """Hold the stream back again, and run these shards again. `lost`: their keys as the sinks know them."""
+        name = split_shard_key(publish.key)[0]
+        self._shards.reopen_shards([shard for shard in self._readers[name] if split_shard_key(shard.key)[1] in lost])
+        self._hold_publish(publish)
         self._reading[name] = None
 
     def compute_cursor(self, name: str) -> Any:

@@ -6,6 +6,7 @@ a value remains.
 """
 
 import asyncio
+import itertools
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -16,6 +17,7 @@ from collect_node.plugin import CollectError, Erasure
 from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.scheduling.task import LiveTask
 from node.execution.plugin_context import TaskLocks
 from node.problems import Refused
@@ -24,11 +26,12 @@ from node.service import ServiceHost
 from node.spec.effective import decode_spec
 from sharding.ownership import NO_TOKEN
 from state.entries import RunFacts, TaskFacts
-from state.facts import EndedShard, ShardProgress
+from state.facts import EndedShard, ShardProgress, StreamPlan
 
 ERASURE_TIMEOUT = 6 * 3600.0
 """Seconds for one call. An erasure reads every file of a sink."""
 LOCK_WAIT = 60.0
+MAX_PROBLEMS = 10
 _SHARDS, _CURSOR, _ERRORS = "the shard bounds and positions", "the cursor", "the error messages and examples"
 
 
@@ -38,6 +41,9 @@ class EraseRecords(Call[tuple[int, str | None]], name="erase"):
     tenant: str
     spec: bytes
     erasure: Erasure
+    legacy: bool = True
+    streams: list[StreamPlan] = []
+    """Each of several streams has its own sinks. Those that the source no longer has are included."""
 
 
 class SinkErasures:
@@ -52,7 +58,11 @@ class SinkErasures:
         ]
         if not eligible:
             return 0, "no node has the roots, secrets and plugins of the task"
-        call = EraseRecords(task.tenant, task.effective.raw, erasure)
+        states = collect_stream_states(task.facts).values() if has_separate_streams(task.facts) else ()
+        streams = [
+            StreamPlan(state.plan.name, state.plan.label) for state in states if state.plan.name and state.plan.sinks
+        ]
+        call = EraseRecords(task.tenant, task.effective.raw, erasure, task.is_legacy, streams)
         try:
             return await call_node_while_alive(self._host, core.me if core.me in eligible else eligible[0], call)
         except (NoAnswer, Refused) as error:
@@ -63,13 +73,16 @@ class SinkErasures:
         erasure, tenant = call.erasure, call.tenant
         locks = TaskLocks(self._host.rpc.call_local, tenant, lambda: "an erasure")
         count, problems = 0, []
-        for index, table in enumerate(decode_spec(call.spec).sink):
+        streams: list[StreamPlan | None] = [*call.streams] or [None]
+        for stream, (index, table) in itertools.product(streams, enumerate(decode_spec(call.spec).sink)):
             job = Job(
                 key=JobKey(erasure.task, uuid.uuid4().hex, "erase"),
                 tenant=tenant,
                 spec=call.spec,
                 token=NO_TOKEN,
                 notes={"sink": index, "erasure": msgspec.to_builtins(erasure)},
+                legacy=call.legacy,
+                stream=stream,
             )
             try:
                 # If two erasures rewrote one file at once, the later would restore what the earlier erased.
@@ -84,7 +97,7 @@ class SinkErasures:
             count += report.notes["records"]
             if remains := report.notes["remains"]:
                 problems.append(describe_remains(remains))
-        return count, "; ".join(problems) or None
+        return count, "; ".join(list(dict.fromkeys(problems))[:MAX_PROBLEMS]) or None
 
     async def _run_job_until_finished(self, job: Job) -> JobReport:
         """Run the job in a worker, again if it was interrupted through no fault of its own."""
@@ -120,7 +133,17 @@ def find_remains(facts: TaskFacts, erasure: Erasure) -> list[str]:
             places.add(_ERRORS)
         if any(erasure.occurs_in_checkpoint(past.notes, [past.cursor, past.covered]) for past in summary.collected):
             places.add(_CURSOR)
+        if any(erasure.occurs_in_checkpoint(past.source_state, past.cursor) for past in summary.streams):
+            places.add(_CURSOR)
+        places.update(_find_remains_in_streams([past.plan for past in summary.streams], erasure))
     return [f"{place} of the task's runs" for place in sorted(places)]
+
+
+def _find_remains_in_streams(streams: Sequence[StreamPlan], erasure: Erasure) -> Iterator[str]:
+    if any(erasure.occurs_in_checkpoint(stream.source_state, [stream.cursor, stream.since]) for stream in streams):
+        yield _CURSOR
+    if erasure.occurs_in([stream.error for stream in streams]):
+        yield _ERRORS
 
 
 def _find_remains_in_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
@@ -134,6 +157,7 @@ def _find_remains_in_run(run: RunFacts, erasure: Erasure) -> Iterator[str]:
     cursors = [shard.high for shard in shards] + [fact.cursor for fact in run.facts.values()]
     if erasure.occurs_in_checkpoint([plan.notes for plan in run.plans.values()], cursors):
         yield _CURSOR
+    yield from _find_remains_in_streams([stream for plan in run.plans.values() for stream in plan.streams], erasure)
     outcomes = [*shards, *run.facts.values()]
     examples = [text for outcome in outcomes for _, text, _ in outcome.totals.drops.values()]
     if erasure.occurs_in([examples, [outcome.error for outcome in outcomes]]):

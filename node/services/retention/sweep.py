@@ -223,7 +223,7 @@ class Sweeper:
         """Erase matching dead letters, including those that were replayed and are no longer listed."""
         task, facts = reader.id, reader.facts
         letters = facts.collect_letters().values()
-        renames = bool(reader.effective.spec.transform or reader.effective.generation)
+        renames = bool(reader.effective.spec.transform or reader.effective.spec.streams or reader.effective.generation)
         ids = {
             letter.id
             for letter in letters

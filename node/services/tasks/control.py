@@ -37,7 +37,7 @@ from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.scheduling.run_start import find_cursor
-from node.core.stream_view import list_streams
+from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
@@ -372,7 +372,7 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
     """Raise Refused unless each name or pattern of a full refresh matches a stream of the task."""
     if not options.full_refresh:
         raise build_refusal(409, "no-stream", "streams can only be selected for a full refresh")
-    names = _list_stream_names(reader)
+    names = collect_stream_states(reader.facts).keys() - {""} if has_separate_streams(reader.facts) else set()
     for pattern in options.streams:
         if not any(matches_stream(pattern, name) for name in names):
             hint = (
@@ -381,10 +381,6 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
                 else "it has no separate streams, so leave out --stream"
             )
             raise build_refusal(409, "no-stream", f"the task has no stream {pattern!r}; {hint}")
-
-
-def _list_stream_names(reader: TaskReader) -> set[str]:
-    return {stream.name for stream in list_streams(reader)} - {""}
 
 
 def _retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
@@ -510,7 +506,7 @@ def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Regi
     canonical = msgspec.json.encode(spec, order="deterministic")
     if encoded_cursor is None:
         return ReplaceSpec(canonical, generation=1, protocol=reader.core.protocol)
-    if _list_stream_names(reader):
+    if has_separate_streams(reader.facts):
         remedy = "`collect run TASK --full-refresh --stream NAME` collects one of them again"
         raise build_refusal(409, "no-state", f"each stream of the task has its own cursor; {remedy}")
     if len(encoded_cursor) > MAX_CURSOR_BYTES:

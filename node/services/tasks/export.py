@@ -1,15 +1,20 @@
 """Streams the published rows of a task as bytes. A node that has the sink's folder reads them in chunks."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Annotated
 
+import msgspec
 from aiohttp import web
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.data import ExportPiece
 from collect_node.schema.access import TenantPolicy
+from collect_node.schema.spec import PluginTable, TaskSpec
+from collect_node.schema.tasks import Task
 from gossip.identity import NodeId
 from node.api.response import BYTES, respond_stream
 from node.api.route import get
+from node.api.signature import Param
 from node.calls import Call, handles
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import build_tenant_roots
@@ -17,7 +22,9 @@ from node.problems import build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from node.services.tasks.read import ReadPlacement, TaskPlacement
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
+from node.spec.streams import has_placeholder, narrow_spec
 from plugins.registry import Registry
+from state.facts import StreamPlan
 
 
 class ReadExportPiece(Call[ExportPiece], name="piece"):
@@ -40,10 +47,16 @@ class TaskExports:
         self._registry, self._rpc, self._replicas = registry, rpc, replicas
 
     @get("/v1/tasks/{id}/export", answer_media=(BYTES,), **READ_TASK)
-    async def read_export(self, request: web.Request, task: PathTask) -> web.StreamResponse:
+    async def read_export(
+        self,
+        request: web.Request,
+        task: PathTask,
+        *,
+        stream: Annotated[str, Param("The stream, if the task has several.")] = "",
+    ) -> web.StreamResponse:
         """Download the published rows as one file, in the format of the sink."""
         placement = await self._replicas.read_about(task, ReadPlacement, home_only=True)
-        return await respond_stream(request, stream_export(self._registry, placement, self._fetch_piece), BYTES)
+        return await respond_stream(request, stream_export(self._registry, placement, self._fetch_piece, stream), BYTES)
 
     async def _fetch_piece(self, node: NodeId, call: ReadExportPiece) -> ExportPiece:
         try:
@@ -71,13 +84,28 @@ class Exporter:
             raise build_refusal(409, error.code, str(error)) from None
 
 
+def _list_stream_sinks(registry: Registry, task: Task, name: str) -> list[PluginTable]:
+    """Return the sinks of one stream of the task. Raises Refused if it has several, and `name` is none of them."""
+    streams = {stream.name: stream for stream in task.streams if stream.name}
+    if name not in streams and (name or streams):
+        known = f"choose one with --stream: {', '.join([*streams][:50])}" if streams else "leave out --stream"
+        what = f"no stream {name!r}" if name else "several streams"
+        raise build_refusal(409, "no-stream", f"the task has {what}; {known}")
+    sinks: list[PluginTable] = task.spec["sink"]
+    if task.legacy or not (name or any(map(has_placeholder, sinks))):
+        return sinks
+    plan = StreamPlan(name, streams[name].label or "") if name else None
+    return narrow_spec(msgspec.convert(task.spec, TaskSpec), plan, registry).sink
+
+
 async def stream_export(
     registry: Registry,
     placement: TaskPlacement,
     fetch_piece: Callable[[NodeId, ReadExportPiece], Awaitable[ExportPiece]],
+    stream: str = "",
 ) -> AsyncIterator[bytes]:
     """Yield the bytes of the published file, from a node that can reach its folder."""
-    sinks = placement.task.spec["sink"]
+    sinks = _list_stream_sinks(registry, placement.task, stream)
     sink = next((sink for sink in sinks if registry.locate_output(sink)), None)
     if sink is None or "://" in sink["path"]:
         where = "where the sink put it" if sink is None else f"at {sink['path']}"

@@ -80,16 +80,19 @@ class TaskPreviews:
         if checked.name and (task := await self._replicas.find_named_task(checked.name, checked.tenant)):
             existing = await self._replicas.read(task.slot, ReadTask(str(task)))
             if not force:
+                plan.streams = existing.streams
                 collected = await self._replicas.read_about(TaskRef(existing.id), ReadCoverage)
             self._compare_with_existing_task(plan, existing, spec, force=force)
         elif spec.schedule is not None:
             plan.runs_at = find_first_start(spec, dt.datetime.now(dt.UTC)).isoformat().replace("+00:00", "Z")
         if plan.does in ("create", "run"):
-            _add_run_extent(plan, spec, collected)
+            _add_run_extent(plan, spec, collected, has_cursors=any(stream.name for stream in plan.streams))
         return plan
 
     def _describe_sinks(self, spec: TaskSpec) -> list[str]:
-        return describe_destinations(spec, self._submits.build_checker().get_plugin_checker(spec).context.folders)
+        return describe_destinations(
+            spec, self._submits.build_checker().get_plugin_checker(spec).context.folders, self._host.registry
+        )
 
     def _compare_with_existing_task(self, plan: SubmitPlan, existing: Task, spec: TaskSpec, *, force: bool) -> None:
         before = msgspec.convert(existing.spec, TaskSpec)
@@ -158,10 +161,10 @@ class TaskPreviews:
         return msgspec.convert(report.notes, Sample)
 
 
-def _add_run_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None) -> None:
-    """Add the ranges or the cursor from which the run would collect."""
+def _add_run_extent(plan: SubmitPlan, spec: TaskSpec, collected: Coverage | None, *, has_cursors: bool) -> None:
+    """Add the ranges or the cursor from which the run would collect. `has_cursors`: each stream has its own."""
     if spec.range is not None:
         covered = [] if collected is None else [(low, high) for low, high in collected.covered]
         plan.ranges = find_ranges_to_collect(spec, covered, force=False)
-    elif spec.incremental is not None:
+    elif spec.incremental is not None and not has_cursors:
         plan.since = compute_lower_bound(spec, None if collected is None else collected.cursor)[0]

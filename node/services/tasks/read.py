@@ -35,7 +35,7 @@ from node.api.response import (
 from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, R, handles
-from node.core.stream_view import list_streams
+from node.core.stream_view import describe_with_streams
 from node.error_summary import describe_dead_letters, summarize_errors
 from node.problems import build_not_found
 from node.service import ServiceHost
@@ -212,10 +212,7 @@ class TaskReads:
 
     @handles
     async def _answer_task(self, call: ReadTask) -> Task:
-        reader = self._store.open_task(call.id)
-        task = reader.describe_task()
-        task.streams = list_streams(reader)
-        return task
+        return describe_with_streams(self._store.open_task(call.id))
 
     @handles
     async def _answer_runs(self, call: ReadRuns) -> list[Run]:
@@ -260,7 +257,7 @@ class TaskReads:
             for shard in reader.list_shards(None, slice(10), by_state=True)
             if shard.state in ("leased", "running")
         ]
-        return TaskPlacement(reader.describe_task(), nodes, reader.list_errors(), running)
+        return TaskPlacement(describe_with_streams(reader), nodes, reader.list_errors(), running)
 
 
 def explain_task(placement: TaskPlacement) -> TaskExplanation:

@@ -34,6 +34,7 @@ DamagedEnvelope = tuple[int, str, int, int, int, str]
 class TaskOutputs(TypedDict):
     """What the ledger says about a task's folders. `only`: the task has one sink. `written`: run -> records.
     `nodes`: those that can reach the folders. `plugins`: folder -> sink, unless the built-in file sinks can check it.
+    `written_by_path`: takes the place of `written` for the folder of each of several streams.
     """
 
     id: str
@@ -46,6 +47,7 @@ class TaskOutputs(TypedDict):
     field: str | None
     nodes: list[NodeId]
     plugins: NotRequired[dict[str, str]]
+    written_by_path: NotRequired[dict[str, dict[str, int]]]
 
 
 def _suggest_repair(otherwise: str, *, mended: bool | None) -> str:

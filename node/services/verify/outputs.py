@@ -1,6 +1,7 @@
 """Answers the verifier's requests about this node's slots, tasks and published folders, a piece at a time."""
 
 import asyncio
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NotRequired, TypedDict
 
@@ -13,14 +14,17 @@ from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.scheduling.eligibility import explain_missing_roots
+from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
 from node.execution.roots import DEFAULT_ROOT, FolderRoots, split_root
 from node.runtime.driver import CoreDriver
 from node.services.verify.findings import SlotHashes, TaskOutputs
+from node.spec.streams import narrow_spec
 from node.spec.tenant_grants import get_tenant_folder
 from plugins.registry import Registry
 from sharding.ids import TaskId
 from state import merge
+from state.facts import make_publish_key, split_shard_key
 from state.ledger import Ledger
 
 FILE_SINK = "jsonl"
@@ -164,24 +168,29 @@ class SlotInspector:
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
         spec, state, registry = reader.effective.spec, reader.get_state()[0], self._registry
-        sinks = {
-            folder: sink["plugin"] for sink in spec.sink if (folder := _find_folder(registry, sink, spec)) is not None
-        }
-        if not sinks or state in ACTIVE_STATES:
+        if state in ACTIVE_STATES or not any(_find_folder(registry, sink, spec) for sink in spec.sink):
             return None
+        folders = {
+            folder: (stream, sink["plugin"])
+            for stream, sink in _list_stream_sinks(registry, reader)
+            if (folder := _find_folder(registry, sink, spec)) is not None
+        }
         coverage = reader.compute_coverage()
         outputs: TaskOutputs = {
             "id": str(reader.id),
             "mode": spec.mode,
             "state": state,
-            "paths": list(sinks),
+            "paths": list(folders),
             "only": len(spec.sink) == 1,
             "written": _count_written_records(reader),
             "gaps": coverage.gaps if state in ("succeeded", "partial") else [],
             "field": coverage.field,
             "nodes": self._find_reaching_nodes(reader),
         }
-        for folder, name in sinks.items():
+        written = _count_stream_records(reader)
+        for folder, (stream, name) in folders.items():
+            if stream:
+                outputs.setdefault("written_by_path", {})[folder] = written[stream]
             if registry.get_sink(name).verify is not registry.get_sink(FILE_SINK).verify:
                 outputs.setdefault("plugins", {})[folder] = name
         return outputs
@@ -194,6 +203,31 @@ class SlotInspector:
             node for node, node_facts in facts if node in live and not explain_missing_roots(node, node_facts, needs)
         ]
         return sorted(eligible, key=lambda node: (node != self._core.me, node))
+
+
+def _list_stream_sinks(registry: Registry, reader: TaskReader) -> Iterator[tuple[str, PluginTable]]:
+    """Yield the name and the sinks of each stream that is published. The name is "" if the task has only one."""
+    spec, generation = reader.effective.spec, reader.effective.generation
+    if not has_separate_streams(reader.facts):
+        known = not reader.live_task.is_legacy and registry.find_source(spec.source["plugin"])
+        yield from (("", sink) for sink in (narrow_spec(spec, None, registry) if known else spec).sink)
+        return
+    for name, state in collect_stream_states(reader.facts).items():
+        if name and state.published and state.plan.task_generation == generation:
+            yield from ((name, sink) for sink in narrow_spec(spec, state.plan, registry).sink)
+
+
+def _count_stream_records(reader: TaskReader) -> dict[str, Counter[str]]:
+    """Count the records that each run has published of each of several streams. Pruned runs are named ""."""
+    counts = defaultdict[str, Counter[str]](Counter)
+    for state in (state for summary in reader.facts.summaries for state in summary.streams):
+        counts[state.plan.name][""] += bool(state.published_with_records)
+    for name, run in reader.facts.runs.items():
+        for key, ended in run.ended.items():
+            stream = split_shard_key(key)[0]
+            if (publish := run.ended.get(make_publish_key(stream))) and publish.state == "succeeded":
+                counts[stream][name] += ended.totals.written
+    return counts
 
 
 def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:

@@ -361,6 +361,7 @@ class _Verification:
         if node is None:
             what = f"no live node that answers can reach its folder {path}"
             return [Finding(kind="unchecked", task=task["id"], file=path, what=what)]
+        task = {**task, "written": task.get("written_by_path", {}).get(path, task["written"])}
         plugin = task.get("plugins", {}).get(path, FILE_SINK)
         call = CheckFolder(path, task["id"], self._deep, repair=False, plugin=plugin)
         try:

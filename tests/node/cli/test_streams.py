@@ -245,3 +245,66 @@ def test_mistakes_are_refused(shop: Shop, text: str, message: str) -> None:
 def test_streams_share_one_place_on_request(shop: Shop) -> None:
     shop.submit(TO_FOLDER + "combine_streams = true")
     assert len(read_published_jsonl(shop.folder / "out")) == 6
+    shop.write_task(TO_FOLDER)
+    shop.collect("apply task.toml --yes")
+    assert "files of the earlier runs are still in that folder" in shop.run()["countries"]["warnings"][0]
+    shop.check_folders("orders", "items", "countries")
+
+
+@pytest.mark.parametrize("order", [(True, False), (False, True)])
+def test_separating_or_combining_streams_replaces_the_rows_in_their_tables(
+    shop: Shop, order: tuple[bool, bool]
+) -> None:
+    first, second = (f"{TO_TABLES}combine_streams = {str(combined).lower()}" for combined in order)
+    shop.submit(first)
+    shop.execute("DELETE FROM orders WHERE id = 1")
+    shop.write_task(second)
+    shop.collect("apply task.toml --yes")
+    shop.run()
+    shop.check_tables("orders", "items", "countries")
+
+
+@pytest.mark.parametrize("mode", ["", INCREMENTAL])
+def test_foreign_keys_in_the_sink_decide_the_order_of_the_streams(shop: Shop, mode: str) -> None:
+    tables = """
+        CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL, at INTEGER);
+        CREATE TABLE items (
+            order_id INTEGER REFERENCES orders (id), line INTEGER, qty INTEGER, at INTEGER, PRIMARY KEY (order_id, line)
+        );
+    """
+    shop.execute(tables, "copy.db")
+    shop.submit(mode + TO_TABLES)
+    shop.execute("INSERT INTO orders VALUES (3, 1.5, 300); INSERT INTO items VALUES (3, 1, 1, 9)")
+    assert "runs after orders" in shop.run()["items"]["warnings"][0]
+    shop.check_tables("orders", "items")
+    if not mode:
+        shop.execute("DELETE FROM items WHERE order_id = 1; DELETE FROM orders WHERE id = 1")
+        shop.run()
+        shop.check_tables("orders", "items")
+
+
+def test_export_verify_and_erase_find_each_stream(shop: Shop) -> None:
+    shop.submit(INCREMENTAL + TO_FOLDER)
+    assert "--stream: countries, items, orders" in shop.collect("export NAME all.jsonl", FAILED)
+    shop.collect("export NAME items.jsonl --stream items")
+    assert [*map(json.loads, Path("items.jsonl").read_text().splitlines())] == shop.select("items", "shop.db")
+    run_command(["verify"])  # it names the SQL sinks of other tests as unchecked
+    assert " 0 differences" in shop.collect("show NAME")
+    shop.collect("erase name France --task NAME --yes")
+    assert read_published_jsonl(shop.folder / "out/countries") == [{"code": "DE", "name": "Germany"}]
+    part = next((shop.folder / "out/items").glob("0-submit*.jsonl"))
+    hidden = part.rename(shop.folder / "hidden")
+    try:
+        assert part.name in shop.collect("verify", FAILED)
+    finally:
+        hidden.rename(part)
+
+
+def test_a_trial_lists_the_streams_and_reads_one(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(shop.folder.parent)
+    shop.write_task(INCREMENTAL + TO_FOLDER + 'streams.orders.transform = [{plugin = "fields", drop = ["total"]}]')
+    shown = shop.collect("try task.toml")
+    assert all(text in shown for text in ("out/{stream}", "countries: copied in full", "Germany"))
+    sample = json.loads(shop.collect("try task.toml --stream orders -o json"))
+    assert sample["records"] == [{"id": 1, "at": 100}, {"id": 2, "at": 200}]
+    assert "out/{stream}" in shop.collect("submit task.toml --plan")

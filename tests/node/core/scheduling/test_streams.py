@@ -1,0 +1,111 @@
+"""A run of several streams, in the steward: each stream is published on its own, and keeps its own state."""
+
+from typing import Any
+
+from collect_node.plugin import ShardPlan
+from node.core.protocol.jobs import Job
+from node.core.scheduling.stream_state import collect_stream_states
+from node.core.stream_view import describe_with_streams
+from state.facts import SinkSettings, StreamPlan, make_publish_key, make_shard_key
+from tests.node.core.harness import CoreHarness, advance_all, make_spec
+from tests.node.core.scheduling.test_pruning import INCREMENTAL, submit_scheduled
+from tests.node.core.scheduling.test_run_takeover import fail_over
+from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
+
+
+def plan_streams(desk: CoreHarness, names: str, **source_state: Any) -> None:
+    """End the plan job as an executor would: each stream has one shard, and continues from its cursor."""
+    job, streams = desk.only_job("plan"), []
+    for name in names:
+        cursor = job.stream_states[name].cursor if name in job.stream_states else None
+        streams.append(
+            StreamPlan(
+                name, mode="incremental", cursor_field="n", sinks=[SinkSettings()], cursor=cursor,
+                since=(cursor, False), source_state=source_state,
+            )
+        )  # fmt: skip
+    keys = [*(make_shard_key(name, "0") for name in names), *map(make_publish_key, names)]
+    desk.end_job(job, "planned", plans=tuple(ShardPlan(key=key) for key in keys), stream_plans=tuple(streams))
+
+
+def find_job(desks: list[CoreHarness], key: str) -> tuple[CoreHarness, Job]:
+    (match,) = ((desk, job) for desk in desks for job in desk.jobs.values() if job.key.shard == key)
+    return match
+
+
+def end_job(desks: list[CoreHarness], key: str, state: str = "done", **fields: Any) -> Job:
+    desk, job = find_job(desks, key)
+    desk.end_job(job, state, **fields)
+    advance_all(desks, 0.5)
+    return job
+
+
+def start_run(names: str) -> tuple[CoreHarness, str]:
+    desk = CoreHarness()
+    desk.set_members()
+    (task,) = desk.submit(make_spec("many", **INCREMENTAL))
+    plan_streams(desk, names)
+    return desk, task
+
+
+def read_cursors(desk: CoreHarness, task: str) -> dict[str, Any]:
+    return {name: state.cursor for name, state in collect_stream_states(desk.get_reader(task).facts).items()}
+
+
+def test_pruning_keeps_the_state_of_each_stream() -> None:
+    (pruned, task), (whole, _) = submit_scheduled(**INCREMENTAL), submit_scheduled(1000, **INCREMENTAL)
+    for number in range(1, 20):
+        for desk in (pruned, whole):
+            desk.advance(60 - desk.wall / 1000 % 60 + 1, pace=61)
+            plan_streams(desk, "ab", **{f"part {number}": number})
+            end_job([desk], "a/0", written=1, high=number)
+            end_job([desk], "a/(publish)")
+            end_job([desk], "b/0", written=1, high=number)
+            end_job([desk], "b/(publish)", "failed" if number > 3 else "done", retryable=False, error="no room")
+    assert pruned.started == whole.started
+    assert pruned.get_reader(task).facts.summaries
+    assert read_cursors(pruned, task) == {"a": 19, "b": 3}
+    assert [*collect_stream_states(pruned.get_reader(task).facts)["b"].source_state.values()] == [1, 2, 3]
+    shown = describe_with_streams(pruned.get_reader(task))
+    assert (shown.last_run, shown.last_error) == ("partial", "stream b failed: no room")
+    assert [(row.state, row.cursor) for row in shown.streams] == [("succeeded", 19), ("failed", 3)]
+
+
+def test_a_new_steward_publishes_only_the_remaining_streams() -> None:
+    desks = make_mesh("a", "b", "c")
+    (task,) = desks[0].submit(make_spec("many", **INCREMENTAL))
+    advance_all(desks, 1)
+    plan_streams(next(desk for desk in desks if desk.find_jobs("plan")), "abc")
+    advance_all(desks, 0.5)
+    end_job(desks, "a/0", written=1, high=1)
+    end_job(desks, "a/(publish)")
+    end_job(desks, "b/0", written=2, high=2)
+    rest = fail_over(desks, find_steward(desks, task))
+    advance_all(rest, 10)
+    assert end_job(rest, "b/(publish)").records == 2
+    end_job(rest, "c/0", written=3, high=3)
+    end_job(rest, "c/(publish)")
+    assert rest[0].run_state(task) == "succeeded"
+    assert read_cursors(rest[0], task) == {"a": 1, "b": 2, "c": 3}
+
+
+def test_a_cancelled_run_keeps_the_cursors_of_the_streams_that_it_has_published() -> None:
+    desk, task = start_run("ab")
+    end_job([desk], "a/0", written=1, high=1)
+    desk.send_command(task, "cancel")
+    desk.advance(2)
+    assert desk.run_state(task) == "running"
+    end_job([desk], "a/(publish)")
+    desk.advance(2)
+    assert desk.run_state(task) == "cancelled"
+    assert read_cursors(desk, task) == {"a": 1, "b": None}
+
+
+def test_shards_that_a_sink_has_lost_run_again() -> None:
+    desk, task = start_run("ab")
+    end_job([desk], "a/0", written=5, high=5, position=5)
+    end_job([desk], "a/(publish)", "failed", lost_shards=("0",))
+    assert end_job([desk], "a/0", written=4, high=4, position=4).resume is None
+    assert end_job([desk], "a/(publish)").records == 4
+    end_job([desk], "b/0", "failed", retryable=False)
+    assert (desk.run_state(task), read_cursors(desk, task)) == ("partial", {"a": 4, "b": None})
