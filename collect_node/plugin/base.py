@@ -295,6 +295,7 @@ class Sink(Plugin[OptionsT]):
         effect: How often a record is stored if nodes die.
         refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
         first_run_modes: The modes in which the node offers small runs to `commit_first_run`.
+        upserts_by_default: If it can upsert, an incremental task without `mode` does so with the key of the source.
         separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
         stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
         verifiable: Whether the node checks the sink as described above. True if the class overrides `read_history`.
@@ -305,6 +306,7 @@ class Sink(Plugin[OptionsT]):
     effect: ClassVar[Effect] = Effect.EXACTLY_ONCE
     refuses_at_commit: ClassVar[bool] = False
     first_run_modes: ClassVar[frozenset[str]] = frozenset()
+    upserts_by_default: ClassVar[bool] = True
     separates_streams: ClassVar[bool] = False
     stream_options: ClassVar[tuple[str, ...]] = ()
     verifiable: ClassVar[bool] = False
@@ -470,6 +472,7 @@ class AppendSink(Sink[OptionsT]):
     """
 
     effect = Effect.AT_LEAST_ONCE
+    upserts_by_default = False  # each run would send the records at the cursor again
     shard: SinkContext
 
     async def open(self, context: SinkContext) -> Checkpoint:

@@ -297,7 +297,10 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     expect: Expectations = Expectations()
     streams: Annotated[
         dict[str, StreamSpec],
-        about("A table of settings for each stream that needs its own.", {"countries": {"mode": "full"}}),
+        about(
+            "Settings for single tables or collections: `cursor`, `key`, `mode`, `transform` and `skip`.",
+            {"countries": {"mode": "full"}},
+        ),
     ] = {}
     combine_streams: Annotated[
         bool,

@@ -13,8 +13,8 @@ import graphlib
 import hashlib
 import re
 import zlib
-from typing import Any
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace

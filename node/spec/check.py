@@ -271,8 +271,9 @@ def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, so
     """Require a key in every sink. A sink that upserts may take it from the source."""
 
     def has_key(table: PluginTable) -> bool:
-        modes = (registry.find_plugin("sink", str(table.get("plugin"))) or Sink).modes
-        return bool(table.get("key")) or (source_keys and "upsert" in modes and table.get("mode", "upsert") == "upsert")
+        sink = cast("type[Sink]", registry.find_plugin("sink", str(table.get("plugin"))) or Sink)
+        default = "upsert" if "upsert" in sink.modes and sink.upserts_by_default else "append"
+        return bool(table.get("key")) or (source_keys and table.get("mode", default) == "upsert")
 
     if spec.incremental is not None and spec.incremental.lag is not None and not all(map(has_key, spec.sink)):
         problems.add(

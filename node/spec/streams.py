@@ -173,7 +173,8 @@ def _choose_sink_mode(sink: type[Sink], table: PluginTable, rule: StreamSpec, *,
     """Return the mode of a sink if the stream has a key; "" for the default, which appends or replaces."""
     if rule.mode in ("append", "replace", "upsert"):
         return rule.mode
-    return table.get("mode") or ("upsert" if "upsert" in sink.modes and (incremental or rule.key) else "")
+    upserts = "upsert" in sink.modes and (rule.key or (incremental and sink.upserts_by_default))
+    return table.get("mode") or ("upsert" if upserts else "")
 
 
 # ---- the spec of one stream

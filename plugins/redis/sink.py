@@ -70,6 +70,7 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
 class RedisSink(Sink[RedisSinkOptions]):
     """Redis hashes, entries of a stream, or elements of a list."""
 
+    upserts_by_default = False  # a list and a stream cannot
     modes = frozenset({"append", "upsert"})
 
     async def initialize(self, context: PluginContext) -> None:
