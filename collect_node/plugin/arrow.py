@@ -196,7 +196,10 @@ def _build_nested_array(values: Sequence[Any], target: Type, arrow_type: pa.Data
 
 def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
     """Cast a column if the result is certain to be that of `convert_value`. None: convert it value by value."""
-    arrow_type, own = to_arrow_type(target), from_arrow_type(column.type)
+    arrow_type = to_arrow_type(target)
+    if column.type == arrow_type != pa.string() and not target.children:
+        return column
+    own = from_arrow_type(column.type)
     if column.null_count == len(column):
         return pa.chunked_array([build_array([None] * len(column), target)])
     with contextlib.suppress(pa.ArrowException):

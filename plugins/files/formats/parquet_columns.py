@@ -8,12 +8,13 @@ A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpar
 
 import contextlib
 from collections.abc import Collection, Iterable, Sequence
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Permanent, Schema, Type, types
-from collect_node.plugin.values import convert_value
+from collect_node.plugin import Batch, Field, Permanent, Schema, Type, types
+from collect_node.plugin.values import convert_value, infer_type
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
 """It can grow to the 20 decimal places of a quotient in PostgreSQL within `COMMON_DIGITS`."""
@@ -84,6 +85,21 @@ def choose_legacy_type(field: Field) -> Type:
     if kind in ("decimal", *types.FLOAT_KINDS):
         return types.FLOAT64
     return Type(kind) if kind in ("boolean", "date", "datetime", "timestamp") else types.TEXT
+
+
+def retype_legacy_text(stored: Schema, first: Batch, named: Collection[str]) -> Schema:
+    """Retype the text columns for which the first batch of a shard has only numbers or booleans, as 1.0.0 did.
+
+    They are text because they had no value in the last published file.
+    """
+    fields = list(stored.fields)
+    for index, field in enumerate(fields):
+        if field.type == types.TEXT and field.name not in named:
+            values = [record.get(field.name) for record in first.records]
+            classes = set(map(type, values)) - {type(None)}
+            if classes == {bool} or classes <= {int, float, Decimal}:
+                fields[index] = replace(field, type=choose_legacy_type(replace(field, type=infer_type(values))))
+    return Schema(tuple(fields))
 
 
 def _is_unsized(source: Type) -> bool:

@@ -111,11 +111,18 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         return Field(field.name, parquet_columns.choose_type(types.parse_type(named) if named else field.type))
 
     async def open(self, context: SinkContext) -> Checkpoint:
-        from plugins.files.formats.parquet_tables import check_special_value
-
         checkpoint = await super().open(context)
         stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
         self._overrides = {name: types.parse_type(text) for name, text in self.options.types.items()}
+        self._described: tuple[Schema, frozenset[str]] | None = None
+        self._start_evolution(stored)
+        return checkpoint
+
+    # ---- the schema
+
+    def _start_evolution(self, stored: Schema) -> None:
+        from plugins.files.formats.parquet_tables import check_special_value
+
         self._evolution = SchemaEvolution(
             self.context,
             stored,
@@ -123,10 +130,6 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             on_special=check_special_value,
             overrides=self._overrides,
         )
-        self._described: tuple[Schema, frozenset[str]] | None = None
-        return checkpoint
-
-    # ---- the schema
 
     def _choose_field(self, field: Field) -> Field:
         """Return the column for a field. All columns count as inferred, since the files do not say which are."""
@@ -188,6 +191,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         from collect_node.plugin import arrow
         from plugins.files.formats.parquet_tables import find_large_integers
 
+        if self.context.legacy and not self.columns:
+            self._start_evolution(parquet_columns.retype_legacy_text(self._evolution.schema, batch, self._overrides))
         batch, evolution = self._size_decimals(batch), self._evolution
         if (table := evolution.cast_table(batch)) is None:
             columns = evolution.convert_batch(batch).items()
@@ -287,9 +292,21 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         from collect_node.plugin import arrow
         from plugins.files.formats.parquet_tables import open_part, read_groups, write_tables
 
+        columns = self._find_legacy_columns(parts, columns) if self.context.legacy else columns
         schema = arrow.to_arrow_schema(parquet_columns.parse_columns(columns).schema)
         with write_tables(file.write, schema) as writer:
             for name in parts:
                 with self._store.open_file(name) as stream, open_part(stream) as part:
                     for table in read_groups(part):
                         writer.add(table)
+
+    def _find_legacy_columns(self, parts: Sequence[str], columns: list[str]) -> list[str]:
+        """Give the columns the types that the parts need. 1.0.0 stored a column without any value as text."""
+        from plugins.files.formats.parquet_tables import list_filled_fields, open_part
+
+        versions = []
+        for name in parts:
+            with self._store.open_file(name) as stream, open_part(stream) as part:
+                versions.append(parquet_columns.format_columns(list_filled_fields(part), ()))
+        needed = {column.partition("\t")[2]: column for column in self._unify_columns(versions)}
+        return [needed.get(column.partition("\t")[2], column) for column in columns]

@@ -18,7 +18,7 @@ ROW_GROUP_BYTES = 8 << 20
 """Bytes of a row group in memory. Larger groups are read faster and need more memory here and in each reader."""
 READ_BUFFER_BYTES = 1 << 20
 """Bytes of each column that are read at a time. Otherwise Arrow reads a whole group, which may be very large."""
-DICTIONARY_BYTES = 64 << 10
+DICTIONARY_BYTES = 32 << 10
 """A column with more distinct values than fit into this size is written without a dictionary from then on. For such a
 column, a dictionary takes more CPU time and more space."""
 
@@ -179,6 +179,16 @@ def open_part(stream: IO[bytes]) -> pq.ParquetFile:
 def read_groups(file: pq.ParquetFile, columns: list[str] | None = None) -> Iterator[pa.Table]:
     """Yield the row groups of a file."""
     return (file.read_row_group(number, columns, use_threads=False) for number in range(file.num_row_groups))
+
+
+def list_filled_fields(file: pq.ParquetFile) -> list[Field]:
+    """Return the fields that have a value in a file without nested columns."""
+    groups = [file.metadata.row_group(number) for number in range(file.num_row_groups)]
+    return [
+        field
+        for index, field in enumerate(arrow.from_arrow_schema(file.schema_arrow).fields)
+        if any(getattr(group.column(index).statistics, "null_count", 0) < group.num_rows for group in groups)
+    ]
 
 
 def match_rows(erasure: Erasure, column: pa.ChunkedArray) -> pa.Array:

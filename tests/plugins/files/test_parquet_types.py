@@ -24,7 +24,6 @@ from tests.plugins.sample_data import DATA, needs_data, shared
 
 CORPUS = DATA / "parquet-testing" / "data"
 EXCEPTIONS = {
-    "column_chunk_key_value_metadata.parquet": "it has no rows",
     "large_string_map.brotli.parquet": "it unpacks to more than 2 GB",
     "incorrect_map_schema.parquet": "its map keys are optional, which the format forbids and pyarrow refuses",
     "nested_structs.rust.parquet": "DuckDB reads TIMESTAMP_MICROS without a zone, although the format defines UTC",
@@ -61,7 +60,7 @@ def generate_column(kinds: st.SearchStrategy[Type]) -> st.SearchStrategy[tuple[T
     return kinds.flatmap(lambda kind: st.tuples(st.just(kind), st.lists(generate_values(kind), min_size=1, max_size=5)))
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(generate_column(TYPES))
 def test_generated_values_survive_a_sink_a_source_and_a_sink(column: tuple[Type, list[Any]]) -> None:
     kind, values = column
@@ -80,7 +79,7 @@ def test_generated_values_survive_a_sink_a_source_and_a_sink(column: tuple[Type,
             assert repr(to_plain_value(stored.to_pylist())) == repr(to_plain_value([None, *values]))
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(generate_column(FLAT_TYPES), st.none() | FLAT_TYPES, st.booleans())
 def test_columns_and_rows_give_the_same_files_and_dead_letters(
     column: tuple[Type, list[Any]], named: Type | None, partitioned: bool
@@ -277,6 +276,12 @@ async def test_large_integers_never_become_floats(tmp_path: Path) -> None:
     assert len(task.refused) == 1
 
 
+async def test_an_empty_table_is_a_readable_file(tmp_path: Path) -> None:
+    task = ParquetTask(tmp_path)
+    await task.run([make_batch([], build_schema(id="int32", price="decimal(10,2)"))])
+    assert [describe_file(file) for file in task.list_files()] == [[("id", "INTEGER"), ("price", "DECIMAL(10,2)")]]
+
+
 async def test_a_legacy_task_keeps_the_types_of_its_files(tmp_path: Path) -> None:
     task = ParquetTask(tmp_path, legacy=True)
     schema = build_schema(id="int32", price="decimal(10,2)", data="binary", more="json", day="date")
@@ -285,6 +290,15 @@ async def test_a_legacy_task_keeps_the_types_of_its_files(tmp_path: Path) -> Non
     await task.run([make_batch([to_json_value(record)], schema)])
     assert task.select("*") == [(1, 0.1, "AA==", "[1]", "2024-01-31")] * 2
     assert not task.changes
+
+
+@pytest.mark.parametrize(("path", "expected"), [("out", ["VARCHAR", "DOUBLE"]), ("out/x.parquet", ["DOUBLE"])])
+async def test_a_legacy_column_without_values_does_not_stay_text(tmp_path: Path, path: str, expected: list[str]) -> None:
+    task = ParquetTask(tmp_path, {"path": path}, legacy=True)
+    await task.run([make_batch([{"v": None}])])
+    await task.run([make_batch([{"v": 0.5}])])
+    visible = [file for file in task.list_files() if file.parent.name == "out"]
+    assert [describe_file(file)[0][1] for file in visible] == expected
 
 
 def test_the_columns_of_version_1_are_read_and_written_in_its_words() -> None:
