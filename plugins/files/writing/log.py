@@ -1,7 +1,7 @@
 """The publish log: which runs a folder has published, and which files hold their records.
 
     <folder>/_commits/@log/<sequence>        the log: the latest runs, and a summary of the older ones
-    <folder>/_manifests/<sequence>-<n>.json  a page: ten older runs, and a summary of the runs before them
+    <folder>/_manifests/<sequence>-<n>.json  a page: five older runs, and a summary of the runs before them
     <folder>/_commits/@parts/.….tmp          files that are being written, or wait for their visible name
 
 Each change creates the file with the next sequence number. That file is created only once, so of two nodes that change
@@ -39,7 +39,8 @@ from plugins.runs import PublishedResult, RunRank, rank_run, select_published_ru
 
 LOG_FOLDER = f"{COMMITS_FOLDER}/@log"
 PAGES_FOLDER = "_manifests"
-RUNS_PER_PAGE = 10
+RUNS_PER_PAGE = 5
+"""More make fewer pages, but each run reads two pages' worth of entries and looks for their files."""
 
 
 class ShardEnd(msgspec.Struct, frozen=True, array_like=True):
@@ -114,6 +115,7 @@ class PublishedRun(msgspec.Struct, kw_only=True, omit_defaults=True):
             )
             for commit in commits
             for part in commit.parts
+            if part.records  # an erasure may have emptied it
         ]  # fmt: skip
 
 

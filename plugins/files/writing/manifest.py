@@ -1,6 +1,6 @@
 """Encodes `_manifest.json`, the list of published files for other programs, and the pages with the older files.
 
-In a folder with more than ten runs, the first entry of `parts` has `manifest` in place of `file`. It names a page,
+In a folder with more than five runs, the first entry of `parts` has `manifest` in place of `file`. It names a page,
 whose `parts` are read in the same way. A program that does not know this fails, rather than missing the older files.
 """
 

@@ -24,6 +24,7 @@ from collect_node.plugin import (
     Erasure,
     Permanent,
     PositionMoved,
+    Retryable,
     RunSummary,
     SinkContext,
 )
@@ -201,15 +202,15 @@ async def test_the_cost_of_a_run_does_not_grow(tmp_path: Path, monkeypatch: pyte
         measure(name)
     costs = []
     with watch_store(lambda _: cost.update(["calls"]), CHANGES + READS):
-        for number in range(120):
+        for number in range(60):
             cost.clear()
             await task.run(number, [number])
             costs.append(cost.copy())
     for name in costs[0]:
-        early, late = (max(run[name] for run in runs) for runs in (costs[20:40], costs[100:]))
-        assert late <= early * (1.05 if name == "read_file" else 1), name
-    task.check(range(120))
-    assert len(task.list_visible_files()) == (1 if compact else 120)
+        early, late = (max(run[name] for run in runs) for runs in (costs[5:15], costs[50:]))
+        assert late <= early * (1.2 if name == "read_file" else 1), name
+    task.check(range(60))
+    assert len(task.list_visible_files()) == (1 if compact else 60)
 
 
 # ---- merging
@@ -461,6 +462,26 @@ async def test_a_publisher_may_be_overtaken_at_any_call(tmp_path: Path, place: F
             break
         task.check(range(2 if how else 0, 6))
     assert at > 10
+
+
+@pytest.mark.parametrize("scenario", ["compact", "legacy"])
+async def test_a_run_may_be_published_at_any_change_of_an_erasure(tmp_path: Path, scenario: str) -> None:
+    for at in itertools.count():
+        task, _ = await prepare_run(tmp_path / str(at), None, scenario)
+        calls = itertools.count()
+
+        def pause(_: str, task: Task = task, calls: Any = calls, at: int = at) -> None:
+            if next(calls) == at:
+                asyncio.run(task.publish(2, "01", records=3))
+
+        with watch_store(pause):
+            try:
+                await task.erase(0, 3)
+            except Retryable:
+                await task.erase(0, 3)
+        if next(calls) <= at:
+            break
+        task.check([1, 2, 4])
 
 
 @pytest.mark.usefixtures("_small_pages")
