@@ -239,7 +239,8 @@ class SqlSink(Sink[SqlSinkOptions]):
 
     async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
         await self._ensure_connected(task)
-        keys = await self._schemas.find_foreign_keys(self.options.table, incoming=False)
+        exists = await self._schemas.describe_table(self.options.table) is not None
+        keys = await self._schemas.find_foreign_keys(self.options.table, incoming=False) if exists else ()
         return self._schemas.quote_table(self.options.table), [key.parent for key in keys]
 
     async def read_history(self, task: str) -> SinkHistory:

@@ -132,6 +132,33 @@ async def test_a_table_that_cannot_be_read_holds_back_no_other(tmp_path: Path, p
     assert copies == {name.strip('"'): [{"id": id_}] for name, id_ in tables.items()}
 
 
+async def test_a_schema_is_kept_up_to_date_in_postgresql(tmp_path: Path, postgres: ScratchDatabase) -> None:
+    """The copy of one table exists already, and has a foreign key to another."""
+    items = "items (sku text, order_id int REFERENCES {}orders, at int, PRIMARY KEY (sku, order_id))"
+    postgres.run(
+        "CREATE SCHEMA copy",
+        *(f"CREATE TABLE {schema}orders (id int PRIMARY KEY, at int)" for schema in ("", "copy.")),
+        *(f"CREATE TABLE {schema}{items.format(schema)}" for schema in ("", "copy.")),
+        "CREATE TABLE log AS SELECT 'same' AS line FROM generate_series(1, 3)",
+        "INSERT INTO orders SELECT n, n FROM generate_series(1, 2000) n",
+        "INSERT INTO items SELECT 'a', id, 1 FROM orders",
+    )
+    database = {"plugin": "sql", "url": postgres.url}
+    spec = {
+        "mode": "incremental",
+        "incremental": {"field": "at"},
+        "source": {**database, "schema": "public"},
+        "sink": {**database, "schema": "copy", "table": "{stream}"},
+    }
+    async with _run_mesh(tmp_path, "a") as mesh:
+        task = await run_task(mesh, spec)
+        postgres.run("INSERT INTO orders VALUES (0, 3000)", "UPDATE items SET at = 2 WHERE order_id < 9")
+        assert (await run_again(mesh.nodes[0], task.id)).state == "succeeded"
+    for table in ("orders", "items", "log"):
+        query = f"SELECT * FROM {{}}.{table} ORDER BY {table}"
+        assert postgres.fetch_rows(query.format("copy")) == postgres.fetch_rows(query.format("public"))
+
+
 async def test_each_collection_of_a_database_is_a_stream(tmp_path: Path, mongodb: str) -> None:
     source, copy = (f"{mongodb}/{name}_{tmp_path.name[-8:]}?directConnection=true" for name in ("shop", "copy"))
     spec = {

@@ -22,6 +22,10 @@ from state.facts import StreamPlan, StreamState, Totals, make_publish_key, split
 
 MAX_PUBLISHING = 4
 """Streams of a run that are published at the same time. Each holds a connection to its sinks."""
+MIN_CONCURRENCY = 16
+"""Shards that run at once by default, unless a single stream has more. Each connects to the source and to the sinks,
+and PostgreSQL allows 100 connections by default.
+"""
 MAX_NAMED_STREAMS = 5
 """Failed streams that the error of a run names."""
 
@@ -40,6 +44,7 @@ class RunStreams:
                 shard.retry_at = math.inf
             else:
                 self._readers[stream].append(shard)
+        self.concurrency = max(MIN_CONCURRENCY, max(map(len, self._readers.values()), default=0))
         self._reading = dict.fromkeys(self._readers)
         self._ready = deque[LiveShard]()
         self._publishing: list[LiveShard] = []

@@ -286,7 +286,8 @@ class LiveTask:
             return None
         if run.phase in ("plan", "publish"):
             return run.step if run.step.state == "pending" and run.step.retry_at <= now else None
-        capacity = compute_concurrency(self.effective.limits, len(run.shards)) - len(run.list_leased_shards())
+        shards = run.stream_runs.concurrency if run.stream_runs else len(run.shards)
+        capacity = compute_concurrency(self.effective.limits, shards) - len(run.list_leased_shards())
         return run.shards.find_leasable_shard(now) if capacity > 0 else None
 
     def get_rate_share(self) -> float | None:
