@@ -150,9 +150,10 @@ class NodeConnection(asyncio.Protocol):
 
     def _send_report(self, report: JobReport) -> None:
         ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
-        if ended:
-            self._send_plugin_counts()  # the worker may be replaced before its next tick
-        self._send(JobReported(report, ended.plugins.names if ended and ended.ran_without_waiting else ()))
+        frame = encode_frame(JobReported(report, ended.plugins.names if ended and ended.ran_without_waiting else ()))
+        if ended and (counts := self._counters.take_counts()):  # the worker may be replaced before its next tick
+            frame = encode_frame(PluginCounted(counts)) + frame
+        self._transport.write(frame)
 
     def _report_bundle(self, progress: BundleProgress) -> None:
         try:

@@ -153,10 +153,15 @@ class Worker(asyncio.Protocol):
         self.send(StopWorkerJob(key, drain))
 
     def send(self, message: Message) -> None:
-        if self._transport is None:
-            self._unsent.append(encode_frame(message))
-        elif not self._transport.is_closing():
-            self._transport.write(encode_frame(message))
+        """Send the message together with the others of this round of the event loop. Each write wakes the worker."""
+        self._unsent.append(encode_frame(message))
+        if self._transport is not None and len(self._unsent) == 1:
+            asyncio.get_running_loop().call_soon(self._write_unsent_frames, self._transport)
+
+    def _write_unsent_frames(self, transport: asyncio.Transport) -> None:
+        frames, self._unsent = self._unsent, []
+        if not transport.is_closing():
+            transport.write(b"".join(frames))
 
     def check_health(self, elapsed: float) -> None:
         """Measure the process, and kill it if the watchdog says so. `elapsed`: seconds since the last check."""
@@ -188,8 +193,7 @@ class Worker(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._transport.writelines(self._unsent)
-        self._unsent.clear()
+        self._write_unsent_frames(self._transport)
         if self._disconnected:
             self._transport.abort()
 

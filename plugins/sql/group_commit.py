@@ -138,6 +138,7 @@ class CommitGroup:
             target = f"{self._options.schema or ''}.{self._options.table}"
             db = await connect_database(self._context, target=target)
             try:
+                await db.enforce_constraints()
                 while members:
                     await self._wait_for_setup(await self._commit_members(db, members))
                     members = self._take_members()
@@ -196,7 +197,6 @@ class CommitGroup:
                 if member.run.context.task not in known and writer.validate_records(member.records):
                     shapes.setdefault(member.shape, []).append(member)
         receipts, unfit = dict[_Member, str](), list[_Member]()
-        await db.make_constraints_immediate()
         for alike in shapes.values():
             if (fields := await self._write_records(writer, alike)) is None:
                 unfit += alike

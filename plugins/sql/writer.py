@@ -178,7 +178,7 @@ class ShardWriter(SinkPart):
     async def write(self, writes: Sequence[TableWrite], *, search: bool) -> list[RefusedWrite]:
         """Write all rows that the database accepts, and return the others. Needs a transaction.
 
-        Without `search`, the first write that is refused is returned as a whole, and nothing more is written.
+        Without `search`, the first write that is refused is returned as a whole. Then roll the transaction back.
 
         A search cuts such a write in halves until the bad rows are alone, and stops at `MAX_REFUSALS`. A refused row
         may only have come too early, such as a child before its parent. So the refused rows are tried again for as long
@@ -188,7 +188,7 @@ class ShardWriter(SinkPart):
         for write in writes:
             if search:
                 await self._bisect_write(write, refusals)
-            elif error := await self._try_write(write):
+            elif error := await self._try_write(write, undo=False):
                 return [RefusedWrite(write, error)]
         while 0 < len(refusals) < MAX_REFUSALS:
             before, refusals = refusals, []
@@ -293,10 +293,10 @@ class ShardWriter(SinkPart):
             return True
         return not await self.db.fetch_rows(f"SELECT 1 FROM {quoted_name} LIMIT 1")
 
-    async def _try_write(self, write: TableWrite) -> Permanent | None:
-        """Apply a write completely, or return the database's reason to refuse it."""
+    async def _try_write(self, write: TableWrite, *, undo: bool = True) -> Permanent | None:
+        """Apply a write, or return the reason why it is refused. Without `undo`, the caller must then roll back."""
         try:
-            async with self.db.savepoint():
+            async with self.db.savepoint() if undo else contextlib.nullcontext():
                 await (self._apply_delete(write) if write.deleted else self._apply_insert(write))
         except Permanent as error:
             if error.code not in ("value", "refused"):

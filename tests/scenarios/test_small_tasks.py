@@ -20,7 +20,7 @@ from tests.plugins.databases import ScratchDatabase, connect_session, postgres
 from tests.plugins.http_server import serve_api
 from tests.plugins.sql.test_group_commit import TABLE, TRIGGERS
 from tests.plugins.sql.test_pool import kill_sessions
-from tests.scenarios.mesh import Mesh, Node, fetch_cluster, wait_until
+from tests.scenarios.mesh import Mesh, Node, fetch_cluster, fetch_shards, submit_task, wait_for_end, wait_until
 
 __all__ = ["postgres"]
 
@@ -128,3 +128,37 @@ async def test_kills_at_random_moments_write_no_row_twice(small_tasks: SmallTask
             kill_sessions(small_tasks.base)
     await small_tasks.wait_for_success()
     small_tasks.check_rows()
+
+
+async def test_a_small_file_is_stored_by_the_job_that_plans_it(small_tasks: SmallTasks, tmp_path: Path) -> None:
+    """The first task of the table, and the one with a refused row, take the usual three jobs."""
+    node, base, ids = small_tasks.node, small_tasks.base, []
+    sink = {"plugin": "sql", "url": base.url, "table": "items", "key": ["id"]}
+    for number in range(3):
+        rows = [{"id": n, "n": n * n, "note": f"item {n}"} for n in range(10 * number, 10 * number + 10)]
+        refused = [{"id": -1, "n": -1}] if number == 2 else []
+        (tmp_path / "root" / f"{number}.jsonl").write_bytes(msgspec.json.Encoder().encode_lines([*rows, *refused]))
+        ids.append(
+            (await submit_task(node, {"source": {"plugin": "jsonl", "path": f"{number}.jsonl"}, "sink": sink})).id
+        )
+        run = (await wait_for_end(node, ids[-1])).run
+        assert run is not None
+        assert (run.state, run.records.written, run.records.dead) == (
+            "partial" if refused else "succeeded",
+            10,
+            len(refused),
+        )
+    small_tasks.count = 30
+    small_tasks.check_rows()
+    receipts = "SELECT task FROM _collect_identities WHERE identity LIKE 'receipt:%'"
+    assert base.fetch_rows(receipts) == [{"task": ids[1]}]
+    assert [shard.state for shard in await fetch_shards(node, ids[1])] == ["succeeded"]
+
+    async with node.open_client() as client:
+        await client.control_task(ids[1], "run")
+
+    async def has_run_again() -> bool:
+        return len(base.fetch_rows("SELECT id FROM writes")) == 40
+
+    await wait_until(has_run_again, "the second run")
+    assert ((await wait_for_end(node, ids[1])).state, base.fetch_rows(receipts)) == ("succeeded", [])

@@ -236,3 +236,24 @@ async def test_a_run_with_one_commit_needs_no_staging(worker: Worker, monkeypatc
     later = [(number, None) for number in range(5, 10)]
     assert worker.select("SELECT * FROM log") == [(1, None), (2, 2), (3, None), (4, 4), (4, 4), *later]
     assert len(worker.select("SELECT run FROM _collect_positions WHERE task = 'a'")) == 1
+
+
+async def test_a_shared_commit_respects_foreign_keys(worker: Worker) -> None:
+    deferred = "DEFERRABLE INITIALLY DEFERRED" if worker.session.url.startswith("postgresql") else ""
+    worker.session.run(
+        f"CREATE TABLE parts (id bigint PRIMARY KEY, item bigint, FOREIGN KEY (item) REFERENCES items (id) {deferred})"
+    )
+    sink = {"table": "parts"}
+    await worker.run("p0", [{"id": 0, "item": 0}], sink=sink)
+    reports = await asyncio.gather(
+        *(worker.run(f"p{n}", [{"id": n, "item": int(n == 3)}], sink=sink) for n in range(1, 6))
+    )
+    assert [(count_stored(report), report.counts.dead) for report in reports] == [
+        (1, 0),
+        (1, 0),
+        (0, 1),
+        (1, 0),
+        (1, 0),
+    ]
+    assert worker.select("SELECT id FROM parts") == [(0,), (1,), (2,), (4,), (5,)]
+    assert worker.list_receipts() == ["p1", "p2", "p4", "p5"]
