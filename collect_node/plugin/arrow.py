@@ -139,6 +139,8 @@ def require_arrow_value(target: Type, value: Any) -> Any:
     """Return a special value if Arrow can hold it, otherwise raise ValueError. It is a `values.SpecialHandler`."""
     if target.kind in types.FLOAT_KINDS:
         return value
+    if target.kind == "list":
+        raise ValueError("it has other dimensions")
     with contextlib.suppress(ValueError, OverflowError, TypeError, pa.ArrowException):
         if value not in INFINITE_TIMES and (target.kind != "time" or 0 <= times.parse_duration(value) < times.DAY):
             build_array([value], target)

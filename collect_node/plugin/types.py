@@ -227,8 +227,8 @@ def widen_type(first: Type, second: Type) -> Type | None:
         return first if first.kind == "datetime" else second
     if kinds == {"duration", "interval"}:
         return Type("interval")
-    if len(kinds) == 1 and first.kind in TIMED_KINDS:
-        return min(first, second, key=lambda timed: NANOSECONDS[timed.unit])
+    if (len(kinds) == 1 and first.kind in TIMED_KINDS) or kinds == {"time", "duration"}:
+        return Type(min(kinds), unit=min(first.unit, second.unit, key=NANOSECONDS.__getitem__))
     return _widen_children(first, second) if len(kinds) == 1 and first.kind in NESTED_KINDS else None
 
 

@@ -4,7 +4,7 @@ A conversion is exact or raises ValueError: nothing is rounded or cut off, and "
 zone count as UTC when they meet times with one.
 
 Special values belong to their type, but not every system can store them: NaN and infinity, and the dates and times that
-stay text because `datetime` cannot hold them.
+stay text because `datetime` cannot hold them, and lists with more or fewer dimensions than their type.
 """
 
 import base64
@@ -103,7 +103,8 @@ def build_converter(target: Type, on_special: SpecialHandler = _keep_special_val
     """Build a function that does what `convert_value` does, for values that are not None."""
     if target.kind in types.NESTED_KINDS:
         children = {child.name: build_converter(child.type, on_special) for child in target.children}
-        return functools.partial(_convert_nested, target.kind, children)
+        nested = functools.partial(_convert_nested, target.kind, children)
+        return _build_array_converter(target, nested, on_special) if target.kind == "list" else nested
     convert = _CONVERTERS["integer" if target.kind in INTEGER_RANGES else target.kind]
     is_temporal = target.kind in ("date", *types.TIMED_KINDS)
     has_special_values = is_temporal or target.kind in ("decimal", *types.FLOAT_KINDS)
@@ -285,6 +286,35 @@ def _convert_json(_: Type, value: Any) -> JsonText:
 
 def _refuse_value(_: Type, value: Any) -> None:
     raise ValueError(f"it is {value!r:.100}, not null")
+
+
+def _build_array_converter(target: Type, convert_list: Converter, on_special: SpecialHandler) -> Converter:
+    """Treat a list with other dimensions than its type as special. An array of PostgreSQL may have any number."""
+    item, dimensions = target, 0
+    while item.kind == "list":
+        item, dimensions = item.children[0].type, dimensions + 1
+    if item.kind in types.NESTED_KINDS:
+        return convert_list
+    convert_item = build_converter(item, on_special)
+
+    def convert_items(value: Any) -> Any:
+        return [*map(convert_items, value)] if type(value) is list else _apply_unless_null(convert_item, value)
+
+    def convert_array(value: Any) -> Any:
+        first, depth = value, 0
+        while type(first) is list and first:
+            first, depth = next((part for part in first if part is not None), None), depth + 1
+        if item.kind == "json" and type(first) is not JsonText:  # in the JSON form, an item may itself be a list
+            return convert_list(value)
+        if depth > dimensions or (0 < depth < dimensions and not isinstance(first, list | tuple | JsonText | None)):
+            return on_special(target, convert_items(value))
+        return convert_list(value)
+
+    return convert_array
+
+
+def _apply_unless_null(convert: Converter, value: Any) -> Any:
+    return None if value is None else convert(value)
 
 
 def _convert_nested(kind: str, children: dict[str, Converter], value: Any) -> Any:

@@ -19,6 +19,7 @@ from collect_node.plugin.options import Idle, InvalidOption, about, formerly
 from collect_node.plugin.types import TEXT, Field, Type
 from plugins.messages import to_idle_seconds
 from plugins.sql import relation
+from plugins.sql.batches import estimate_bytes
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
 from plugins.sql.database import match_keys
 from plugins.sql.mysql import DIALECT, Mysql
@@ -72,7 +73,9 @@ class MysqlChanges(Source[MysqlChangesOptions]):
     async def discover(self) -> list[Stream]:
         table = await self._describe_table(await self._open_connection())
         fields = {column.name: column.kind for column in table.columns.values()}
-        return [Stream(name=table.name, fields=fields, key=table.primary_key, schema=_build_change_schema(table))]
+        return [
+            Stream(name=table.name, fields=fields, key=table.primary_key, schema=_build_change_schema(table.schema))
+        ]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the existing rows if nothing was collected before, then the changes until there are no more."""
@@ -87,9 +90,9 @@ class MysqlChanges(Source[MysqlChangesOptions]):
                     records=records,
                     start=position,
                     end=end,
-                    bytes=len(msgspec.json.encode(records)),
+                    bytes=estimate_bytes(records),
                     fields={**fields, CHANGED_AT: "timestamp"},
-                    schema=_build_change_schema(table),
+                    schema=_build_change_schema(table.legacy_schema if self.context.legacy else table.schema),
                 )
                 position = end
 
@@ -104,6 +107,8 @@ class MysqlChanges(Source[MysqlChangesOptions]):
 
     async def _describe_table(self, db: Mysql) -> Relation:
         table = await relation.describe_table(db, None, self.options.table, ())
+        if table.keyless:
+            raise Permanent(f"{table.name}: has no primary key, so its changes cannot be followed", code="key")
         for column in table.key:
             if column.kind not in SUPPORTED_KEY_KINDS:
                 raise Permanent(
@@ -111,7 +116,11 @@ class MysqlChanges(Source[MysqlChangesOptions]):
                     'values; use the source sql with mode = "incremental"',
                     code="key",
                 )
-        return table
+        return (
+            table
+            if self.context.legacy
+            else table.read_exactly(db, Schema(), self.context.count_changed_values, typed=False)
+        )
 
     async def _read_changes(
         self, db: Mysql, table: Relation, context: CollectContext
@@ -144,10 +153,10 @@ class MysqlChanges(Source[MysqlChangesOptions]):
                 return
 
 
-def _build_change_schema(table: Relation) -> Schema:
+def _build_change_schema(table: Schema) -> Schema:
     """Return the schema of the records. A deleted row has only its key, so all other fields may be null."""
-    key = table.primary_key
-    fields = [msgspec.structs.replace(field, nullable=field.name not in key) for field in table.schema.fields]
+    key = table.key
+    fields = [msgspec.structs.replace(field, nullable=field.name not in key) for field in table.fields]
     return Schema((*fields, Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp"))), key)
 
 

@@ -113,10 +113,10 @@ class RowFilter:
         bound: Any = None
         try:
             if request.since is not None:
-                self._field, bound = request.since.field, request.since.value
+                self.field, bound = request.since.field, request.since.value
                 self._keep = ordering.build_cursor_filter(bound, inclusive=request.since.inclusive)
             elif request.range is not None and covers is not None:
-                self._field, bound = request.range.field, covers[0]
+                self.field, bound = request.range.field, covers[0]
                 self._keep = ordering.build_range_filter(*covers)
         except ValueError as error:
             raise Permanent(str(error), code="range") from None
@@ -124,8 +124,15 @@ class RowFilter:
             bound, self._keep = until, self._is_value_comparable
         self._domain = ordering.get_domain(bound)
 
+    @property
+    def keeps_usable_values(self) -> bool:
+        """Whether the database has left out all other rows that the shard does not want."""
+        return self._native is not None and self._span.group is None
+
     def filter_records(self, records: list[Record]) -> FilterResult:
-        verdicts = [self.should_collect_row(record[self._field]) for record in records]
+        if self._span.group is not None:
+            return self._filter_group(self._span.group.value, records)
+        verdicts = [self.should_collect_row(record[self.field]) for record in records]
         kept = [*itertools.compress(records, verdicts)]
         null_cursor_rows = [record for record, verdict in zip(records, verdicts, strict=True) if verdict is None]
         if self._ranged:
@@ -143,13 +150,13 @@ class RowFilter:
         ]
         return FilterResult(kept, rejected)
 
-    def filter_group(self, value: Any, records: list[Record]) -> FilterResult:
+    def _filter_group(self, value: Any, records: list[Record]) -> FilterResult:
         """Keep the rows of a `boundary.KeyGroup` that still have its value."""
         if value is None:
-            null_cursor_rows = [record for record in records if self.should_collect_row(record[self._field]) is None]
+            null_cursor_rows = [record for record in records if self.should_collect_row(record[self.field]) is None]
             return FilterResult(null_cursor_rows, max_cursor="")
         is_equal = build_equality_test(value)
-        return FilterResult([record for record in records if is_equal(record[self._field])])
+        return FilterResult([record for record in records if is_equal(record[self.field])])
 
     def should_collect_row(self, value: Any) -> bool | None:
         """Check whether the run collects a row with this value. Returns None if the value is unusable as a cursor."""
@@ -170,7 +177,7 @@ class RowFilter:
 
     def _find_max_cursor(self, records: list[Record]) -> Any:
         """Return the value to which these rows may move the cursor, or "" if they must not move it."""
-        tracker = ordering.MaxValue().include_values(record[self._field] for record in records)
+        tracker = ordering.MaxValue().include_values(record[self.field] for record in records)
         value = tracker.text if self._domain == ordering.STRING and tracker.texts else tracker.best
         if self._span.horizon is not None and ordering.build_cursor_filter(self._span.horizon)(value):
             return ordering.unwrap_cursor(self._span.horizon)
@@ -179,21 +186,21 @@ class RowFilter:
     def _count_dropped_rows(self, records: list[Record]) -> list[Dropped]:
         """Count the rows by reason. Rows without a value are in no range, which needs no warning."""
         counts = Counter(map(self._describe_unusable_value, records))
-        examples = {self._describe_unusable_value(record): record[self._field] for record in records}
+        examples = {self._describe_unusable_value(record): record[self.field] for record in records}
         return [
             Dropped(reason, count, str(examples[reason]), expected=examples[reason] is None)
             for reason, count in counts.items()
         ]
 
     def _describe_unusable_value(self, record: Record) -> str:
-        key = ordering.to_sort_key(record[self._field])
-        if key is not None and self._is_in_future(record[self._field]):
-            return f"the time in {self._field!r} lies in the future"
+        key = ordering.to_sort_key(record[self.field])
+        if key is not None and self._is_in_future(record[self.field]):
+            return f"the time in {self.field!r} lies in the future"
         if key is None or self._domain is None or self._native is not None:
-            return f"no value in {self._field!r}"
+            return f"no value in {self.field!r}"
         kinds = ordering.DOMAINS
         remedy = "write the bounds as the column has its values, or convert it in a query"
-        return f"the value in {self._field!r} is of the kind {kinds[key[0]]}, not {kinds[self._domain]} ({remedy})"
+        return f"the value in {self.field!r} is of the kind {kinds[key[0]]}, not {kinds[self._domain]} ({remedy})"
 
 
 def _match_nothing(_value: Any) -> bool:

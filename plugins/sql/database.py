@@ -8,7 +8,7 @@ import abc
 import contextlib
 import functools
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, Self
 
 import msgspec
@@ -32,6 +32,8 @@ ALIAS = "collect_query"
 _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
 
 Row = Sequence[Any]
+ChangeCounter = Callable[[str, str, int], None]
+"""See `PluginContext.count_changed_values`."""
 
 
 class Column(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +66,10 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     """The system and the exact declaration, if it is known."""
     inferred: bool = False
     """Whether the database lets it hold values of other types."""
+    fallback: tuple[str, Field] | None = None
+    """A condition, and the field that the column is if a row fulfils it; see `probing`."""
+    driver_kind: str = "text"
+    """The kind of type that holds the result of `select` as the driver returns it. Set by `Database.make_exact`."""
 
     @property
     def field(self) -> Field:
@@ -196,12 +202,18 @@ class RowPage(NamedTuple):
     """Rows that were read.
 
     `truncated`: there are more, but these reach the byte limit of a page. `has_invalid_text`: some text is not valid in
-    its encoding; lone surrogates stand for the invalid bytes (PEP 383).
+    its encoding; lone surrogates stand for the invalid bytes (PEP 383). `has_python_values`: some are bytes or
+    infinite, although their columns have no `to_json`.
     """
 
     rows: Sequence[Row]
     truncated: bool = False
     has_invalid_text: bool = False
+    has_python_values: bool = False
+
+
+FetchRows = Callable[[int], Awaitable[RowPage]]
+"""Fetches the next rows of a result, at most as many as its argument says. At the end it returns none."""
 
 
 class Database(abc.ABC):
@@ -270,6 +282,17 @@ class Database(abc.ABC):
             nullable=column.nullable,
         )
 
+    @abc.abstractmethod
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:
+        """Return a column whose `to_json` gives the values of its `value_type`, not those of version 1.0.0.
+
+        `typed`: its values may have their Python form.
+        """
+
+    @abc.abstractmethod
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:
+        """Return a text column that is computed from all values of a row. It stands in for a missing key."""
+
     async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:  # noqa: ARG002 -- for others
         """List the open transactions that the server shows. `sources`: the SQL after FROM of some relations."""
         return ()
@@ -287,6 +310,17 @@ class Database(abc.ABC):
         self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
     ) -> RowPage:
         """Fetch rows of a large result, until the values in `large_columns` exceed `max_bytes`."""
+
+    async def copy_page(
+        self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
+    ) -> RowPage | None:
+        """Do what `fetch_page` does, straight into Arrow. `kinds`: see `Column.driver_kind`. None: there is no way."""
+        del statement, values, kinds, max_bytes
+        return None
+
+    @abc.abstractmethod
+    def open_cursor(self, statement: str, values: Sequence[Any]) -> contextlib.AbstractAsyncContextManager[FetchRows]:
+        """Run a statement in a transaction, and fetch its result bit by bit. `timeout` applies to each fetch."""
 
     @abc.abstractmethod
     async def begin_transaction(self, *, read_only: bool) -> None: ...

@@ -12,19 +12,22 @@ import contextlib
 import logging
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Self
 
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.exact_json import from_json, to_json, to_text
+from collect_node.plugin.exact_json import JsonText, from_json, to_json, to_text
+from collect_node.plugin.types import Type
 from plugins.sql import mysql_types
 from plugins.sql.database import (
     PLACEHOLDER,
     TIME_KINDS,
+    ChangeCounter,
     Column,
+    FetchRows,
     Row,
     RowPage,
     SortKey,
@@ -295,6 +298,23 @@ class Mysql(ServerDatabase):
             changes["max_length"] = MAX_KEY_LENGTH
         return msgspec.structs.replace(key, **changes)
 
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
+        own, convert = column.value_type.kind, column.to_json
+        kind = {"integer": own, "number": "float64", "binary": "binary"}.get(column.kind, "text")
+        if column.key_type == "bit":
+            kind, convert = "binary", any if own == "boolean" else convert
+        elif own == "boolean":
+            kind, convert = "int8", lambda number: bool(number) if number in (0, 1) else number
+        elif own == "json":
+            convert = JsonText
+        is_large = column.is_large or (column.kind in ("text", "binary") and (column.max_length or 0) > 1000)
+        return msgspec.structs.replace(column, to_json=convert, driver_kind=kind, is_large=is_large)
+
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:
+        parts = ", ".join(f"ifnull(sha2(CAST({column.select} AS BINARY), 224), '')" for column in columns)
+        digest = f"sha2(concat_ws(',', {parts}), 224)"
+        return Column(name="", quoted=digest, select=digest, kind="text")
+
     async def execute(self, statement: str, *values: Any) -> None:
         async with self.guard_call():
             await self.connection.cursor().execute(self._interpolate_values(statement, values))
@@ -320,6 +340,30 @@ class Mysql(ServerDatabase):
         self._abort_connection()  # otherwise the driver reads on to the end of the result
         await self.connect()
         return RowPage(rows, truncated=True)
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        """Lift the limit on the time of a statement, which would include the time that the sinks take."""
+        from asyncmy.cursors import SSCursor
+
+        limit, wait = "max_statement_time" if self._mariadb else "max_execution_time", int(self._settings.timeout) + 1
+        [[previous]] = await self.fetch_rows(f"SELECT @@{limit}")
+        await self.execute(f"SET {limit} = 0, net_write_timeout = {wait}, wait_timeout = {wait}")
+        async with self.guard_call():
+            cursor = self.connection.cursor(SSCursor)
+            await cursor.execute(self._interpolate_values(statement, values))
+
+        async def fetch(count: int) -> RowPage:
+            async with self.guard_call():
+                return RowPage(await cursor.fetchmany(count))
+
+        try:
+            yield fetch
+        except BaseException:
+            self._interrupted = True
+            self._abort_connection()  # otherwise the driver reads on to the end of the result
+            raise
+        await self.execute(f"SET {limit} = {previous}, net_write_timeout = DEFAULT")
 
     async def begin_transaction(self, *, read_only: bool) -> None:
         if read_only and self._read_connection is not self.connection:
@@ -373,11 +417,16 @@ class Mysql(ServerDatabase):
             if _get_error_number(error.__cause__) == NO_TABLE:
                 return None
             raise
-        for column, declared, collation, *_ in await self.fetch_rows(f"SHOW FULL COLUMNS FROM {source}"):
+        for column, declared, collation, _, _, default, *_ in await self.fetch_rows(f"SHOW FULL COLUMNS FROM {source}"):
             if column in columns:
                 members = declared.count("','") + 1 if columns[column].key_type == "enum" else 0
                 declaration = f"{declared} COLLATE {collation}" if collation else declared
                 columns[column] = _declare_column(columns[column], declaration, members=members)
+                if not columns[column].nullable and declared.startswith(TIME_KINDS) and "0000-00" in (default or ""):
+                    # other systems store a zero date as null
+                    nullable = msgspec.structs.replace(columns[column].field, nullable=True)
+                    fallback = (f"CAST({columns[column].quoted} AS CHAR) LIKE '0000-00%'", nullable)
+                    columns[column] = msgspec.structs.replace(columns[column], fallback=fallback)
         for column in columns.keys() & await self._list_json_columns(schema, name):
             columns[column] = _declare_column(columns[column], "json", kind="json", to_json=from_json)
         indexes, prefix_indexes = _parse_indexes(await self.fetch_rows(f"SHOW INDEX FROM {source}"))
@@ -607,7 +656,17 @@ def _format_utc_time(text: str) -> str:
 
 def _declare_column(column: Column, declaration: str, **changes: Any) -> Column:
     value_type, native = mysql_types.from_native_type(declaration), (mysql_types.SYSTEM, declaration)
-    return msgspec.structs.replace(column, value_type=value_type, native=native, **changes)
+    if column.kind == "binary":  # also an ENUM or a SET of bytes
+        value_type = Type("binary")
+    column = msgspec.structs.replace(column, value_type=value_type, native=native, fallback=None, **changes)
+    if declaration == "tinyint(1)":
+        number = msgspec.structs.replace(column.field, type=Type("int8"), native=(mysql_types.SYSTEM, "tinyint"))
+        return msgspec.structs.replace(column, fallback=(f"{column.quoted} NOT IN (0, 1)", number))
+    if value_type.kind == "time":
+        duration = msgspec.structs.replace(column.field, type=Type("duration", unit=value_type.unit))
+        is_outside = f"{column.quoted} < TIME '00:00:00' OR {column.quoted} >= TIME '24:00:00'"
+        return msgspec.structs.replace(column, fallback=(is_outside, duration))
+    return column
 
 
 def _build_declaration(field: Any) -> str:

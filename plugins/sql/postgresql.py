@@ -21,10 +21,13 @@ import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.exact_json import from_json, to_json, to_text
-from plugins.sql import postgresql_types
+from plugins.sql import postgresql_types, postgresql_values
 from plugins.sql.database import (
+    ALIAS,
     PLACEHOLDER,
+    ChangeCounter,
     Column,
+    FetchRows,
     OpenTransaction,
     Row,
     RowPage,
@@ -196,6 +199,13 @@ class Postgresql(ServerDatabase):
             operators=self._operators.get(column.key_type, ""),
         )
 
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:  # noqa: ARG002
+        return postgresql_values.make_exact(column, count_changed)
+
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:  # noqa: ARG002 -- a row is a value
+        digest = f"encode(sha224(textsend(ROW({ALIAS}.*)::text)), 'hex')"
+        return Column(name="", quoted=digest, select=digest, kind="text", key_type='"pg_catalog"."text"')
+
     async def find_open_transactions(self, sources: Sequence[str]) -> Sequence[OpenTransaction]:
         """Read the locks, which all users see. The start of another user's transaction needs pg_read_all_stats."""
         try:
@@ -229,6 +239,28 @@ class Postgresql(ServerDatabase):
                     return RowPage(rows, truncated=True)
             return RowPage(rows)
 
+    async def copy_page(self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int) -> RowPage:
+        from plugins.sql.postgresql_pages import copy_page
+
+        async with self._ensure_transaction():
+            return await copy_page(self._connection, statement, values, kinds, max_bytes)
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        """Make the server read in the same order each time, and wait for a slow sink."""
+        await self.execute(
+            "SET LOCAL synchronize_seqscans = off; SET LOCAL max_parallel_workers_per_gather = 0; "
+            f"SET LOCAL idle_in_transaction_session_timeout = {math.ceil(self._settings.timeout * 1000)}"
+        )
+        async with self.guard_call():
+            cursor = await (await self._connection.prepare(_number_placeholders(statement), name="")).cursor(*values)
+
+        async def fetch(count: int) -> RowPage:
+            async with self.guard_call():
+                return RowPage(await cursor.fetch(count))
+
+        yield fetch
+
     async def begin_transaction(self, *, read_only: bool) -> None:
         """Keep all settings local to the transaction, because a pooler may hand the connection to others afterwards."""
         variables = {
@@ -236,6 +268,7 @@ class Postgresql(ServerDatabase):
             "DateStyle": "ISO",
             "IntervalStyle": "iso_8601",
             "extra_float_digits": 3,
+            "bytea_output": "hex",
             "statement_timeout": math.ceil(self._settings.timeout * 1000),
             "lock_timeout": math.ceil(self._lock_wait * 1000),
             "idle_in_transaction_session_timeout": STALL_TIMEOUT * 1000,

@@ -6,8 +6,9 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent, Schema
+from collect_node.plugin.types import DECIMAL, NULL, Field, parse_type
 from plugins.option_decoding import find_nearest_name
-from plugins.sql.database import ALIAS, Column, Database, SortKey, TableIndex, TableSchema
+from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX
 
 
@@ -16,6 +17,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
 
     `unique`: each row has its own key. `unique_with_nulls`: that is so even if the key has NULLs.
     `primary_key`: the columns that are certain to identify a row, whatever orders the rows.
+    `keyless`: nothing orders the rows, and `order` is a digest of their values. `typed`: see `read_exactly`.
     """
 
     name: str
@@ -27,10 +29,31 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     unique_with_nulls: bool = False
     indexes: Sequence[TableIndex] = ()
     primary_key: tuple[str, ...] = ()
+    keyless: bool = False
+    typed: bool = False
 
     @property
     def schema(self) -> Schema:
         return Schema(tuple(column.field for column in self.columns.values()), self.primary_key)
+
+    @property
+    def legacy_schema(self) -> Schema:
+        """The types of the values as version 1.0.0 gave them. Columns have these until `read_exactly`."""
+        return Schema(tuple(map(_build_legacy_field, self.columns.values())))
+
+    def read_exactly(self, db: Database, probed: Schema, count_changed: ChangeCounter, *, typed: bool) -> "Relation":
+        """Return the relation with the values of its `schema`. Positions stay as they are.
+
+        `probed`: the fields that replace declared ones. `typed`: values may have their Python form.
+        """
+        columns = dict(self.columns)
+        for field in probed.fields:
+            if (column := columns.get(field.name)) and (column.inferred or column.fallback):
+                columns[field.name] = replace(
+                    column, value_type=field.type, nullable=field.nullable, native=field.native
+                )
+        exact = {name: db.make_exact(column, count_changed, typed=typed) for name, column in columns.items()}
+        return replace(self, columns=exact, typed=typed)
 
     def get_column(self, name: str) -> Column:
         """Raise Permanent if there is no such column."""
@@ -98,8 +121,6 @@ async def describe_table(
         index.columns for index in (*described.indexes, *described.prefix_indexes) if index.unique and index.not_null
     ]
     primary_key = described.key or next(iter(identifying), ())
-    if not key and not primary_key:
-        raise Permanent(f"{name}: has no primary key; set the option key to columns that order its rows", code="key")
     identifying.append((db.rowid_column,))
     if not any({*columns} <= {*key} for columns in identifying):
         key = [*dict.fromkeys([*key, *primary_key])]
@@ -114,6 +135,8 @@ async def describe_table(
         primary_key=() if described.inherited and children else find_primary_key(described),
     )
     relation = _with_key_columns(db, relation, [_get_key_column(db, relation, part) for part in key])
+    if relation.keyless:
+        return relation
     nullable = {column.name for column, sort in zip(relation.key, relation.order, strict=True) if sort.nullable}
     not_null = nullable.isdisjoint(primary_key) or any({*columns} <= {*key} for columns in identifying)
     return replace(relation, unique_with_nulls=unique and not_null)
@@ -148,7 +171,18 @@ def _suggest_name(name: str, known: Collection[str]) -> str:
 
 
 def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
-    return replace(relation, key=key, order=[*map(db.build_sort_key, key)])
+    if key:
+        return replace(relation, key=key, order=[*map(db.build_sort_key, key)])
+    digest = db.build_row_digest(relation.columns.values())
+    order = replace(db.build_sort_key(digest), expression=digest.select, nullable=False, untyped=False)
+    return replace(relation, key=[digest], order=[order], keyless=True)
+
+
+def _build_legacy_field(column: Column) -> Field:
+    try:
+        return Field(column.name, parse_type(column.kind) if column.kind else NULL, inferred=not column.kind)
+    except ValueError:  # a scale below zero or above the precision
+        return Field(column.name, DECIMAL)
 
 
 def _get_key_column(db: Database, relation: Relation, name: str) -> Column:

@@ -4,26 +4,27 @@ A full run is cut into ranges of the key. So is the first run of an incremental 
 a range, read the rows in the order of the field if an index has that order. Otherwise they read in the order of the
 key, and the database leaves out the rows that do not belong.
 
+A relation without a key is not cut; see `snapshot`.
+
 `ShardPlan.end` is the last position of a full run's shard. For the others it is a `ShardSpan`.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
-import functools
 import itertools
 import sys
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, Record, ShardPlan
-from plugins.boundary import BoundaryPlan, BoundaryState, plan_boundary
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
+from plugins.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyList, plan_boundary
 from plugins.files.reading.source import MAX_SHARDS
 from plugins.selection import slice_range
 from plugins.sql.choice import (
     MIN_CURSOR_TIME,
-    FilterResult,
     RowFilter,
     ShardSpan,
     build_comparison,
@@ -36,6 +37,7 @@ from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, joi
 from plugins.sql.keyset import Keyset
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan, has_row
+from plugins.sql.snapshot import SnapshotScan
 
 MIN_ROWS_TO_SHARD = 10_000
 """Rows. A table with fewer is one shard, because more would cost time."""
@@ -88,7 +90,7 @@ async def plan_shards(db: Database, relation: Relation, request: CollectRequest)
 
 
 def _choose_order(relation: Relation, column: Column) -> Literal["key", "field"]:
-    return "field" if is_natively_ordered(column) and relation.has_index_on(column) else "key"
+    return "field" if is_natively_ordered(column) and relation.has_index_on(column) and not relation.keyless else "key"
 
 
 async def plan_incremental_shards(
@@ -100,6 +102,8 @@ async def plan_incremental_shards(
     column, boundary = relation.get_column(since.field), BoundaryPlan(BoundaryState(), [])
     if not since.keyed:
         rows = await find_boundary_rows(db, relation, request, bound.value, bound.max_time)
+        if relation.keyless:
+            rows = BoundaryRows(*(KeyList([*map(_build_numbering(), part.keys)], part.count) for part in rows))
         boundary = plan_boundary(since, bound.value, rows, last_state)
     span = ShardSpan(
         by="odd" if bound.value is None else "key",
@@ -123,11 +127,24 @@ async def plan_incremental_shards(
     return plans, boundary
 
 
+def _build_numbering() -> Callable[[Position], Position]:
+    """Return a function that tells equal rows of a keyless relation apart: it adds a running number to their digest."""
+    counts = Counter[Position]()
+
+    def number_row(digest: Position) -> Position:
+        counts[digest] += 1
+        return [digest, counts[digest]]
+
+    return number_row
+
+
 async def _find_split_points(db: Database, relation: Relation, request: CollectRequest) -> list[Position]:
     """Find the boundaries of about as many shards as the request wants.
 
     They may name only the first column. The first boundary precedes all rows, so that a shard's progress can be shown.
     """
+    if relation.keyless:
+        return [None, None]
     scan = KeysetScan(db, relation, relation.order)
     last_position = await scan.find_edge_position(last=True)
     if last_position is None:
@@ -166,22 +183,24 @@ async def _find_quantiles(db: Database, relation: Relation, shard_count: int) ->
 
 def prepare_scan(
     db: Database, relation: Relation, context: CollectContext
-) -> tuple[KeysetScan, Position, Callable[[list[Record]], FilterResult]]:
+) -> tuple[KeysetScan, Position, RowFilter | None]:
     """Return the scan of a shard, its last position, and the filter for its rows."""
     request, shard = context.request, context.shard
+    create_scan = SnapshotScan if relation.keyless else KeysetScan
     if (selector := request.range or request.since) is None:
-        return KeysetScan(db, relation, relation.order), shard.end, FilterResult
+        return create_scan(db, relation, relation.order), shard.end, None
     span, column = msgspec.convert(shard.end, ShardSpan), relation.get_column(selector.field)
     native = is_natively_ordered(column)
     row_filter = RowFilter(context, column if native else None, span)
     if (group := span.group) is not None:
         where = narrow_to_group(db, relation, column, group, span.max_time)
-        scan = KeysetScan(db, relation, relation.order, where, group.build_key_filter())
-        return scan, None, functools.partial(row_filter.filter_group, group.value)
+        is_member, number_row = group.build_key_filter(), _build_numbering()
+        keep = (lambda digest: is_member(number_row(digest))) if relation.keyless else is_member
+        return KeysetScan(db, relation, relation.order, where, keep), None, row_filter
     field_order = [replace(db.build_sort_key(column), nullable=False)] if span.by == "field" else []
     where = _build_conditions(db, column, request, span, shard.covers) if native else []
-    scan = KeysetScan(db, relation, [*field_order, *relation.order], where)
-    return scan, span.to, FilterResult if native and request.range else row_filter.filter_records
+    scan = create_scan(db, relation, [*field_order, *relation.order], where)
+    return scan, span.to, None if native and request.range else row_filter
 
 
 def _build_conditions(

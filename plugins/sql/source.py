@@ -12,6 +12,7 @@ number record how the plan ordered the rows (see `Relation.adapt_order`), becaus
 `n` if the key is irregular, and `i` if it follows the directions and collations of its index.
 """
 
+import contextlib
 import fnmatch
 import functools
 import hashlib
@@ -27,7 +28,6 @@ from collect_node.plugin import (
     CollectRequest,
     Permanent,
     PluginContext,
-    Record,
     Schema,
     ShardPlan,
     Since,
@@ -38,11 +38,13 @@ from collect_node.plugin import (
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.boundary import BoundaryState, find_future_limit
 from plugins.sql import relation
+from plugins.sql.batches import read_batches
 from plugins.sql.choice import is_natively_ordered
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database, list_database_files
 from plugins.sql.cursor_boundary import find_max_value
 from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Database
 from plugins.sql.horizon import PendingBound, find_horizon
+from plugins.sql.probing import probe_fields
 from plugins.sql.relation import Relation
 from plugins.sql.shards import (
     INDEX_ORDER,
@@ -51,15 +53,14 @@ from plugins.sql.shards import (
     has_irregular_key,
     plan_incremental_shards,
     plan_shards,
-    prepare_scan,
 )
 
 PENDING_BOUND_KEY = ""
 """The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
 MIN_CURSORS: dict[int | None, Any] = {ordering.NUMBER: 0, ordering.INSTANT: "1970-01-01T00:00:00Z"}
 """Cursors below any value that an open transaction may write."""
-SIZE_SAMPLE_RECORDS = 20
-"""Records sampled to estimate the size of a batch."""
+PROBED_FIELDS_KEY = "fields of {}"
+"""The key of the source state that holds what `probe_fields` has found in a table."""
 _SAFE_NAME = re.compile(r"[A-Za-z0-9._-]{1,50}")
 
 
@@ -70,14 +71,12 @@ class SqlSourceOptions(SqlOptions):
         about("The schema of `table` (in MySQL, a database). Without `table`: collect all its tables.", "public"),
     ] = None
     exclude: Annotated[list[str], about("Tables of `schema` to leave out.", ["audit_*"])] = []
-    query: Annotated[
-        str | None, about("A SELECT that returns the columns of `key`.", "SELECT id, total FROM orders")
-    ] = None
+    query: Annotated[str | None, about("A SELECT.", "SELECT id, total FROM orders")] = None
     key: Annotated[
         str | list[str],
         about(
-            "The columns that order the rows, ideally unique and indexed. By default the primary key. Required for "
-            "queries, and for tables and views without a primary key.",
+            "The columns that order the rows, ideally unique and indexed. By default the primary key. Without "
+            "either, the rows are read in one statement.",
             "id",
             ["tenant", "id"],
         ),
@@ -88,8 +87,6 @@ class SqlSourceOptions(SqlOptions):
         super().__post_init__()
         if (self.query is None) == (self.table is None and self.schema is None):
             raise InvalidOption("table", "needs exactly one of table, schema and query", remedy="give one of them")
-        if self.query is not None and not self.key:
-            raise InvalidOption("key", "is missing", remedy="name a column of the query that orders its rows")
         if PLACEHOLDER in (self.query or "") + (self.table or "") + (self.schema or ""):
             raise InvalidOption("query" if self.query else "table", "contains a NUL character", remedy="remove it")
 
@@ -116,6 +113,7 @@ class SqlSource(Source[SqlSourceOptions]):
     modes = frozenset({"full", "incremental", "range"})
     operational_options = OPERATIONAL_OPTIONS
     default_batch_records = 500  # more do not fit into the cache of a core
+    columnar = True
     stream_options = ("stream", "table")
     stream_filters = ("exclude",)
     list_paths = staticmethod(list_database_files)
@@ -167,6 +165,9 @@ class SqlSource(Source[SqlSourceOptions]):
         relations, combined = await self._describe_relations(request.stream), self._combines_tables(request)
         if combined:
             _check_multi_table_request(relations, request)
+        elif not self.context.legacy:
+            self.schema = await self._probe_fields(relations[0], request)
+        relations = [await self._choose_values(table, self.schema) for table in relations]
         db = await self._ensure_connected()
         bound = None if request.since is None else await self._find_upper_bound(relations, request, request.since)
         plans: list[ShardPlan] = []
@@ -223,32 +224,38 @@ class SqlSource(Source[SqlSourceOptions]):
         return UpperBound(safe, max_time)
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yield the batches. If the shard selects rows, a batch may have no records and only move the position."""
         flags = context.shard.key.partition("-")[0]
         table = await self._describe_shard_relation(context)
         table = table.adapt_order(irregular=IRREGULAR in flags, index_order=INDEX_ORDER in flags)
-        rows, end, filter_rows = prepare_scan(await self._ensure_connected(), table, context)
-        fields = {name: column.kind for name, column in table.columns.items() if column.kind}
-        position = context.resume
-        low = context.shard.start if position is None else position
-        async for chunk in rows.read_chunks(low, end, context.batch_records):
-            filtered = filter_rows(chunk.records)
-            yield Batch(
-                stream=self.options.stream or table.name,
-                records=filtered.records,
-                start=position,
-                end=chunk.end,
-                bytes=_estimate_bytes(chunk.records),
-                rejected=[*chunk.rejected, *filtered.rejected],
-                dropped=filtered.dropped,
-                max_cursor=filtered.max_cursor,
-                fields=fields,
-                schema=table.schema,
-            )
-            position = chunk.end
-        if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
-            fields = {name: column.kind for name, column in table.columns.items()}
-            yield Batch(self.options.stream or table.name, [], None, None, fields=fields, schema=table.schema)
+        db, stream = await self._ensure_connected(), self.options.stream or table.name
+        table = await self._choose_values(table, context.request.schema, typed=context.accepts_columns)
+        schema = table.legacy_schema if self.context.legacy else table.schema
+        async with contextlib.aclosing(read_batches(db, table, context, stream, schema)) as batches:
+            async for batch in batches:
+                batch.fields = {
+                    name: column.kind for name, column in table.columns.items() if column.kind or not batch.records
+                }
+                yield batch
+
+    async def _choose_values(self, table: Relation, probed: Schema, *, typed: bool = False) -> Relation:
+        if self.context.legacy:
+            return table
+        return table.read_exactly(
+            await self._ensure_connected(), probed, self.context.count_changed_values, typed=typed
+        )
+
+    async def _probe_fields(self, table: Relation, request: CollectRequest) -> Schema:
+        """Probe the table, unless an earlier incremental run has. A search of all rows in each run would be slow."""
+        key, db = PROBED_FIELDS_KEY.format(table.name), await self._ensure_connected()
+        if request.since is None or not any(column.fallback for column in table.columns.values()):
+            return await probe_fields(db, table)
+        if request.since.value is not None:
+            known = msgspec.convert(request.source_state.get(key, {}), Schema).index_fields()
+            columns = table.columns.values()
+            return Schema(tuple(column.fallback[1] for column in columns if column.fallback and column.name in known))
+        if (probed := await probe_fields(db, table)).fields:
+            self.source_state[key] = msgspec.to_builtins(probed)
+        return probed
 
     async def shutdown(self) -> None:
         if self._db is not None:
@@ -310,11 +317,3 @@ def _check_multi_table_request(relations: list[Relation], request: CollectReques
 def _make_table_label(table: str) -> str:
     """Return the text that names a table in the key of a shard."""
     return table if _SAFE_NAME.fullmatch(table) else hashlib.blake2b(table.encode(), digest_size=8).hexdigest()
-
-
-def _estimate_bytes(records: list[Record]) -> int:
-    """Estimate the size of the records as JSON, from a sample."""
-    if not records:
-        return 0
-    sample = records[:: -(-len(records) // SIZE_SAMPLE_RECORDS)]
-    return len(msgspec.json.encode(sample)) * len(records) // len(sample)

@@ -4,13 +4,16 @@
 
 import asyncio
 import contextlib
+import functools
+import hashlib
+import itertools
 import math
 import re
 import sqlite3
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar
@@ -18,12 +21,14 @@ from typing import Annotated, Any, Self, TypeVar
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from collect_node.plugin.exact_json import has_long_numbers
+from collect_node.plugin.exact_json import JsonText, from_json, has_long_numbers
 from plugins.sql import sqlite_types
 from plugins.sql.database import (
     PLACEHOLDER,
+    ChangeCounter,
     Column,
     Database,
+    FetchRows,
     Row,
     RowPage,
     SortKey,
@@ -33,7 +38,7 @@ from plugins.sql.database import (
     build_lock_wait_error,
 )
 from plugins.sql.url import ConnectionSettings, Dialect
-from plugins.sql.values import encode_float, serialize_values, to_base64
+from plugins.sql.values import serialize_values, to_base64
 
 T = TypeVar("T")
 
@@ -121,6 +126,24 @@ class Sqlite(Database):
         )
         return msgspec.structs.replace(key, select=select, decode=_decode_key, bind=_bind_key, untyped=True)
 
+    def make_exact(self, column: Column, count_changed: ChangeCounter, *, typed: bool) -> Column:
+        own, count = column.value_type.kind, functools.partial(count_changed, column.name)
+        decoders = {
+            "json": functools.partial(_decode_json, count, typed),
+            "binary": functools.partial(_decode_blob, count),
+        }
+        kind = {"boolean": "int64", "int64": own, "float64": own, "binary": own}.get(own, "text")
+        return msgspec.structs.replace(column, to_json=decoders.get(own), driver_kind=kind)
+
+    def build_row_digest(self, columns: Iterable[Column]) -> Column:
+        """SQLite has no hash function of its own; see `_digest_values`. A function takes at most 127 arguments."""
+        names = [column.quoted for column in columns]
+        parts = (f"typeof({name}) || hex(iif(typeof({name}) = 'real', quote({name}), {name}))" for name in names)
+        digest = "''"
+        for _, group in itertools.groupby(enumerate(parts), lambda pair: pair[0] // 100):
+            digest = f"collect_digest({digest}, {', '.join(part for _, part in group)})"
+        return Column(name="", quoted=digest, select=digest)
+
     async def execute(self, statement: str, *values: Any) -> None:
         await self._run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values).close())
 
@@ -133,6 +156,21 @@ class Sqlite(Database):
         return await self._run_in_thread(
             lambda db: _fetch_page(db, statement.replace(PLACEHOLDER, "?"), values, max_bytes)
         )
+
+    @contextlib.asynccontextmanager
+    async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:
+        cursor = await self._run_in_thread(lambda db: db.execute(statement.replace(PLACEHOLDER, "?"), values))
+
+        def fetch_rows(count: int, db: sqlite3.Connection) -> RowPage:
+            with _allow_invalid_text(db):
+                rows = cursor.fetchmany(count)
+            _, is_plain = _inspect_rows(rows)
+            return RowPage(rows, has_invalid_text=not is_plain, has_python_values=not is_plain)
+
+        try:
+            yield lambda count: self._run_in_thread(functools.partial(fetch_rows, count))
+        finally:
+            await self._run_in_thread(lambda _: cursor.close())
 
     async def begin_transaction(self, *, read_only: bool) -> None:
         if not read_only:  # a single statement already reads a consistent snapshot
@@ -295,6 +333,7 @@ class Sqlite(Database):
             if not self._writes:
                 db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ROW_BYTES)
                 db.execute("PRAGMA trusted_schema = OFF")
+                db.create_function("collect_digest", -1, _digest_values, deterministic=True)
             db.set_authorizer(_authorize_writer if self._writes else _authorize_reader)
             self._db = db
 
@@ -340,14 +379,34 @@ def _declare_column(column: Column, declaration: str, *, nullable: bool) -> Colu
     return msgspec.structs.replace(column, value_type=value_type, native=native, nullable=nullable)
 
 
+def _decode_json(count: Callable[[str, int], None], typed: bool, value: Any) -> Any:  # noqa: FBT001 -- for partial
+    if isinstance(value, str):
+        with contextlib.suppress(ValueError, RecursionError):
+            parsed = from_json(value)
+            return JsonText(value) if typed else parsed
+    if isinstance(value, str | bytes):
+        count("a value that is not JSON was stored as a JSON string", 1)
+    return value
+
+
+def _decode_blob(count: Callable[[str, int], None], value: Any) -> Any:
+    """Text would otherwise be taken for base64."""
+    if not isinstance(value, str):
+        return value
+    count("a text was stored as its bytes in UTF-8", 1)
+    return to_base64(value.encode())
+
+
+def _digest_values(*texts: str) -> str:
+    return hashlib.sha224(",".join(texts).encode()).hexdigest()
+
+
 def _decode_key(value: Any) -> Any:
     """Turn a value that `Sqlite.build_sort_key` selects into a JSON value that still shows its type."""
     if not isinstance(value, str):
-        return value
+        return value if math.isfinite(value) else {"real": str(value)}
     if value[0] == "b":
         return {"blob": value[1:]}
-    if value[0] != "t":
-        return {"real": value}  # infinite
     raw = value[1:].encode("utf-8", "surrogateescape")
     return value[1:] if raw.decode("utf-8", "replace") == value[1:] else {"text": raw.hex()}
 
@@ -390,40 +449,37 @@ def _fetch_page(db: sqlite3.Connection, statement: str, values: Sequence[Any], m
     except sqlite3.OperationalError as error:
         if not str(error).startswith("Could not decode"):
             raise
+    with _allow_invalid_text(db):
+        return _fetch_rows_within_size(db, statement, values, max_bytes)._replace(has_invalid_text=True)
+
+
+@contextlib.contextmanager
+def _allow_invalid_text(db: sqlite3.Connection) -> Iterator[None]:
     db.text_factory = lambda raw: raw.decode("utf-8", "surrogateescape")  # see `RowPage.has_invalid_text`
     try:
-        return _fetch_rows_within_size(db, statement, values, max_bytes)._replace(has_invalid_text=True)
+        yield
     finally:
         db.text_factory = str
 
 
 def _fetch_rows_within_size(db: sqlite3.Connection, statement: str, values: Sequence[Any], max_bytes: int) -> RowPage:
     rows: list[Row] = []
-    size = 0
+    size, all_plain = 0, True
     cursor = db.execute(statement, values)
-    while fetched := cursor.fetchmany(FETCH_ROWS):
-        converted, length = _convert_rows(fetched)
-        rows += converted
-        size += length
-        if size > max_bytes:
-            return RowPage(rows, truncated=True)
-    return RowPage(rows)
+    while size <= max_bytes and (fetched := cursor.fetchmany(FETCH_ROWS)):
+        length, is_plain = _inspect_rows(fetched)
+        rows += fetched
+        size, all_plain = size + length, all_plain and is_plain
+    return RowPage(rows, truncated=size > max_bytes, has_python_values=not all_plain)
 
 
-def _convert_rows(rows: list[Row]) -> tuple[list[Row], int]:
-    """Return the rows with JSON values, and their approximate size in bytes. Most need no per-value check."""
+def _inspect_rows(rows: list[Row]) -> tuple[int, bool]:
+    """Return the approximate size of the rows in bytes, and whether all their values are JSON values."""
     try:
         msgspec.convert(rows, _JSON_ROWS)
-        return rows, len(msgspec.msgpack.encode(rows))
+        return len(msgspec.msgpack.encode(rows)), True
     except (msgspec.ValidationError, UnicodeEncodeError):
-        length = sum(len(value) for row in rows for value in row if isinstance(value, str | bytes))
-        return [tuple(map(_to_json_value, row)) for row in rows], length
-
-
-def _to_json_value(value: Any) -> Any:
-    if isinstance(value, bytes):
-        return to_base64(value)
-    return encode_float(value) if isinstance(value, float) else value
+        return sum(len(value) for row in rows for value in row if isinstance(value, str | bytes)), False
 
 
 def _create_database(settings: ConnectionSettings) -> Sqlite:

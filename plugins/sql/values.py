@@ -14,6 +14,7 @@ from decimal import Decimal
 from typing import Any
 
 from collect_node.plugin.exact_json import FLOAT_DIGITS, to_json
+from collect_node.plugin.types import Type
 from plugins.sql.database import Column
 
 CHANGE, CHANGED_AT = "_change", "_changed_at"
@@ -29,6 +30,12 @@ def describe_decimal(precision: int, scale: int) -> tuple[str, Callable[[Any], A
     if scale == 0 and precision <= MAX_INTEGER_DIGITS:
         return f"decimal({precision},0)", int
     return f"decimal({precision},{scale})", float if precision <= FLOAT_DIGITS else None
+
+
+def choose_decimal_decoder(declared: Type) -> Callable[[str], Any] | None:
+    """Return the converter of `describe_decimal`, but one that leaves NaN as text."""
+    _, convert = describe_decimal(declared.precision or 0, declared.scale)
+    return convert and (lambda text: text if text == "NaN" else convert(text))
 
 
 def format_datetime(text: str) -> str:

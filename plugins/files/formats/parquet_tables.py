@@ -117,7 +117,7 @@ def check_special_value(_: Field | None, target: Type, value: Any) -> Any:
     """Return what Parquet stores for a special value: null for a decimal that is not finite. Raises ValueError."""
     if target.kind == "decimal":
         return None
-    return value if value in INFINITE_TIMES else arrow.require_arrow_value(target, value)
+    return value if type(value) is str and value in INFINITE_TIMES else arrow.require_arrow_value(target, value)
 
 
 def find_large_integers(table: pa.Table) -> list[str]:

@@ -127,7 +127,6 @@ async def test_names_are_quoted_and_checked(tmp_path: Path) -> None:
     [
         ({"query": "DELETE FROM t", "key": "k"}, "syntax error"),
         ({"query": "SELECT 1 AS k; DROP TABLE t", "key": "k"}, "syntax error"),
-        ({"table": "v"}, "has no primary key"),
     ],
 )
 async def test_errors_name_the_problem(tmp_path: Path, options: dict[str, Any], part: str) -> None:
@@ -181,7 +180,7 @@ async def test_a_missing_range_field_is_an_error(tmp_path: Path) -> None:
         await collect_run(SqlSource, SqlSource.Options(path="x.db", table="t"), tmp_path, request)
 
 
-@pytest.mark.parametrize("options", [{}, {"table": "a", "query": "b", "key": "c"}, {"query": "SELECT 1"}])
+@pytest.mark.parametrize("options", [{}, {"table": "a", "query": "b", "key": "c"}])
 def test_invalid_options_are_refused(options: dict[str, str]) -> None:
     with pytest.raises(OptionErrors):
         decode_options(SqlSource.Options, {"path": "x", **options})

@@ -39,7 +39,6 @@ def list_wrong_options(base: ScratchDatabase) -> dict[str, dict[str, Any]]:
         "query: .*syntax error|error in your SQL syntax": {"query": "SELEC 1", "key": "id"},
         "query: .*syntax.*;": {"query": "SELECT 1 AS id; DROP TABLE towns", "key": "id"},
         "query: .*syntax": {"query": "DELETE FROM towns", "key": "id"},
-        "key: Mixed: has no primary key; set the option key": {"table": "Mixed"},
     }
 
 
@@ -86,7 +85,6 @@ async def test_the_network_rules_hold(base: ScratchDatabase) -> None:
             {"url": "mysql://u@h/d", "table": "t", "query": "SELECT 1", "key": "id"},
             "table: needs exactly one",
         ),
-        ({"url": "mysql://u@h/d", "query": "SELECT 1 AS id"}, "key: is missing"),
         (
             {"url": "mysql://u@h/d", "table": "t", "password": "open"},
             "must name a secret, not contain its value",
@@ -113,12 +111,12 @@ MYSQL_TYPES = {
     "day date": ("'2024-01-05'", "2024-01-05", "date"),
     "took time(1)": ("'-25:06:17.5'", "-25:06:17.5", "time"),
     "y year": ("2024", 2024, "integer"),
-    "flag boolean": ("TRUE", 1, "integer"),
+    "flag boolean": ("TRUE", True, "integer"),
     "bits bit(9)": ("300", 300, "integer"),
     "raw blob": ("x'00ff'", "AP8=", "binary"),
     "name varchar(9) CHARACTER SET latin1": ("'é'", "é", "text"),
     "letter enum('a','b')": ("'b'", "b", "text"),
-    "data json": ("""'{"a": [1, null, "é"]}'""", {"a": [1, None, "é"]}, "json"),
+    "data json": ("""'{"a": [1, null, "é"]}'""", JsonText('{"a": [1, null, "é"]}'), "json"),
     "empty int": ("NULL", None, "integer"),
 }
 POSTGRESQL_TYPES = {
@@ -135,9 +133,9 @@ POSTGRESQL_TYPES = {
     "flag boolean": ("true", True, "boolean"),
     "raw bytea": (r"'\x00ff'", "AP8=", "binary"),
     "name char(3)": ("'é'", "é  ", "text"),
-    "data jsonb": ("""'{"a": [1, null, "é"]}'""", {"a": [1, None, "é"]}, "json"),
+    "data jsonb": ("""'{"a": [1, null, "é"]}'""", JsonText('{"a": [1, null, "é"]}'), "json"),
     "numbers int[]": ("'{1,NULL,3}'", [1, None, 3], "json"),
-    "times timestamptz[]": ("'{2024-01-05 10:00+00}'", ["2024-01-05 10:00:00+00"], "json"),
+    "times timestamptz[]": ("'{2024-01-05 10:00+00}'", ["2024-01-05T10:00:00Z"], "json"),
     "address inet": ("'10.0.0.1/8'", "10.0.0.1/8", "text"),
     "empty int": ("NULL", None, "integer"),
 }

@@ -1,0 +1,85 @@
+"""Reads the values of PostgreSQL exactly, from the text that the server writes with the settings of `Postgresql`."""
+
+import functools
+import re
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from collect_node.plugin.exact_json import JsonText
+from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type
+from plugins.sql.database import ChangeCounter, Column
+from plugins.sql.values import choose_decimal_decoder, encode_float, format_datetime, to_base64
+
+_ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*"|[^{},]+', re.DOTALL)
+_ESCAPE = re.compile(r"\\(.)", re.DOTALL)
+_CASTS = {"money": "::numeric", "box": "::text"}
+"""Money is written in the server's locale, and an array of boxes with semicolons."""
+
+
+def make_exact(column: Column, count_changed: ChangeCounter) -> Column:
+    """Return a column whose values are those of its `value_type`."""
+    own, declaration = column.value_type, column.native[1] if column.native else ""
+    cast = _CASTS.get(declaration.rstrip("[]"), "")
+    if own.kind == "list":
+        while own.kind == "list":
+            own = own.children[0].type
+        decode = functools.partial(_parse_array, _choose_decoder(own) or str, column.name, count_changed)
+        return replace(column, select=f"{column.quoted}{cast and f'{cast}[]'}::text", to_json=decode, is_large=True)
+    if own.kind == "json":
+        return replace(column, to_json=JsonText)
+    if own.kind in ("boolean", "binary", *INTEGER_RANGES, *FLOAT_KINDS):
+        return replace(column, driver_kind=own.kind)
+    select = column.quoted if column.select == column.quoted else f"{column.quoted}{cast}::text"
+    is_large = own.kind == "text" and (own.length is None or own.length > 1000)
+    return replace(column, select=select, to_json=_choose_decoder(own), is_large=is_large)
+
+
+def _choose_decoder(own: Type) -> Callable[[str], Any] | None:
+    """Return the function that turns the text of a value into the value; None if the text is its JSON form."""
+    if own.kind == "decimal":
+        return choose_decimal_decoder(own)
+    return int if own.kind in INTEGER_RANGES else _DECODERS.get(own.kind)
+
+
+def _format_date(text: str) -> str:
+    """Count the years before Christ as ISO 8601 does: 1 BC is the year 0."""
+    if text[-1] != "C":
+        return text
+    year, rest = text.removesuffix(" BC").split("-", 1)
+    return f"{'-' * (int(year) > 1)}{int(year) - 1:04}-{rest}"
+
+
+def _format_timestamp(text: str) -> str:
+    return _format_date(text).replace(" ", "T", 1).replace("+00", "Z")
+
+
+_DECODERS: dict[str, Callable[[str], Any]] = {
+    "boolean": "t".__eq__,
+    **dict.fromkeys(FLOAT_KINDS, lambda text: encode_float(float(text))),
+    "binary": lambda text: to_base64(bytes.fromhex(text[2:])),
+    "date": _format_date,
+    "datetime": lambda text: format_datetime(_format_date(text)),
+    "timestamp": _format_timestamp,
+    "json": JsonText,
+}
+
+
+def _parse_array(decode: Callable[[str], Any], name: str, count_changed: ChangeCounter, text: str) -> Any:
+    """Parse a literal such as `{{1,NULL},{"a b",2}}`."""
+    if text[0] == "[":
+        count_changed(name, "an array that does not start at index 1 lost its bounds", 1)
+        text = text.partition("=")[2]
+    levels: list[list[Any]] = [[]]
+    for part in _ARRAY_TOKEN.findall(text):
+        if part == "{":
+            levels.append([])
+        elif part == "}":
+            inner = levels.pop()
+            levels[-1].append(inner)
+        elif part[0] == '"':
+            levels[-1].append(decode(_ESCAPE.sub(r"\1", part[1:-1])))
+        else:
+            levels[-1].append(None if part == "NULL" else decode(part))
+    return levels[0][0]

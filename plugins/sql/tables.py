@@ -1,0 +1,115 @@
+"""Turns the rows that a database has sent into Arrow columns of their declared types. It imports pyarrow.
+
+Rows are first held as the driver returns them: as numbers, bytes, or the text that the server writes. Arrow then parses
+the texts. If it refuses one, such as "infinity" or a zero date, the same rows are converted one by one instead.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from collect_node.plugin import arrow, types
+from collect_node.plugin.types import Type
+from collect_node.plugin.values import build_converter
+from plugins.sql.database import Column, Row
+
+_ERRORS = (pa.ArrowException, ValueError, OverflowError, TypeError)
+_CLASSES = {"int64": int, "float64": float, "binary": bytes}
+_NO_UUID = "0" * 32
+
+
+class TableRows(Sequence[Row]):
+    """Rows that are held as an Arrow `table`."""
+
+    def __init__(self, table: pa.Table) -> None:
+        self.table = table
+
+    def __len__(self) -> int:
+        return int(self.table.num_rows)
+
+    def __iter__(self) -> Iterator[Row]:
+        return zip(*(column.to_pylist() for column in self.table.columns), strict=True)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return TableRows(self.table[index])
+        return tuple(column[index].as_py() for column in self.table.columns)
+
+
+def build_driver_schema(kinds: Sequence[str]) -> pa.Schema:
+    """Return the schema of rows whose values have these kinds; see `Column.driver_kind`."""
+    return pa.schema([(str(index), arrow.to_arrow_type(Type(kind))) for index, kind in enumerate(kinds)])
+
+
+def build_table(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table | None:
+    """Return the rows with the names and types of the columns. None: they have a value that needs a closer look."""
+    try:
+        packed = rows.table if isinstance(rows, TableRows) else _pack_rows(rows, columns)
+        converted = [_convert_column(packed[index], column) for index, column in enumerate(columns)]
+    except _ERRORS:
+        return None
+    return pa.table(converted, names=[column.name for column in columns])
+
+
+def _pack_rows(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table:
+    """Return the values of the columns as they are. Raises an error if one is not of its column's `driver_kind`."""
+    if type(rows[0]) is not tuple or len(rows[0]) > len(columns):  # parts of the key may follow
+        rows = [row[: len(columns)] for row in rows]
+    for index, column in enumerate(columns):
+        expected = {_CLASSES.get(column.driver_kind, str), type(None)}
+        if column.inferred and not {type(row[index]) for row in rows} <= expected:
+            raise TypeError("Arrow would convert a value of another class")
+    schema = build_driver_schema([column.driver_kind for column in columns])
+    return pa.Table.from_struct_array(pa.array(rows, pa.struct(schema)))
+
+
+def find_extreme_rows(values: pa.ChunkedArray) -> list[int]:
+    """Return the indices of the lowest and the highest value; none if Arrow cannot order all values."""
+    is_float = pa.types.is_floating(values.type)
+    if values.null_count or values.type == pa.string() or (is_float and not pc.all(pc.is_finite(values)).as_py()):
+        return []
+    return [pc.index(pc.equal(values, extreme), value=True).as_py() for extreme in pc.min_max(values).values()]
+
+
+def _convert_column(values: pa.ChunkedArray, column: Column) -> pa.Array | pa.ChunkedArray:
+    own = column.value_type
+    target = arrow.to_arrow_type(own)
+    if values.type == target or (column.inferred and own.kind in ("date", *types.TIMED_KINDS, "uuid")):
+        return values
+    if (own.kind == "boolean" or not column.inferred) and (parsed := _parse_column(values, own, target)) is not None:
+        return parsed
+    decode, convert = column.to_json or _keep_value, build_converter(own, _require_plain_value)
+    return arrow.build_array([None if value is None else convert(decode(value)) for value in values.to_pylist()], own)
+
+
+def _parse_column(values: pa.ChunkedArray, own: Type, target: pa.DataType) -> pa.Array | pa.ChunkedArray | None:
+    """Convert a column with Arrow alone, if it has a way. Raises an error for a value that does not fit."""
+    match own.kind:
+        case "boolean" if pa.types.is_integer(values.type):
+            return pc.take(pa.array([False, True]), values)
+        case "decimal" | "date" | "datetime" | "float32":
+            return values.cast(target)
+        case "timestamp":
+            has_offset = pc.any(pc.ends_with(values, "+00")).as_py()  # MySQL writes none
+            return (values if has_offset else values.cast(pa.timestamp(own.unit))).cast(target)
+        case "time":
+            return pc.binary_join_element_wise("1970-01-01", values, " ").cast(pa.timestamp(own.unit)).cast(target)
+        case "json":
+            return pa.ExtensionArray.from_storage(target, values.combine_chunks())
+        case "uuid":
+            digits = bytes.fromhex("".join(values.fill_null(_NO_UUID).to_pylist()).replace("-", ""))
+            filled = pa.Array.from_buffers(pa.binary(16), len(values), [None, pa.py_buffer(digits)])
+            return pa.ExtensionArray.from_storage(target, pc.if_else(values.is_valid().combine_chunks(), filled, None))
+    return None
+
+
+def _keep_value(value: Any) -> Any:
+    return value
+
+
+def _require_plain_value(target: Type, value: Any) -> Any:
+    if target.kind not in types.FLOAT_KINDS:
+        raise ValueError("it is a special value")
+    return value
