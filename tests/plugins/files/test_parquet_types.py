@@ -293,7 +293,9 @@ async def test_a_legacy_task_keeps_the_types_of_its_files(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(("path", "expected"), [("out", ["VARCHAR", "DOUBLE"]), ("out/x.parquet", ["DOUBLE"])])
-async def test_a_legacy_column_without_values_does_not_stay_text(tmp_path: Path, path: str, expected: list[str]) -> None:
+async def test_a_legacy_column_without_values_does_not_stay_text(
+    tmp_path: Path, path: str, expected: list[str]
+) -> None:
     task = ParquetTask(tmp_path, {"path": path}, legacy=True)
     await task.run([make_batch([{"v": None}])])
     await task.run([make_batch([{"v": 0.5}])])

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from collect_node.plugin import CollectContext, CollectError, CollectRequest, Permanent, Range, Record, Since
+from collect_node.plugin.exact_json import JsonText
 from collect_node.plugin.testing import make_context
 from plugins import boundary
 from plugins.net import NetworkRules

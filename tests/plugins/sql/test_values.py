@@ -75,10 +75,19 @@ MYSQL = {
     "datetime": "datetime(s)",
     "datetime(6)": "datetime",
 }
-SQLITE = {"integer": "int64", "double": "float64", "varchar(9)": "text", "blob": "binary", "boolean": "boolean", "date": "date"}
+SQLITE = {
+    "integer": "int64",
+    "double": "float64",
+    "varchar(9)": "text",
+    "blob": "binary",
+    "boolean": "boolean",
+    "date": "date",
+}
 TYPES = {"postgresql": POSTGRESQL, "mariadb": MYSQL, "mysql8": MYSQL, "sqlite": SQLITE}
 ODD_TEXTS = ["", "\ufeff", '"', "\\N", "\\.", "NULL", "a\r\nb", "\n", "{,}"]
-EXAMPLES = settings(max_examples=20, phases=[Phase.generate], deadline=None, database=None, suppress_health_check=list(HealthCheck))
+EXAMPLES = settings(
+    max_examples=20, phases=[Phase.generate], deadline=None, database=None, suppress_health_check=list(HealthCheck)
+)
 _numbers = itertools.count()
 
 
@@ -113,7 +122,9 @@ def store_batches(batches: Sequence[Batch]) -> tuple[list[str], list[Any]]:
             columns = evolution.convert_batch(batch)
         except RecordsRefused as refusal:
             refused += [error.record["id"] for error in refusal.errors]
-            columns = evolution.convert_batch(replace(batch, records=[row for row in batch.records if row["id"] not in refused]))
+            columns = evolution.convert_batch(
+                replace(batch, records=[row for row in batch.records if row["id"] not in refused])
+            )
         stored += map(repr, zip(*(map(normalize_value, values) for values in columns.values()), strict=True))
     return stored, refused
 
@@ -143,7 +154,9 @@ def format_literal(value: Any, server: str) -> str:
             return str(value)
         case float() if server != "postgresql":
             return repr(value) if math.isfinite(value) else "NULL"
-    text = (str(value) if isinstance(value, str | float | dt.date | dt.time) else str(to_json_value(value))).replace("\0", "")
+    text = (str(value) if isinstance(value, str | float | dt.date | dt.time) else str(to_json_value(value))).replace(
+        "\0", ""
+    )
     text = text.replace("\\", "\\\\") if server in ("mariadb", "mysql8") else text
     return "'" + text.replace("'", "''") + "'"
 
@@ -172,7 +185,7 @@ def test_rows_and_columns_equal_a_select(request: pytest.FixtureRequest, server:
             session.run("CREATE DOMAIN price AS numeric(12,4)")
         elif server != "sqlite":
             session.run("ALTER DATABASE CHARACTER SET utf8mb4")
-        columnar = []
+        columnar: list[Batch] = []
 
         @EXAMPLES
         @given(st.data())
@@ -191,9 +204,12 @@ def test_rows_and_columns_equal_a_select(request: pytest.FixtureRequest, server:
             options = {"query": f"SELECT * FROM {name}", "key": "id"} if is_query else {"table": name}
             mode = data.draw(st.sampled_from(MODES))
             as_rows, as_columns = (
-                asyncio.run(read_batches(session, tmp_path, options, columns=columns, **mode)) for columns in (False, True)
+                asyncio.run(read_batches(session, tmp_path, options, columns=columns, **mode))
+                for columns in (False, True)
             )
-            assert [field.type for field in as_rows[0].schema.fields[1:]] == kinds or (is_query and server != "postgresql")
+            assert [field.type for field in as_rows[0].schema.fields[1:]] == kinds or (
+                is_query and server != "postgresql"
+            )
             assert as_rows[0].schema.key == (("id",) if shape == "table" else ())
             assert as_rows[-1].end == as_columns[-1].end
             expected = [
@@ -297,10 +313,14 @@ async def test_odd_values_are_exact(request: pytest.FixtureRequest, server: str,
             session.run(f"CREATE TABLE t{number} (id int PRIMARY KEY, c {native})")
             session.run(f"INSERT INTO t{number} VALUES (1, {literal}), (2, NULL), (3, {literal})")
             [as_rows], [as_columns] = [
-                await read_batches(session, tmp_path, {"table": f"t{number}"}, columns=columns) for columns in (False, True)
+                await read_batches(session, tmp_path, {"table": f"t{number}"}, columns=columns)
+                for columns in (False, True)
             ]
             assert str(as_rows.schema.fields[1].type) == word, native
-            assert [(type(row["c"]), row["c"]) for row in as_rows.records[:2]] == [(type(value), value), (type(None), None)]
+            assert [(type(row["c"]), row["c"]) for row in as_rows.records[:2]] == [
+                (type(value), value),
+                (type(None), None),
+            ]
             assert store_batches([as_rows]) == store_batches([as_columns]), native
 
 
@@ -323,6 +343,10 @@ async def test_wide_rows_make_small_batches(
     monkeypatch.setattr("plugins.sql.mysql.FETCH_ROWS", 4)
     with open_session(request, server, Path()) as session:
         session.run("CREATE TABLE t (id int PRIMARY KEY, c text)")
-        session.run(f"INSERT INTO t VALUES {', '.join(f'({n}, repeat(chr(34), {n % 50 and 3000}))' for n in range(400))}")
+        session.run(
+            f"INSERT INTO t VALUES {', '.join(f'({n}, repeat(chr(34), {n % 50 and 3000}))' for n in range(400))}"
+        )
         batches = await read_batches(session, Path(), {"table": "t"}, columns=True)
-    assert [(row["id"], len(row["c"])) for batch in batches for row in batch.records] == [(n, n % 50 and 3000) for n in range(400)]
+    assert [(row["id"], len(row["c"])) for batch in batches for row in batch.records] == [
+        (n, n % 50 and 3000) for n in range(400)
+    ]
