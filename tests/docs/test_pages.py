@@ -186,7 +186,7 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
             "schedule": "0 6 * * *",
         }
         if key.endswith("streams"):
-            task["source"] = {"plugin": "sql", "url": "postgresql://db.example.org/shop", "schema": "public"}
+            task["source"] = {"plugin": "sql", "url": "postgresql://me@db.example.org/shop", "schema": "public"}
         if key != "sinks":
             task["sink"] = {"plugin": "discard", "key": ["id"]}
         if (mode := value if key == "mode" else key) in MODES:
