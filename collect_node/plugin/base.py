@@ -111,7 +111,8 @@ class Source(Plugin[OptionsT]):
     Attributes:
         effect: How often a record is delivered if nodes die. Always AT_LEAST_ONCE if the source is not `replayable`.
         sharded: False: a run is always one shard with key "0", no start and no end, and may start without a call of
-            `plan`. A range run is always planned. Default: True if the class overrides `plan`.
+            `plan`. A range run is always planned. Default: True if the class overrides `plan` or
+            `has_streams`.
         replayable: False: the source gives each record only once, as a queue does. It then needs `acknowledge`, and
             its positions must never repeat, or a sink would mistake new records for stored ones.
         deterministic: False: a second read may give different batches, for example if they are timed. After a crash
@@ -154,7 +155,9 @@ class Source(Plugin[OptionsT]):
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
-        if "plan" in vars(cls) and "sharded" not in vars(cls):  # otherwise its shards would be ignored
+        if {"plan", "has_streams"} & vars(cls).keys() and "sharded" not in vars(
+            cls
+        ):  # otherwise its shards would be ignored
             cls.sharded = True
         if not cls.replayable:
             cls.effect = Effect.AT_LEAST_ONCE

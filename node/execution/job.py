@@ -34,11 +34,12 @@ from node.core.protocol.jobs import (
 from node.execution.first_run import DeferredSinks, may_commit_first_run
 from node.execution.loop import JobControl, StopReason
 from node.execution.pipeline import Pipeline
-from node.execution.planning import PlanInterrupted, RunPlanner
+from node.execution.planning import PlanInterrupted, RunPlanner, narrow_to_only_stream
 from node.execution.plugins import UNENCODABLE, JobPlugins, PluginHost
 from node.execution.secrets import mask_secrets, replace_surrogates
 from node.execution.sink_check import ShardsLost, SinkConflict, require_shards, verify_sink
 from node.execution.trial import read_short_sample
+from node.spec.streams import needs_source_key
 from plugins.registry import format_plugin_error
 
 MAX_MESSAGE_LENGTH = 1000
@@ -118,6 +119,8 @@ class JobRun:
             self._pipeline.on_tick(now)
 
     async def _dispatch_job(self) -> dict[str, Any]:
+        if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
+            await self._adopt_source_key()
         match self.job.key.kind:
             case "plan":
                 return await self._plan_shards()
@@ -136,6 +139,20 @@ class JobRun:
                 return {"state": "done", "notes": await self._erase_records()}
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
+
+    async def _adopt_source_key(self) -> None:
+        """Give the sinks the key of a source whose runs have no plan, if they need one."""
+        if self.job.legacy or not needs_source_key(self.plugins.spec, self.plugins.registry):
+            return
+        self._step = f"source {self.plugins.source}"
+        source_class, context = self.plugins.prepare_source()
+        source = source_class()
+        await source.initialize(context)
+        try:
+            self.plugins = await narrow_to_only_stream(self.plugins, source)
+        finally:
+            await source.shutdown()
+        self.job, self._step = self.plugins.job, ""
 
     async def _warm_plugins(self) -> None:
         """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""

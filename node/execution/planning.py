@@ -408,9 +408,13 @@ def find_unmatched_patterns(plugins: JobPlugins, names: Sequence[str]) -> list[s
 
 
 def check_cursor_field(plugins: JobPlugins, chosen: Sequence[StreamPlan]) -> None:
-    """Raise Permanent if no stream has the task's cursor field. It is probably misspelt."""
-    section, collected = plugins.spec.incremental, [stream for stream in chosen if stream.status != "skipped"]
-    if section and collected and all(streams.describe_missing_field(section.field) in at.warnings for at in collected):
+    """Raise Permanent if no stream of a new task has a cursor. The field in [incremental] is probably misspelt."""
+    spec, section = plugins.spec, plugins.spec.incremental
+    if section is None or any(state.published for state in plugins.job.stream_states.values()):
+        return
+    rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]
+    wanting = [stream for stream, rule in rules if streams.choose_cursor_field(spec, rule) and not rule.skip]
+    if wanting and all(streams.describe_missing_field(section.field) in stream.warnings for stream in wanting):
         raise Permanent(f"no stream has the field {section.field!r}; correct it in [incremental]", code="field")
 
 

@@ -246,12 +246,11 @@ class SpecChecker:
         steps = _check_transforms(spec, plugins, problems, placed=placed)
         if problems.has_error_at("/sink"):
             return
-        source_keys = knows_keys(source or Source)
         if not spec.sink:
             problems.add("/sink", "a task needs at least one sink", remedy="add [[sink]] with its plugin")
         for index, table in enumerate(spec.sink):
             pointer = "/sink" if single else f"/sink/{index}"
-            plugins.check_sink(table, spec.mode, pointer, problems, placed=placed, source_keys=source_keys)
+            plugins.check_sink(table, spec.mode, pointer, problems, placed=placed, source=source)
             if not problems.has_error_at(pointer):
                 check_fields(steps, table, pointer, problems)
             wrong = problems.has_error_at("/source") or problems.has_error_at(pointer)
@@ -262,7 +261,7 @@ class SpecChecker:
                     value=table["path"],
                     remedy="write into another folder",
                 )
-        _check_lag(spec, plugins.registry, problems, source_keys=source_keys)
+        _check_lag(spec, plugins.registry, problems, source_keys=knows_keys(source or Source))
         if source is not None and not problems.has_error_at("/source"):
             check_streams(spec, source, plugins, problems, placed=placed, single=single)
 

@@ -20,6 +20,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.effective import get_program_name
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.problems import MASK, SpecProblems, describe_type, redact_value
+from node.spec.streams import knows_keys
 from node.spec.tenant_grants import explain_grant, get_tenant_folder, owns_secret
 from plugins.option_decoding import (
     HOST_REMEDY,
@@ -126,16 +127,21 @@ class PluginChecker:
         return plugin
 
     def check_sink(
-        self, table: Any, mode: str, pointer: str, problems: SpecProblems, *, placed: bool, source_keys: bool = False
+        self,
+        table: Any,
+        mode: str,
+        pointer: str,
+        problems: SpecProblems,
+        *,
+        placed: bool,
+        source: type[Source] | None = None,
     ) -> None:
-        """Check the table of a sink. `source_keys`: the source knows the primary keys of its streams."""
+        """Check the table of a sink. It may take its key from the `source`."""
+        source = source or Source
+        source_keys = knows_keys(source)
+        upserts = source_keys and mode == "incremental" and not source.resumes_last_run
         given = table if isinstance(table, dict) else {}
-        usage = PluginUsage(
-            str(
-                given.get("mode")
-                or ("upsert" if given.get("key") or (source_keys and mode == "incremental") else "append")
-            )
-        )
+        usage = PluginUsage(str(given.get("mode") or ("upsert" if given.get("key") or upserts else "append")))
         plugin = self.check_table("sink", table, pointer, problems, placed=placed, usage=usage)
         if plugin is None:
             return

@@ -7,7 +7,7 @@ the `[streams]` tables and from what the source knows about the stream.
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -125,6 +125,10 @@ def choose_stream_settings(
         warnings.append(f"{'changed rows are appended' if appends else 'copied in full'}, because {keyless}")
     if name and spec.mode == "incremental" and not field:  # otherwise each run would add all rows again
         modes = ["" if mode == "append" != rule.mode else mode for mode in modes]
+        modes = [
+            mode or "append" * ("replace" not in sink.modes) for mode, (sink, _) in zip(modes, tables, strict=True)
+        ]
+        warnings += ["each run appends all its rows again"] * ("append" in modes)
     sinks = [
         SinkSettings(mode, key if mode == "upsert" or (table.get("key") and not field) else [])
         for mode, key, (_, table) in zip(modes, keys, tables, strict=True)
@@ -163,10 +167,19 @@ def _choose_sink_key(
     own: list[str] = table.get("key", [])
     if rule.key or not own:
         return key
-    lacks_fields = (
-        several and not steps and stream.schema.fields and not set(own) <= stream.schema.index_fields().keys()
-    )
+    columns = stream.schema.index_fields()
+    lacks_fields = several and columns and not all(_may_have_field(field, columns, steps) for field in own)
     return key if lacks_fields else own
+
+
+def _may_have_field(field: str, columns: Collection[str], steps: Sequence[_Step]) -> bool:
+    """Check whether records with these columns may have the field after the transforms."""
+    try:
+        for plugin, options in reversed(steps):
+            field = field and plugin.source_field(options, field)
+    except LookupError:
+        return False
+    return not field or field in columns
 
 
 def _choose_sink_mode(sink: type[Sink], table: PluginTable, rule: StreamSpec, *, incremental: bool) -> str:

@@ -98,6 +98,9 @@ class MongoBaseSource(Source[OptionsT]):
         with translate_mongo_errors(self.options):
             return [await _describe_collection(collection) for collection in await self._mongo.list_collections()]
 
+    async def describe_stream(self, name: str) -> Stream:
+        return Stream(name=name or getattr(self.options, "stream", ""), schema=Schema(key=("_id",)))
+
     async def shutdown(self) -> None:
         await self._mongo.close()
 
@@ -121,9 +124,6 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
             if collections := await self._mongo.list_collections(views=False):
                 return [collection.name for collection in collections]
         raise Permanent("the database has no collections; check its name in url", code="source-missing")
-
-    async def describe_stream(self, name: str) -> Stream:
-        return Stream(name=name or self.options.stream, schema=Schema(key=("_id",)))
 
     async def has_field(self, stream: Stream, field: str) -> bool:
         """Tell whether any document has the field. An empty collection may still get such documents."""

@@ -77,6 +77,9 @@ class MysqlChanges(Source[MysqlChangesOptions]):
             Stream(name=table.name, fields=fields, key=table.primary_key, schema=_build_change_schema(table.schema))
         ]
 
+    async def describe_stream(self, name: str) -> Stream:  # noqa: ARG002 -- there is one table
+        return (await self.discover())[0]
+
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the existing rows if nothing was collected before, then the changes until there are no more."""
         db = await self._open_connection()

@@ -182,3 +182,20 @@ async def test_each_collection_of_a_database_is_a_stream(tmp_path: Path, mongodb
         ]
         for name in ("orders", "tags"):
             assert list(copied[name].find(sort=[("_id", 1)])) == list(shop[name].find(sort=[("_id", 1)]))
+
+
+async def test_changes_are_upserted_by_the_key_of_their_source(tmp_path: Path, mongodb: str) -> None:
+    url = f"{mongodb}/changes_{tmp_path.name[-8:]}?directConnection=true"
+    spec = {
+        "mode": "incremental",
+        "source": {"plugin": "mongodb-changes", "url": url, "collection": "orders", "idle_timeout": 0.5},
+        "sink": {"plugin": "sql", "path": "copy.db", "table": "{stream}", "mode": "upsert"},
+    }
+    with MongoClient[dict[str, Any]](url) as client:
+        orders = client.get_default_database().orders
+        orders.insert_one({"_id": 1, "total": 1})
+        async with _run_mesh(tmp_path, "a") as mesh:
+            task = await run_task(mesh, spec)
+            orders.replace_one({"_id": 1}, {"total": 2})
+            await run_again(mesh.nodes[0], task.id)
+    assert [(row["_id"], row["total"]) for row in read_sqlite_table(mesh.root / "copy.db", "orders")] == [(1, 2)]

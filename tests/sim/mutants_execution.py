@@ -233,9 +233,9 @@ def cancel_lets_run() -> list[Patch]:
     """A cancel ends the run in the ledger, but does not stop its executors."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def revoke(self: Leasing, work: Any, *, drain: bool) -> None:
+        def revoke(self: Leasing, work: Any, *, drain: bool, keep_publishing: bool = False) -> None:
             if drain:
-                real(self, work, drain=drain)
+                real(self, work, drain=drain, keep_publishing=keep_publishing)
 
         return revoke
 

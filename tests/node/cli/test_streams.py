@@ -182,6 +182,13 @@ def test_a_changed_primary_key_stops_only_its_stream(shop: Shop) -> None:
         assert "its key has changed from order_id, line to order_id" in shop.run(code=PARTLY)["items"]["error"]
 
 
+def test_the_key_of_the_sink_serves_the_streams_that_have_it(shop: Shop) -> None:
+    sink = TO_TABLES.replace('}"}', '}", key = ["line"]}')
+    shop.submit(sink + 'transform = [{plugin = "fields", drop = ["at"]}]')
+    keys = {name: stream["key"] for name, stream in shop.read_streams().items()}
+    assert keys == {"countries": ["code"], "items": ["line"], "orders": ["id"]}
+
+
 def test_keys_follow_renames_but_not_masks(shop: Shop) -> None:
     shop.submit(f"""{INCREMENTAL}{TO_TABLES}
         streams.orders.transform = [{{plugin = "fields", rename = {{id = "order_id"}}}}]

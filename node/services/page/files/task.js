@@ -47,6 +47,7 @@ const summary = async (about, names) => {
       ['per second', run.rate === null ? null : number(run.rate)], ['ready in', run.eta_s === null ? null : duration(run.eta_s)],
       ['began', run.started_at && when(run.started_at)], ['ended', run.finished_at && when(run.finished_at)],
     ])),
+    about.streams?.[0]?.name && card('Streams', streams(about.streams)),
     ended.length > 1 && card(`The last ${ended.length} runs`, past(ended, about.forecast), about.forecast && expected(about.forecast)),
     (coverage.wanted || coverage.covered.length > 0 || coverage.cursor !== null) && card('What is collected', covered(coverage),
       idle && coverage.gaps.length > 0 && h('div.actions', null, button('Collect the gaps', () => control('run', [about.id]), { kind: 'primary' }))),
@@ -77,6 +78,15 @@ const expected = ({ records, seconds, ends_in: end, learning }) => {
     learning && h('p.quiet', null, 'Still learning: unusual runs are marked after 14 runs.'),
   ];
 };
+
+const streams = (rows) => table([['Stream'], ['State'], ['Mode'], ['Key'], ['Cursor'], ['Written'], ['Remarks']], rows.map((row) => ({
+  key: row.name,
+  cells: [
+    row.name, state(row.state), [row.mode, ...new Set(row.write_modes)].filter(Boolean).join(', '), row.key.join(', '),
+    [row.cursor_field, row.cursor].filter((part) => part !== null).join(' = '), number(row.records.written),
+    [row.error, ...row.warnings].filter(Boolean).join('; '),
+  ],
+})), 'It has no streams.');
 
 const reasons = (texts) => h('ul', null, texts.map((text) => h('li', null, prose(text))));
 

@@ -6,6 +6,7 @@ from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import Job
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
+from node.services.alerts.symptoms import find_symptoms
 from state.facts import SinkSettings, StreamPlan, make_publish_key, make_shard_key
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
 from tests.node.core.scheduling.test_pruning import INCREMENTAL, submit_scheduled
@@ -68,6 +69,8 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
     assert [*collect_stream_states(pruned.get_reader(task).facts)["b"].source_state.values()] == [1, 2, 3]
     shown = describe_with_streams(pruned.get_reader(task))
     assert (shown.last_run, shown.last_error) == ("partial", "stream b failed: no room")
+    symptoms = find_symptoms(pruned.get_reader(task).live_task, {}, now_ms=pruned.wall, linger=0)
+    assert ("failed", "stream b failed: no room") in [(symptom.rule, symptom.example.text) for symptom in symptoms]
     assert [(row.state, row.cursor) for row in shown.streams] == [("succeeded", 19), ("failed", 3)]
 
 
