@@ -239,7 +239,7 @@ class SchemaEvolution:
             return values, {}
         convert = build_converter(column.type, lambda target, value: self._handle_special_value(column, target, value))
         # A JSON form is ambiguous without its type: "1.50" may be a decimal, and 1.1 a float32.
-        is_plain = own in (None, column.type) or column.type.kind == "text"
+        is_plain = own in (None, column.type) or column.type.kind == "text" or self._context.legacy
         decode = None if is_plain or own is None or own.kind in ("text", "json") else build_converter(own)
         converted, misfits = list[Any](), dict[int, str]()
         for value in values:

@@ -186,18 +186,14 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     def _build_table(self, batch: Batch) -> "pa.Table":
         """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
-        import pyarrow as pa
-
-        from collect_node.plugin import arrow
-        from plugins.files.formats.parquet_tables import find_large_integers
+        from plugins.files.formats.parquet_tables import build_table, find_large_integers
 
         if self.context.legacy and not self.columns:
             self._start_evolution(parquet_columns.retype_legacy_text(self._evolution.schema, batch, self._overrides))
         batch, evolution = self._size_decimals(batch), self._evolution
         if (table := evolution.cast_table(batch)) is None:
             columns = evolution.convert_batch(batch).items()
-            arrays = {name: arrow.build_array(values, evolution.get_column(name).type) for name, values in columns}
-            table = pa.table(arrays or {"": pa.nulls(len(batch.records))})
+            table = build_table(batch.records, [(evolution.get_column(name), values) for name, values in columns])
         if not self.context.legacy:
             self._large_integers = self._large_integers.union(find_large_integers(table))
         self._update_columns()

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from collect_node.plugin import Erasure, Field, Type, arrow, types
+from collect_node.plugin import Erasure, Field, Record, RecordError, RecordsRefused, Type, arrow, types
 from collect_node.plugin.arrow_values import INFINITE_TIMES
 from collect_node.plugin.values import build_converter
 from plugins.files.formats.parquet_columns import build_conflict_error
@@ -85,6 +85,29 @@ def write_tables(write: Callable[[bytes], Any], schema: pa.Schema) -> Iterator[T
         writer.close()
     finally:
         writer.discard()
+
+
+def build_table(records: Sequence[Record], columns: Sequence[tuple[Field, list[Any]]]) -> pa.Table:
+    """Build the table for the converted values of some records. Raises RecordsRefused."""
+    arrays = {}
+    for field, values in columns:
+        if (array := _try_build_array(values, field.type)) is None:  # such as the year 9999 in nanoseconds
+            remedy = f"does not fit into {field.type}: it is out of range; name another type in the sink's `types`"
+            raise RecordsRefused(
+                [
+                    RecordError(record, f"{field.name}: {value!s:.100} {remedy}", code="type")
+                    for record, value in zip(records, values, strict=True)
+                    if _try_build_array([value], field.type) is None
+                ]
+            )
+        arrays[field.name] = array
+    return pa.table(arrays or {"": pa.nulls(len(records))})
+
+
+def _try_build_array(values: Sequence[Any], target: Type) -> pa.Array | None:
+    with contextlib.suppress(ValueError, OverflowError):
+        return arrow.build_array(values, target)
+    return None
 
 
 def conform_table(table: pa.Table, schema: pa.Schema) -> pa.Table:

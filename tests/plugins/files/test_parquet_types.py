@@ -276,6 +276,22 @@ async def test_large_integers_never_become_floats(tmp_path: Path) -> None:
     assert len(task.refused) == 1
 
 
+@pytest.mark.parametrize(
+    ("kind", "fitting", "refused"),
+    [("datetime(ns)", "2024-01-31", "9999-12-31"), ("time", "10:00", "24:00"), ("duration", "1:00", f"{10**10}:00")],
+)
+async def test_a_time_out_of_range_is_a_dead_letter(tmp_path: Path, kind: str, fitting: str, refused: str) -> None:
+    task = ParquetTask(tmp_path)
+    await task.run([make_batch([{"v": fitting}, {"v": refused}], build_schema(v=kind))])
+    assert (len(task.refused), task.select("count(v)")) == (1, [(1,)])
+
+
+async def test_infinity_survives_when_its_column_is_widened(tmp_path: Path) -> None:
+    task, kinds = ParquetTask(tmp_path), ["date", "datetime(ms)", "datetime(ns)"]
+    await task.run(*([make_batch([{"v": "-infinity"}], build_schema(v=kind))] for kind in kinds))
+    assert task.select("v::VARCHAR") == [("-infinity",)] * 3
+
+
 async def test_an_empty_table_is_a_readable_file(tmp_path: Path) -> None:
     task = ParquetTask(tmp_path)
     await task.run([make_batch([], build_schema(id="int32", price="decimal(10,2)"))])
@@ -301,6 +317,12 @@ async def test_a_legacy_column_without_values_does_not_stay_text(
     await task.run([make_batch([{"v": 0.5}])])
     visible = [file for file in task.list_files() if file.parent.name == "out"]
     assert [describe_file(file)[0][1] for file in visible] == expected
+
+
+async def test_a_legacy_task_stores_a_float32_as_it_is_printed(tmp_path: Path) -> None:
+    task = ParquetTask(tmp_path, legacy=True)
+    await task.run([make_batch([{"v": 1.1}], build_schema(v="float32"))])
+    assert task.select("v") == [(1.1,)]
 
 
 def test_the_columns_of_version_1_are_read_and_written_in_its_words() -> None:
