@@ -6,7 +6,7 @@ precision or more than Arrow's 76 digits. The length of a text is not part of it
 
 import contextlib
 import datetime as dt
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -14,9 +14,9 @@ import pyarrow.compute as pc
 
 from collect_node.plugin import times, types
 from collect_node.plugin.arrow_values import INFINITE_TIMES, LIST_TYPES, ColumnConverter
-from collect_node.plugin.exact_json import JsonText
+from collect_node.plugin.exact_json import FLOAT_DIGITS, JsonText
 from collect_node.plugin.types import Field, Schema, Type
-from collect_node.plugin.values import BOOLEAN_WORDS, build_converter
+from collect_node.plugin.values import BOOLEAN_WORDS, build_converter, convert_value
 
 MAX_DECIMAL_DIGITS = 76
 _PLAIN_TYPES = {
@@ -35,15 +35,12 @@ _KINDS = {
     pa.date64(): "date",
 }.items()
 """Pairs, because an extension type cannot be looked up by its hash in all versions of pyarrow."""
-_INTEGER, _CLOCK = r"-?(0|[1-9]\d*)", r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d{1,6})?"
-_PLAIN_TEXT = {
-    **dict.fromkeys(types.INTEGER_RANGES, _INTEGER),
-    "float64": rf"{_INTEGER}(\.\d+)?",
-    "date": r"\d{4}-\d\d-\d\d",
-    "datetime": _CLOCK,
-    "timestamp": rf"{_CLOCK}(Z|[+-]\d\d(:\d\d)?)",
+_CLOCK = r"\d\d:\d\d:\d\d(\.\d{1,6})?"
+_PLAIN_TIMES = {
+    "time": _CLOCK,
+    "datetime": rf"\d{{4}}-\d\d-\d\d([T ](\d\d:\d\d|{_CLOCK}))?",
+    "timestamp": rf"\d{{4}}-\d\d-\d\d[T ](\d\d:\d\d|{_CLOCK})(Z|[+-]\d\d(:?\d\d)?)",
 }
-"""Texts that Arrow parses as `convert_value` does. It also takes others, such as 0x1F, and rounds some."""
 
 
 def to_arrow_type(source: Type) -> pa.DataType:
@@ -217,18 +214,85 @@ def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None
     return None
 
 
+def replace_with_nulls(texts: pa.ChunkedArray, null_texts: Collection[str]) -> pa.ChunkedArray:
+    """Return a column of text with null in place of each of `null_texts`."""
+    is_null = pc.is_in(texts, pa.array(null_texts, pa.string()))
+    return pc.if_else(is_null, None, texts) if pc.any(is_null).as_py() else texts
+
+
+def count_texts(texts: pa.ChunkedArray, wanted: Collection[str]) -> dict[str, int]:
+    """Count how often each of the `wanted` texts occurs in a column."""
+    counts = pc.value_counts(texts.filter(pc.is_in(texts, pa.array(wanted, pa.string()))))
+    return {item["values"]: item["counts"] for item in counts.to_pylist()}
+
+
 def _parse_column(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
-    if target.kind in ("text", "interval"):
-        return texts if target.length is None or pc.max(pc.utf8_length(texts)).as_py() <= target.length else None
-    if target.kind == "boolean":
-        indices = pc.index_in(pc.ascii_lower(texts), pa.array(BOOLEAN_WORDS.keys()))
-        return pc.take(pa.array(BOOLEAN_WORDS.values()), indices) if indices.null_count == texts.null_count else None
-    pattern = _PLAIN_TEXT.get(target.kind)
-    if target.kind == "decimal" and (whole := (target.precision or 0) - target.scale) > 0:
-        fraction = rf"(\.\d{{1,{target.scale}}})?" if target.scale else ""
-        pattern = rf"-?(0|[1-9]\d{{0,{whole - 1}}}){fraction}" if to_arrow_type(target) != pa.string() else None
-    if target.kind == "float64" and pc.max(pc.binary_length(texts)).as_py() > 15:
+    """Parse texts that Arrow reads as `convert_value` does. It also takes others, such as 0x1F, and rounds some."""
+    arrow_type = to_arrow_type(target)
+    match target.kind:
+        case "text" | "interval":
+            return texts if target.length is None or pc.max(pc.utf8_length(texts)).as_py() <= target.length else None
+        case "boolean":
+            indices = pc.index_in(pc.ascii_lower(texts), pa.array(BOOLEAN_WORDS.keys()))
+            is_known = indices.null_count == texts.null_count
+            return pc.take(pa.array(BOOLEAN_WORDS.values()), indices) if is_known else None
+        case "date":  # Arrow takes only YYYY-MM-DD, but fails slowly
+            return texts.cast(arrow_type) if pc.min(pc.binary_length(texts)).as_py() == len("2024-01-31") else None
+        case "decimal":
+            return _parse_decimals(texts, target) if arrow_type != pa.string() else None
+        case "float64":
+            return _parse_floats(texts)
+        case kind if kind in types.INTEGER_RANGES:
+            return texts.cast(arrow_type) if _are_plain_digits(texts, 1, MAX_DECIMAL_DIGITS) else None
+    if target.kind not in _PLAIN_TIMES or not _match_texts(texts, _PLAIN_TIMES[target.kind]):
         return None
-    if pattern is None or not pc.all(pc.match_substring_regex(texts, f"^(?:{pattern})$")).as_py():
+    if target.kind == "time":  # Arrow has no cast from text to a time
+        return pc.binary_join_element_wise("1970-01-01", texts, "T").cast(pa.timestamp(target.unit)).cast(arrow_type)
+    return texts.cast(arrow_type)
+
+
+def _match_texts(texts: pa.ChunkedArray, pattern: str) -> bool:
+    return bool(pc.all(pc.match_substring_regex(texts.combine_chunks(), f"^(?:{pattern})$")).as_py())
+
+
+def _are_plain_digits(texts: pa.ChunkedArray, min_digits: int, max_digits: int) -> bool:
+    """Check that the texts are digits after an optional minus, with leading zeros only to fill `min_digits`."""
+    if not pc.all(pc.ascii_is_decimal(texts)).as_py():
+        texts = pc.ascii_ltrim(texts, "-")  # the cast refuses a second one
+        if not pc.all(pc.ascii_is_decimal(texts)).as_py():
+            return False
+    lengths = pc.binary_length(texts)
+    limits = pc.min_max(lengths).as_py()
+    if limits["min"] < min_digits or limits["max"] > max_digits:
+        return False
+    is_long = pc.greater(lengths, pa.scalar(min_digits, pa.int32()))
+    return limits["max"] == min_digits or not pc.any(pc.and_(is_long, pc.starts_with(texts, "0"))).as_py()
+
+
+def _parse_decimals(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None:
+    """Parse amounts with exactly the decimals of the type as integers, which is twice as fast."""
+    precision, scale, arrow_type = target.precision or 0, target.scale, to_arrow_type(target)
+    if 0 < scale < precision <= 38:
+        marks = pc.binary_slice(texts.cast(pa.binary()), -scale - 1, -scale)
+        if pc.all(pc.equal(marks, b".")).as_py():
+            digits = pc.binary_replace_slice(texts, -scale - 1, -scale, "")
+            if _are_plain_digits(digits, scale + 1, min(precision, 18)):
+                unscaled = digits.cast(pa.int64()).cast(pa.decimal128(19))
+                return pa.chunked_array([chunk.view(arrow_type) for chunk in unscaled.chunks], arrow_type)
+    whole = rf"0|[1-9]\d{{0,{precision - scale - 1}}}" if precision > scale else "0"
+    fraction = rf"(\.\d{{1,{scale}}})?" if scale else ""
+    return texts.cast(arrow_type) if _match_texts(texts, f"-?({whole}){fraction}") else None
+
+
+def _parse_floats(texts: pa.ChunkedArray) -> pa.ChunkedArray | None:
+    """Parse numbers. A text with more digits than a float always keeps must be the shortest text of its float."""
+    if not _match_texts(texts, r"-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d\d?)?|NaN|nan"):
         return None
-    return texts.cast(to_arrow_type(target))
+    long = texts.filter(pc.greater(pc.binary_length(texts), FLOAT_DIGITS))
+    others = long.filter(pc.not_equal(long.cast(pa.float64()).cast(pa.string()), long))
+    try:
+        for text in pc.unique(others).to_pylist():
+            convert_value(text, types.FLOAT64)
+    except ValueError:
+        return None
+    return texts.cast(pa.float64())

@@ -212,6 +212,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
             nothing was published since the task last started over.
         schema: Set for the shards of a run: what its plan has left in `Source.schema`.
         stream: The one to plan or collect, if the source `has_streams`. Empty: all of them, as a single stream.
+        needs_schema: False if no sink stores types, so that the plan need not infer any.
 
     """
 
@@ -226,6 +227,7 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     replaced_positions: Mapping[str, Any] | None = None
     schema: Schema = Schema()
     stream: str = ""
+    needs_schema: bool = True
 
 
 class CollectContext(msgspec.Struct, frozen=True, kw_only=True):

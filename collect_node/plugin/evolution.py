@@ -10,6 +10,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     a value that does not fit an inferred column   widens the column if that is possible without loss
     any other value that does not fit              makes its record a dead letter
     a zero date that the sink cannot hold          becomes null, and is counted
+    "NA" from a CSV file, unless the column is text   becomes null, and is counted; an empty field is not counted
 
 Each change to an existing destination is reported to the user.
 """
@@ -44,6 +45,10 @@ def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
         values = list(chain.from_iterable(map(dict.values, records)))
         return {name: values[index :: len(names)] for index, name in enumerate(names)}
     return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
+
+
+def _list_null_texts(field: Field | None, column: Field) -> tuple[str, ...]:
+    return () if field is None or column.type.kind in ("text", "json") else field.null_texts
 
 
 def _keep_field(field: Field) -> Field:
@@ -110,14 +115,27 @@ class SchemaEvolution:
         fields = self._adopt_declared_fields(batch.schema)
         if any(name not in fields for name in table.column_names) or self._find_missing_columns(table.column_names):
             return None
+        self._changed_values = {}
         for index, name in enumerate(table.column_names):
             column, own = self.get_column(name), fields[name].type
             is_json_form = arrow.from_arrow_type(table[name].type) == types.TEXT and own.kind in ("binary", "json")
-            cast = None if is_json_form else arrow.cast_column(table[name], column.type)
+            cast = None if is_json_form else self._cast_column(table[name], fields[name], column)
             if cast is None or (cast.null_count and not column.nullable):
                 return None
             table = table.set_column(index, name, cast)
+        self._report_changed_values()
         return table
+
+    def _cast_column(self, values: "pa.ChunkedArray", field: Field, column: Field) -> "pa.ChunkedArray | None":
+        from collect_node.plugin import arrow
+
+        null_texts = _list_null_texts(field, column) if values.type == "string" else ()
+        cast = None if null_texts and column.type.kind == "interval" else arrow.cast_column(values, column.type)
+        if cast is not None or not null_texts:
+            return cast
+        for text, count in arrow.count_texts(values, null_texts).items():
+            self._count_null_texts(column, text, count)
+        return arrow.cast_column(arrow.replace_with_nulls(values, null_texts), column.type)
 
     def convert_batch(self, batch: Batch) -> dict[str, list[Any]]:
         """Return the values of each field of a batch, in the Python form of its column.
@@ -137,9 +155,12 @@ class SchemaEvolution:
         converted = {name: self._convert_field(name, fields.get(name), columns[name], errors) for name in columns}
         if errors:
             raise RecordsRefused([RecordError(batch.records[at], errors[at], code="type") for at in sorted(errors)])
+        self._report_changed_values()
+        return converted
+
+    def _report_changed_values(self) -> None:
         for (name, reason), count in self._changed_values.items():
             self._context.count_changed_values(name, reason, count)
-        return converted
 
     def _find_missing_columns(self, names: Collection[str]) -> list[str]:
         """Return the NOT NULL columns of the sink's own making that the fields do not fill."""
@@ -184,7 +205,7 @@ class SchemaEvolution:
         if (named := self._overrides.get(field.name)) is not None:
             field = Field(field.name, named, field.nullable)
         # The rows that the destination has already get null in the new column.
-        column = self._choose_field(replace(field, nullable=field.nullable or self._has_destination))
+        column = self._choose_field(replace(field, nullable=field.nullable or self._has_destination, null_texts=()))
         return self._change_column(column, "" if column.type == types.NULL else f"was added as {column.type}")
 
     def _widen_column(self, column: Field, wanted: Field, wider: Type | None = None) -> Field:
@@ -216,6 +237,9 @@ class SchemaEvolution:
         elif column.type == types.NULL and column.name not in self._fixed:
             column = self._widen_column(column, self._choose_field(Field(name, infer_type(values), inferred=True)))
         own = None if field is None or field.inferred else field.type
+        nulls = {text: count for text in _list_null_texts(field, column) if (count := values.count(text))}
+        if nulls:
+            values = [None if type(value) is str and value in nulls else value for value in values]
         converted, misfits = self._convert_values(column, own, values)
         while misfits and (own is None or self._context.legacy):
             pinned = column.name in self._fixed or name in self._overrides
@@ -223,6 +247,8 @@ class SchemaEvolution:
             if column == (column := self._widen_column(column, column, wider)):
                 break
             converted, misfits = self._convert_values(column, own, values)
+        for text, count in nulls.items():
+            self._count_null_texts(column, text, count)
         for index, reason in misfits.items():
             remedy = "change the column" if column.name in self._fixed else "name another type in the sink's `types`"
             shown = repr(values[index]) if isinstance(values[index], str) else str(values[index])
@@ -266,6 +292,10 @@ class SchemaEvolution:
             return self._on_special(column, target, value)
         self._count_changed_values(column, "a zero date was stored as null", 1)
         return None
+
+    def _count_null_texts(self, column: Field, text: str, count: int) -> None:
+        if text:  # an empty field is how CSV writes null
+            self._count_changed_values(column, f"the text {text} was stored as null", count)
 
     def _count_changed_values(self, column: Field, reason: str, count: int) -> None:
         if count:

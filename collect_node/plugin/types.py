@@ -102,6 +102,8 @@ class Field(msgspec.Struct, frozen=True, cache_hash=True):
         native: The system and its own declaration, such as `("postgresql", "inet")`. A sink of the same system uses it,
             so that a copy within one system is exact. Other sinks ignore it.
         inferred: The type was chosen from a sample of the values, so later values may not fit.
+        null_texts: For a format that has only text, such as CSV: the texts that a sink stores as null, unless its
+            column holds text.
 
     """
 
@@ -110,6 +112,7 @@ class Field(msgspec.Struct, frozen=True, cache_hash=True):
     nullable: bool = True
     native: tuple[str, str] | None = None
     inferred: bool = False
+    null_texts: tuple[str, ...] = ()
 
 
 class Schema(msgspec.Struct, frozen=True, cache_hash=True):

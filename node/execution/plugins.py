@@ -238,6 +238,7 @@ class JobPlugins:
 
     def build_request(self) -> CollectRequest:
         job, keyed = self.job, has_keys_in_all_sinks(self.spec)
+        sinks = [self._host.registry.get_sink(str(table["plugin"])) for table in self.spec.sink]
         return CollectRequest(
             task=job.key.task,
             run=job.key.run,
@@ -250,6 +251,7 @@ class JobPlugins:
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.stream_name,
+            needs_schema=not sinks or any(sink.typed for sink in sinks),
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:

@@ -3,8 +3,11 @@
 csv             the source and the sink for CSV
 csv_dialect     the options of the source, and the detection of the delimiter and the header
 csv_reader      parses the records of a CSV file
+csv_columns     parses blocks of CSV with Arrow
+json_types      the types of JSON and JSON Lines files
 json            the source for JSON documents
 jsonl           the source and the sink for JSON Lines
+jsonl_columns   parses blocks of JSON Lines into Arrow tables
 text            the source for lines of text, such as logs
 line_source     the base class of the sources that have one record in each line
 parquet_source  the source for Parquet

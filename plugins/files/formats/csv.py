@@ -18,12 +18,13 @@ import shutil
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Any, Literal, cast
 
-from collect_node.plugin import Batch, Checkpoint, Erasure, Permanent, Record, RecordError, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Erasure, Field, Permanent, Record, RecordError, SinkContext, types
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import MAX_FIELD_CHARS, CsvReader
-from plugins.files.reading.casts import build_cast
+from plugins.files.reading.casts import build_declared_cast, declare_fields
+from plugins.files.reading.inference import infer_text_type
 from plugins.files.reading.lines import build_boundaries, find_line_starts, read_blocks, split_evenly
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileSource
@@ -33,19 +34,34 @@ from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
 from plugins.formats import STANDARD, compile_layout
 
+MIN_SCAN_BYTES = 1 << 23
+"""From this size on, it pays to import pyarrow to find the ends of records."""
+
 
 class CsvSource(FileSource[CsvOptions]):
     """Records of CSV files, plain or compressed."""
 
     Reader = CsvReader
     suffixes = (".csv", ".tsv")
+    columnar = True
+
+    def _samples_types(self) -> bool:
+        return self.options.infer or bool(self.options.types)
+
+    def _infer_field(self, name: str, values: list[Any], *, is_partition: bool) -> Field:
+        options = self.options
+        if name in options.types:
+            return declare_fields(options.types)[name]
+        null_texts = () if is_partition else options.null_texts
+        return Field(name, infer_text_type(values, null_texts) if options.infer else types.TEXT, inferred=True)
 
     def _parse_partition_values(self, input_file: InputFile, flags: str) -> Record:
         """Apply the option `types` to partition columns too."""
         values, options = super()._parse_partition_values(input_file, flags), self.options
         for name in values.keys() & options.types.keys():
             value_layout = compile_layout(options.formats[name]) if name in options.formats else STANDARD
-            (values[name],), fits = build_cast(options.types[name], value_layout).convert_column([values[name]])
+            cast = build_declared_cast(options.types[name], value_layout, legacy=self.context.legacy)
+            (values[name],), fits = cast.convert_column([values[name]])
             if not fits:
                 raise Permanent(
                     f"{input_file.name}: the partition folder {name}: {values[name]}; correct types or formats",
@@ -77,8 +93,11 @@ class CsvSource(FileSource[CsvOptions]):
 
 def _find_record_starts(reader: CsvReader, targets: Sequence[int]) -> Iterator[int]:
     """Yield the first record boundary at or after each target. Parses up to the last target."""
+    is_large = targets[-1] - reader.position > MIN_SCAN_BYTES
     for target in targets:
         while reader.position < target:
+            if is_large:
+                reader.skip_regular_records(target)
             if not reader.skip_rows(max(1, min(2000, (target - reader.position) // 400))):
                 return
         yield reader.position

@@ -10,9 +10,10 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
-from plugins.files.reading.casts import DOMAINS, ColumnType
+from plugins.files.reading.casts import TypeName, check_type_names, get_domain
+from plugins.files.reading.inference import NULL_TEXTS
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import is_text_encoding
 
@@ -45,13 +46,16 @@ class CsvOptions(FileOptions, kw_only=True):
         about("The names of the columns, in order. Required unless `header` is `true`.", ["id", "city"]),
     ] = []
     types: Annotated[
-        dict[str, ColumnType],
+        dict[str, TypeName],
         about(
-            "The types of columns: `integer`, `number`, `boolean`, `date`, `timestamp` or `json`. All others "
-            "are `text`. In a column with a type, an empty field is null.",
-            {"price": "number", "sold": "date"},
+            "The types of columns, such as `text`, `integer`, `decimal(12,2)`, `date` or `json`. They override the "
+            "inferred types. In a column with a type, an empty field is null.",
+            {"price": "decimal(12,2)", "sold": "date"},
         ),
     ] = {}
+    infer: Annotated[
+        bool, about("Infer the types of the other columns, for sinks that store types. If not, they are text.", False)
+    ] = True
     encoding: Annotated[
         str, about("The encoding of the text. A byte order mark in the file overrides it.", "latin-1")
     ] = "utf-8"
@@ -71,6 +75,7 @@ class CsvOptions(FileOptions, kw_only=True):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_special_chars()
+        check_type_names(self.types)
         if self.header is True and self.columns:
             raise InvalidOption(
                 "columns",
@@ -91,8 +96,13 @@ class CsvOptions(FileOptions, kw_only=True):
         if not self.quoted_null and not self.null:
             yield report_ignored("quoted_null", "without null", 'name the texts that mean null: null = [""]')
 
+    @property
+    def null_texts(self) -> tuple[str, ...]:
+        """The texts that mean null in a column of numbers, times or booleans. The option `null` replaces them."""
+        return ("",) if self.null else NULL_TEXTS
+
     def _list_parsed_fields(self) -> set[str]:
-        return {name for name, kind in self.types.items() if kind in DOMAINS}
+        return {name for name, kind in self.types.items() if get_domain(kind) != ordering.STRING}
 
     def _check_special_chars(self) -> None:
         chars = {"delimiter": self.delimiter, "quotechar": self.quotechar, "escape": self.escape}

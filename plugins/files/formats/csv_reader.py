@@ -16,10 +16,11 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Permanent, Record, Rejected, ordering
+from collect_node.plugin import CollectContext, Field, Permanent, Record, Rejected, Schema, ordering, parse_type, types
 from plugins.files.formats import csv_dialect
 from plugins.files.formats.csv_dialect import CsvOptions
-from plugins.files.reading.casts import DOMAINS, Cast, build_cast
+from plugins.files.reading.blocks import TABLE_BLOCK_BYTES, BlockReader, cut_lines
+from plugins.files.reading.casts import build_declared_cast, declare_fields, get_domain
 from plugins.files.reading.lines import (
     BOM,
     HEAD_BYTES,
@@ -32,9 +33,11 @@ from plugins.files.reading.lines import (
     read_blocks_between,
 )
 from plugins.files.reading.shards import Segment
-from plugins.files.reading.source import SAMPLE_RECORDS, FilterFactory, ReadResult, SegmentReader
+from plugins.files.reading.source import SAMPLE_RECORDS, FilterFactory, ReadResult
+from plugins.files.stores.charset import is_ascii_superset
 from plugins.files.stores.inputs import build_file_changed_error
 from plugins.files.writing.partitions import parse_partition_path
+from plugins.formats import STANDARD, ValueLayout
 from plugins.selection import check_field_exists, choose_layout
 
 MAX_FIELD_CHARS = 1 << 24
@@ -55,7 +58,7 @@ MAX_STRUCT_COLUMNS = 1000
 """The struct type for a wider row takes too long to create."""
 
 
-class CsvReader(SegmentReader):
+class CsvReader(BlockReader):
     """Reads the records of one segment as dicts. `plugins.files.reading.shards` explains the positions."""
 
     options: CsvOptions
@@ -71,8 +74,8 @@ class CsvReader(SegmentReader):
         sample = self._peek_rows()
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
-        casts = {name: self._build_cast(name, sample) for name in typed if self.columns}
-        self._casts = [(self.columns.index(name), caster) for name, caster in casts.items()]
+        self._layouts = {name: self._choose_layout(name, sample) for name in typed if self.columns}
+        self._set_types(Schema(), legacy=False)
         if make_filter is not None and self.columns:
             self.selection = make_filter(lambda field: self._get_column_values(field, sample))
         self._index = 0 if self.selection is None else self.columns.index(self.selection.field)
@@ -80,6 +83,24 @@ class CsvReader(SegmentReader):
             self._seek_segment(segment)
         else:
             self._skip_to_record(segment.start or 0)
+
+    def prepare_output(self, context: CollectContext, *, legacy: bool) -> None:
+        super().prepare_output(context, legacy=legacy)
+        self._set_types(context.request.schema, legacy=legacy)
+
+    def _set_types(self, planned: Schema, *, legacy: bool) -> None:
+        """Set the casts and the schema. A column that the plan has not sampled is text."""
+        options, hints = self.options, {field.name: field.type for field in planned.fields}
+        self._casts = [
+            (self.columns.index(name), build_declared_cast(options.types[name], layout, legacy=legacy))
+            for name, layout in self._layouts.items()
+        ]
+        declared = declare_fields(options.types)
+        fields = (
+            declared.get(name) or Field(name, hints.get(name, types.TEXT), inferred=True, null_texts=options.null_texts)
+            for name in self.columns
+        )
+        self.schema = Schema() if legacy else Schema(tuple(fields))
 
     def _read_into_chunk(self, count: int, chunk: ReadResult) -> None:
         before = self._text.get_offset()
@@ -94,6 +115,50 @@ class CsvReader(SegmentReader):
         """Skip up to `count` records. Returns their number, which is 0 at the end."""
         rows, error = self._parse_rows(count)
         return len(rows) + bool(error)
+
+    def skip_regular_records(self, target: int) -> None:
+        """Move quickly towards an offset of a plain file, as long as the records are regular. It imports pyarrow."""
+        while self._can_parse_blocks() and (size := min(target - self.position, TABLE_BLOCK_BYTES)) > 0:
+            if not (block := self._cut_regular_records(cut_lines(self._peek_bytes(size), size, size))):
+                return
+            self._skip_block(len(block))
+            self.position += len(block)
+
+    # ---- blocks as tables
+
+    def _can_parse_blocks(self) -> bool:
+        options, dialect = self.options, self._dialect
+        is_ascii = (dialect.delimiter + options.quotechar).isascii() and is_ascii_superset(self._encoding)
+        return is_ascii and dialect.is_plain and self.line_end == b"\n" and bool(self.columns) and not options.trim
+
+    def _peek_bytes(self, size: int) -> bytes:
+        data = self._text.peek_bytes(size)
+        self._reset_parser()
+        return data
+
+    def _skip_block(self, size: int) -> None:
+        self._text.skip_bytes(size)
+        self._reset_parser()
+
+    def _cut_regular_records(self, block: bytes) -> bytes:
+        from plugins.files.formats.csv_columns import cut_regular_records
+
+        options = self.options
+        if any(mark and mark.encode(self._encoding, "replace") in block for mark in (options.escape, options.comment)):
+            return b""
+        return cut_regular_records(block, self._dialect.delimiter, options.quotechar)
+
+    def _parse_block(self, block: bytes) -> ReadResult:
+        from plugins.files.formats.csv_columns import convert_texts, has_row, parse_texts
+
+        block = self._cut_regular_records(block)
+        table = parse_texts(block, self._encoding, self.columns, self._dialect.delimiter, self.options.quotechar)
+        if table is None or (len(self._header) > 1 and has_row(table, self._header)):
+            return ReadResult()
+        result = self._build_block_result(table, len(block))
+        casts = [(index, cast, parse_type(cast.kind)) for index, cast in self._casts]
+        result.table = convert_texts(result.table, self._dialect.nulls, casts)
+        return result
 
     # ---- from the first byte to the first record
 
@@ -180,12 +245,12 @@ class CsvReader(SegmentReader):
         index = self.columns.index(field)
         return [row[index] for row in sample if len(row) > index and row[index] not in self.options.null]
 
-    def _build_cast(self, name: str, sample: Sequence[Sequence[str]]) -> Cast:
-        kind = self.options.types[name]
+    def _choose_layout(self, name: str, sample: Sequence[Sequence[str]]) -> ValueLayout:
         values = self._get_column_values(name, sample)
-        return build_cast(
-            kind, choose_layout(name, DOMAINS.get(kind, ordering.STRING), lambda _: values, self.options.formats)
-        )
+        domain = get_domain(self.options.types[name])
+        if domain == ordering.STRING:
+            return STANDARD
+        return choose_layout(name, domain, lambda _: values, self.options.formats)
 
     def _seek_segment(self, segment: Segment) -> None:
         """Go to the start of a segment of a plain file. Raises Permanent if the file has changed since the plan."""

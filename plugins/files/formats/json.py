@@ -18,16 +18,15 @@ from collect_node.plugin import Permanent, Rejected
 from collect_node.plugin.exact_json import from_json, has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from collect_node.plugin.ordering import get_column
+from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.reading.lines import MAX_LINE_BYTES, open_text, read_bytes
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import (
     PARSE_ROWS,
     SAMPLE_RECORDS,
-    FileOptions,
     FileSource,
     FilterFactory,
     ReadResult,
-    SegmentReader,
 )
 from plugins.files.stores.charset import UTF8
 
@@ -40,7 +39,7 @@ MIN_READ_BYTES = 1 << 18
 """The minimum size of a read, in bytes."""
 
 
-class JsonOptions(FileOptions, kw_only=True):
+class JsonOptions(TypedJsonOptions, kw_only=True):
     records: Annotated[
         str,
         about(
@@ -206,7 +205,7 @@ def _read_member_records(document: JsonScanner, path: Sequence[str], file_name: 
         )
 
 
-class JsonReader(SegmentReader):
+class JsonReader(TypedJsonReader):
     """Reads the records of one file. Positions count them."""
 
     options: JsonOptions
@@ -214,6 +213,7 @@ class JsonReader(SegmentReader):
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         if make_filter is not None:
             self.selection = make_filter(self._sample_field)
+        self._set_types(self._sample_field)
         self._document, self._source = self._open_document(self._exit_stack)
         self._ready: list[Any] = []
         while (left := (segment.start or 0) - self.position) > 0 and (skipped := self._take_elements(left)):
@@ -269,6 +269,9 @@ class JsonSource(FileSource[JsonOptions]):
     suffixes = (".json",)
     counts_records = True
     has_types = True
+
+    def _samples_types(self) -> bool:
+        return True
 
     def _split_segment(self, segment: Segment, size: float) -> list[Segment]:  # noqa: ARG002 -- it has no borders
         return [segment]

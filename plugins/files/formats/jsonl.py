@@ -14,8 +14,12 @@ import msgspec
 from collect_node.plugin import Erasure, Record, RecordError
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
+from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
-from plugins.files.reading.source import FileOptions, ReadResult
+from plugins.files.reading.blocks import BlockReader, count_lines
+from plugins.files.reading.lines import BOM, join_blocks
+from plugins.files.reading.shards import Segment
+from plugins.files.reading.source import FilterFactory, ReadResult
 from plugins.files.stores.inputs import InputFile
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
@@ -26,19 +30,50 @@ _decoder = msgspec.json.Decoder(Record)
 _decoder_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number)
 
 
-class JsonlOptions(FileOptions, kw_only=True):
+class JsonlOptions(TypedJsonOptions, kw_only=True):
     encoding: Annotated[str, about("The encoding of the text, if it is not UTF-8.", "utf-16")] = "utf-8"
 
 
-class JsonlReader(LineReader):
+def _has_object_per_line(text: bytes, lines: int) -> bool:
+    """Check that no record spans lines and no line is blank. `decode_lines` accepts both, and two records on a line."""
+    inner = text.count(b"}\r\n{" if text.endswith(b"\r\n") else b"}\n{")
+    return inner == lines - 1
+
+
+class JsonlReader(LineReader, TypedJsonReader, BlockReader):
     format_name = "JSON Lines"
+
+    def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
+        super()._open_segment(segment, make_filter)
+        self._set_types(self._sample_field)
+
+    def _can_parse_blocks(self) -> bool:
+        return self.line_end == b"\n" and bool(self.schema.fields)
+
+    def _peek_bytes(self, size: int) -> bytes:
+        self._block, self._at = join_blocks([self._block[self._at :]], self._source, size), 0
+        return self._block
+
+    def _skip_block(self, size: int) -> None:
+        self._at += size
+
+    def _parse_block(self, block: bytes) -> ReadResult:
+        """Expect the fields of the first record in all records."""
+        from plugins.files.formats.jsonl_columns import parse_records
+
+        text, lines, known = block.removeprefix(BOM), count_lines(block), self.schema.index_fields()
+        names = self._parse_line(text[: text.find(b"\n") + 1], ReadResult())
+        if not names or not names.keys() <= known.keys() or not _has_object_per_line(text, lines):
+            return ReadResult()
+        if self.selection is not None and self.selection.field.partition(".")[0] in self._casts:
+            return ReadResult()  # rows are selected by the values in the file
+        table = parse_records(text, tuple(known[name] for name in names), self._casts)
+        return ReadResult() if table is None or len(table) != lines else self._build_block_result(table, len(block))
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:
         decoder = _decoder_exactly if has_long_numbers(text) else _decoder
         with contextlib.suppress(*DECODE_ERRORS):
-            records = decoder.decode_lines(text)
-            # it also accepts records that span lines, and several on one line
-            if len(records) == lines:
+            if _has_object_per_line(text, lines) and len(records := decoder.decode_lines(text)) == lines:
                 return records
         single = (self._parse_line(line, chunk) for line in split_lines(text, self.line_end))
         return [record for record in single if record is not None]
@@ -46,7 +81,7 @@ class JsonlReader(LineReader):
     def _parse_line(self, line: bytes, chunk: ReadResult) -> Record | None:
         """Parse one line. Returns None for a blank or invalid line."""
         try:
-            return _decoder_exactly.decode(line) if line.strip() else None
+            return _decoder_exactly.decode(text) if (text := line.removeprefix(BOM)).strip() else None
         except DECODE_ERRORS as error:
             self.reject_line(line, str(error), chunk)
             return None
@@ -58,6 +93,10 @@ class JsonlSource(LineSource[JsonlOptions]):
     Reader = JsonlReader
     suffixes = (".jsonl", ".ndjson", ".json")
     has_types = True
+    columnar = True
+
+    def _samples_types(self) -> bool:
+        return True
 
     def _find_complete_end(self, input_file: InputFile) -> int:
         """Count a last line without a line end as complete if it is a JSON object."""

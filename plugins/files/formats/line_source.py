@@ -48,8 +48,9 @@ class LineReader(SegmentReader):
         input_file, start = segment.input_file, segment.start or 0
         stream, self.encoding, head = open_text(input_file, self._exit_stack, self.options.encoding, self.format_name)
         self.line_end = detect_line_end(head)
+        self._head = head
         if make_filter is not None:
-            self.selection = make_filter(lambda field: self._sample_field(head, field))
+            self.selection = make_filter(self._sample_field)
         if input_file.is_plain:
             end = input_file.size if segment.end is None else segment.end
             self._source, self.position = read_blocks_between(stream, self._name, start, end, self.line_end), start
@@ -76,8 +77,8 @@ class LineReader(SegmentReader):
             raw = line.decode(self.encoding, "replace").strip()[:MAX_RAW_CHARS]
             chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}"))
 
-    def _sample_field(self, head: bytes, field: str) -> list[Any]:
-        lines = head.removeprefix(BOM).split(self.line_end)[:SAMPLE_RECORDS]
+    def _sample_field(self, field: str) -> list[Any]:
+        lines = self._head.removeprefix(BOM).split(self.line_end)[:SAMPLE_RECORDS]
         return get_column(self._parse_lines(self.line_end.join(lines), len(lines), ReadResult()), field)
 
     def _take_lines(self, limit: int) -> tuple[bytes, int]:

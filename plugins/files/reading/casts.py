@@ -3,39 +3,41 @@
 import contextlib
 import functools
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, get_args
 
-from collect_node.plugin import ordering
-from collect_node.plugin.exact_json import FLOAT_DIGITS, from_json
+from collect_node.plugin import Field, InvalidOption, ordering, parse_type, types
+from collect_node.plugin.exact_json import FLOAT_DIGITS, from_json, to_text
 from collect_node.plugin.options import formerly
+from collect_node.plugin.values import BOOLEAN_WORDS, build_converter, to_json_value
 from plugins import formats
 
 ColumnType = Annotated[
     Literal["text", "integer", "number", "boolean", "date", "timestamp", "json"],
     formerly(timestamp="instant"),
 ]
+TypeName = Annotated[str, formerly(timestamp="instant")]
+"""A type in an option, in the words of `parse_type`. Check it with `check_type_names`."""
 DOMAINS: dict[str, int] = {
-    "integer": ordering.NUMBER,
-    "number": ordering.NUMBER,
-    "date": ordering.INSTANT,
-    "timestamp": ordering.INSTANT,
+    **dict.fromkeys(("integer", "number", "decimal", *types.INTEGER_RANGES, *types.FLOAT_KINDS), ordering.NUMBER),
+    **dict.fromkeys(("date", "datetime", "timestamp"), ordering.INSTANT),
 }
 """The types whose values may be written in several layouts, and the domain of their values."""
 
-_BOOLEAN_WORDS = {
-    **dict.fromkeys(("true", "t", "yes", "y", "1", "on"), True),
-    **dict.fromkeys(("false", "f", "no", "n", "0", "off"), False),
-}
+_PLAIN_WORDS = get_args(get_args(ColumnType)[0])
 
 
 class Cast(NamedTuple):
-    """`parse(text)`: the value of a text; raises ValueError. `parse_all`: the same for a column, faster; or None."""
+    """`parse(text)`: the value of a text; raises ValueError. `parse_all`: the same for a column, faster; or None.
 
-    kind: ColumnType
+    `is_standard`: the texts are not written in a special format.
+    """
+
+    kind: str
     parse: Callable[[str], Any]
     parse_all: Callable[[Sequence[str]], list[Any]] | None = None
+    is_standard: bool = True
 
     def convert_column(self, texts: Sequence[str | None]) -> tuple[list[Any], bool]:
         """Return the values, and whether all texts converted. A text that does not gives a ValueError in its place.
@@ -48,11 +50,31 @@ class Cast(NamedTuple):
         values = [None if text is None or not text.strip() else self._parse_or_return_error(text) for text in texts]
         return values, not any(isinstance(value, ValueError) for value in values)
 
-    def _parse_or_return_error(self, text: str) -> Any:
+    def convert_json_values(self, values: Sequence[Any]) -> tuple[list[Any], bool]:
+        """Do the same for values from a JSON file. Any value is valid as json, and an empty text as text."""
+        target = parse_type(self.kind)
+        if target == types.JSON:
+            return list(values), True
+        convert = build_converter(target)
+
+        def convert_value(value: Any) -> Any:
+            if target.kind == "text" or (not isinstance(value, str) and get_domain(self.kind) != ordering.INSTANT):
+                return to_json_value(convert(value))
+            return self.parse(text) if (text := to_text(value)).strip() else None
+
+        results = [None if value is None else self._parse_or_return_error(value, convert_value) for value in values]
+        return results, not any(isinstance(value, ValueError) for value in results)
+
+    def _parse_or_return_error(self, value: Any, parse: Callable[[Any], Any] | None = None) -> Any:
         try:
-            return self.parse(text)
-        except ValueError:
-            return ValueError(f"{text[:100]!r} is not {_TYPE_DESCRIPTIONS[self.kind]}")
+            return (parse or self.parse)(value)
+        except ValueError as error:
+            shown = repr(to_text(value)[:100])
+            if self.kind == "date" and "rounded" in str(error):
+                return ValueError(f"{shown} has a time of day; use the type datetime or timestamp")
+            if self.kind in _TYPE_DESCRIPTIONS:
+                return ValueError(f"{shown} is not {_TYPE_DESCRIPTIONS[self.kind]}")
+            return ValueError(f"{shown} does not fit into {self.kind}: {error}")
 
 
 _TYPE_DESCRIPTIONS = {
@@ -81,6 +103,61 @@ def build_cast(kind: ColumnType, layout: formats.ValueLayout) -> Cast:
             return Cast(kind, from_json)
         case _:
             return Cast(kind, str)
+
+
+def check_type_names(names: Mapping[str, str]) -> None:
+    """Raise InvalidOption if the option `types` has a word that is not a type."""
+    for field, name in names.items():
+        try:
+            parse_type(name)
+        except ValueError:
+            raise InvalidOption("types", f"{field}: {name[:100]!r} is not a type", allowed=types.TYPE_WORDS) from None
+
+
+def declare_fields(names: Mapping[str, str]) -> dict[str, Field]:
+    """Return the fields that the option `types` declares, by name."""
+    return {field: Field(field, parse_type(name)) for field, name in names.items()}
+
+
+def get_domain(name: str) -> int:
+    """Return the domain of the values of a type. It is STRING if they have only one layout."""
+    return DOMAINS.get(parse_type(name).kind, ordering.STRING)
+
+
+def build_declared_cast(name: str, layout: formats.ValueLayout, *, legacy: bool = False) -> Cast:
+    """Build the cast to a type of the option `types`. It gives values in JSON form.
+
+    `legacy`: a date drops its time of day, as in version 1.0.0.
+    """
+    is_standard = layout is formats.STANDARD
+    if name in _PLAIN_WORDS and (legacy or name != "date"):
+        return build_cast(name, layout)._replace(is_standard=is_standard)  # type: ignore[arg-type]  # checked above
+    target, domain = parse_type(name), get_domain(name)
+    convert, is_json = build_converter(target), target.kind in ("json", *types.NESTED_KINDS)
+
+    def parse(text: str) -> Any:
+        if domain == ordering.INSTANT:
+            with contextlib.suppress(ValueError):  # otherwise it may be a special value, such as "infinity"
+                text = _parse_timestamp(layout, text, date_only=False)
+        elif domain == ordering.NUMBER:
+            text = _standardize_number(layout, text)
+        return to_json_value(convert(from_json(text) if is_json else text))
+
+    def parse_layout(text: str) -> Any:
+        if layout.read(text) is None:
+            raise ValueError(f"it is not written as {layout.name}")
+        return parse(text)
+
+    chosen = parse if is_standard else parse_layout
+    return Cast(name, functools.lru_cache(1 << 16)(chosen) if domain == ordering.INSTANT else chosen, None, is_standard)
+
+
+def _standardize_number(layout: formats.ValueLayout, text: str) -> str:
+    """Remove the separators of thousands and leading zeros, and keep all other digits."""
+    if layout.name in (formats.COMMA, formats.POINT):
+        whole, separator, fraction = text.strip().partition("," if layout.name == formats.COMMA else ".")
+        text = re.sub(r"[^\d+-]", "", whole) + (separator and ".") + fraction
+    return re.sub(r"^(\s*[+-]?)0+(?=\d)", r"\1", text)
 
 
 def infer_type(values: Iterable[Any]) -> str:
@@ -146,7 +223,7 @@ def _parse_number(layout: formats.ValueLayout, text: str, *, whole: bool) -> int
 
 
 def _parse_boolean(text: str) -> bool:
-    if (value := _BOOLEAN_WORDS.get(text.strip().lower())) is None:
+    if (value := BOOLEAN_WORDS.get(text.strip().lower())) is None:
         raise ValueError
     return value
 

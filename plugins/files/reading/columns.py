@@ -4,16 +4,26 @@ It imports pyarrow, so import it only where a reader has made `Columns`.
 """
 
 import collections
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node.plugin import Columns, Dropped, ordering
-from collect_node.plugin.arrow import list_json_values
+from collect_node.plugin import Columns, Dropped, Type, ordering
+from collect_node.plugin.arrow import build_array, list_json_values, require_arrow_value
+from collect_node.plugin.values import build_converter
 from plugins.files.writing.partitions import report_unused_value
 from plugins.selection import RecordFilter
+
+
+def build_column(values: Sequence[Any], target: Type) -> pa.Array | None:
+    """Build a column from values in JSON form. Returns None if Arrow cannot hold one of them exactly."""
+    convert = build_converter(target, require_arrow_value)
+    try:
+        return build_array([None if value is None else convert(value) for value in values], target)
+    except (ValueError, OverflowError):
+        return None
 
 
 def list_field_values(table: pa.Table, field: str) -> list[Any]:

@@ -103,6 +103,15 @@ def read_blocks(
         yield b"".join(rest)
 
 
+def join_blocks(first: Sequence[bytes], source: Iterator[bytes], size: int) -> bytes:
+    """Join the `first` blocks with as many from the source as are needed to reach `size` bytes."""
+    blocks, total = list(filter(None, first)), sum(map(len, first))
+    while total < size and (block := next(source, None)) is not None:
+        blocks.append(block)
+        total += len(block)
+    return b"".join(blocks)
+
+
 def drop_last_lines(source: Iterator[bytes], lines: int, end: bytes) -> Iterator[bytes]:
     pending = b""
     for block in source:
@@ -183,6 +192,14 @@ def find_line_starts(input_file: InputFile, targets: Sequence[int], end: bytes) 
     return starts
 
 
+def find_sample_offsets(input_file: InputFile, start: int, length: int, places: int) -> list[int]:
+    """Return the starts of lines at even distances after `start`. The last one is about `length` bytes after it."""
+    with input_file.open() as stream:
+        line_end = detect_line_end(stream.read(HEAD_BYTES))
+    targets = [*split_evenly(start, start + length, places - 1), start + length]
+    return find_line_starts(input_file, targets, line_end)
+
+
 def read_bytes(stream: IO[bytes], name: str, limit: int | None = None, size: int = BLOCK_BYTES) -> bytes:
     """Read up to `size` bytes, and at most `limit`. Raises CollectError, also if the stream ends before `limit`."""
     if limit == 0:
@@ -224,6 +241,8 @@ class LineDecoder:
         self._exact = preprocess is None and _preserves_length(encoding)
         self._bytes_read = start
         self._rewound: collections.deque[DecodedBlock] = collections.deque()
+        self._peeked = b""
+        """Bytes that were taken from the source, but not decoded. They follow `_rewound`."""
         self._piece = DecodedBlock(b"", "", start)
         self.set_mark()
         self.reread = 0
@@ -292,6 +311,24 @@ class LineDecoder:
             self.set_mark()
         return 0
 
+    def peek_bytes(self, size: int) -> bytes:
+        """Return the next lines undecoded, at least `size` bytes or all. Call `iter_lines` again afterwards."""
+        piece, offset = self._piece, self.get_offset()
+        unread = [piece.block[offset - piece.behind :], *(piece.block for piece in self._rewound), self._peeked]
+        self._rewound.clear()
+        self._peeked = join_blocks(unread, self._source, size)
+        self._move_to_offset(offset)
+        return self._peeked
+
+    def skip_bytes(self, size: int) -> None:
+        """Consume the first bytes that `peek_bytes` has just returned."""
+        self._peeked = self._peeked[size:]
+        self._move_to_offset(self._bytes_read + size)
+
+    def _move_to_offset(self, offset: int) -> None:
+        self._bytes_read, self._piece = offset, DecodedBlock(b"", "", offset)
+        self.set_mark()
+
     def _iter_buffers(self) -> Iterator[io.StringIO]:
         yield self._piece.lines
         while self._next_block():
@@ -301,8 +338,8 @@ class LineDecoder:
         """Go to the next piece. Returns False at the end."""
         if self._rewound:
             self._piece = self._rewound.popleft()
-        elif (block := next(self._source, None)) is not None:
-            self._piece = self._decode_block(block)
+        elif (block := self._peeked or next(self._source, None)) is not None:
+            self._piece, self._peeked = self._decode_block(block), b""
         else:
             return False
         self._since_mark.append(self._piece)

@@ -44,11 +44,11 @@ from collect_node.plugin import (
     ordering,
     types,
 )
+from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
 from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node.plugin.tree import is_pattern
-from collect_node.plugin.values import infer_type as infer_value_type
-from plugins.files.reading.casts import infer_type
-from plugins.files.reading.lines import find_complete_end
+from collect_node.plugin.values import infer_type
+from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.seen_files import find_unread_segments
 from plugins.files.reading.shards import (
     Segment,
@@ -99,7 +99,12 @@ PARSE_ROWS = 200
 BATCH_RECORDS = 500
 """Records of a batch, unless the format or the task overrides it. More do not fit into that cache either."""
 SAMPLE_RECORDS = 200
-"""Records sampled to learn a file's fields and types."""
+"""Records sampled to learn a file's fields and formats."""
+SCHEMA_SAMPLE_BYTES = 1 << 20
+"""Bytes from which the plan infers types, in all files together. They take about 50 ms."""
+SCHEMA_SAMPLE_FILES = 32
+SCHEMA_SAMPLE_PLACES = 8
+"""If there are fewer files than this, the sample comes from several places in each."""
 MAX_SEEN_FILES = 100_000
 """Files whose ends a task remembers. Each costs some 50 bytes in the ledger, and in the message that starts a run."""
 
@@ -239,6 +244,10 @@ class SegmentReader:
         chunk = ReadResult()
         if self.columnar and self._read_table(max_records, size, chunk):
             return chunk
+        return self._read_rows(max_records, size)
+
+    def _read_rows(self, max_records: int, size: int) -> ReadResult:
+        chunk = ReadResult()
         while chunk.size < size and (left := max_records - len(chunk.records)) > 0:
             count = max(1, min(self.parse_rows, left, int((size - chunk.size) / self._mean_record_bytes)))
             if self._end is not None:
@@ -322,7 +331,7 @@ class PartitionReader(SegmentReader):
         if self.schema.fields:
             own, planned = self.schema.index_fields(), context.request.schema.index_fields()
             for name, value in self._values.items():
-                own.setdefault(name, planned.get(name) or Field(name, infer_value_type([value]), inferred=True))
+                own.setdefault(name, planned.get(name) or Field(name, infer_type([value]), inferred=True))
             self.schema = Schema(tuple(own.values()), self.schema.key)
 
     def read_chunk(self, max_records: int, size: int) -> ReadResult:
@@ -394,11 +403,14 @@ class FileSource(Source[FileOptionsT]):
         await asyncio.to_thread(self._sample_records)
 
     async def discover(self) -> list[Stream]:
-        """List all files as one stream, with the types that the values of the first records fit in."""
-        records = await asyncio.to_thread(self._sample_records)
-        names = dict.fromkeys(itertools.chain.from_iterable(records))
-        fields = {name: infer_type(record.get(name) for record in records) for name in names}
-        return [Stream(name=self.options.path, fields=fields)]
+        """List all files as one stream, with the types of a sample."""
+        return [Stream(name=self.options.path, schema=await asyncio.to_thread(self._discover_schema))]
+
+    def _discover_schema(self) -> Schema:
+        self._sample_records()  # it raises the errors that the sample ignores
+        inputs = list_inputs(self._location, self._input_options)
+        self._column_flags = self._flag_partition_columns(inputs)
+        return self._infer_schema([self._pin_whole_file(input_file) for input_file in _spread_evenly(inputs)])
 
     def _sample_records(self) -> list[Record]:
         """Return the first records of the first file that has any."""
@@ -507,6 +519,59 @@ class FileSource(Source[FileOptionsT]):
             schema=reader.schema,
         )
 
+    # ---- types
+
+    def _samples_types(self) -> bool:
+        """Check whether the plan infers a schema, because the format declares none."""
+        return False
+
+    def _infer_field(self, name: str, values: list[Any], *, is_partition: bool) -> Field:  # noqa: ARG002 -- for others
+        return Field(name, infer_type(values), inferred=True)
+
+    def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
+        if request.needs_schema and not self.context.legacy and self._samples_types():
+            self.schema = self._infer_schema(segments)
+
+    def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
+        """Infer the types from a sample that is spread over the segments, and from all their partition folders."""
+        sampled, declared, columns = _spread_evenly(segments), dict[str, Field](), dict[str, list[Any]]()
+        for segment in sampled:
+            with contextlib.suppress(Permanent):  # the shard of that file reports it
+                for schema, records in self._read_samples(segment, len(sampled)):
+                    declared |= {field.name: field for field in schema.fields if not field.inferred}
+                    if len(set(itertools.chain(columns, *records))) > MAX_FIELDS:
+                        return Schema()
+                    for name, values in (
+                        {field.name: [] for field in schema.fields} | transpose_records(records)
+                    ).items():
+                        columns.setdefault(name, []).extend(values)
+        in_files = set(columns)
+        for segment in segments if self.options.hive_partitioning else ():
+            for name, value in self._parse_partition_values(segment.input_file, self._column_flags).items():
+                if name not in in_files:
+                    columns.setdefault(name, []).append(value)
+        return Schema(
+            tuple(
+                declared.get(name) or self._infer_field(name, values, is_partition=name not in in_files)
+                for name, values in columns.items()
+            )
+        )
+
+    def _read_samples(self, segment: Segment, files: int) -> Iterator[tuple[Schema, list[Record]]]:
+        """Yield this segment's share of the sample: all its records, or those at a few places from start to end."""
+        size, places = SCHEMA_SAMPLE_BYTES // files, SCHEMA_SAMPLE_PLACES // files
+        offsets: list[int] = []
+        if segment.input_file.is_plain and segment.size > size and places > 1:
+            size //= places
+            offsets = find_sample_offsets(segment.input_file, segment.start or 0, segment.size - size, places)
+        for start in (segment.start, *offsets):
+            with contextlib.closing(
+                self.Reader(Segment(segment.input_file, start, segment.end), self.options)
+            ) as reader:
+                if start in offsets:  # it may lie inside a quoted field, whose lines are not records
+                    reader.read_chunk(SAMPLE_RECORDS, size // 8)
+                yield reader.schema, reader.read_chunk(size, size).records
+
     # ---- planning
 
     def _plan_run(self, request: CollectRequest) -> list[ShardPlan]:
@@ -516,7 +581,9 @@ class FileSource(Source[FileOptionsT]):
         self.planned_bytes = sum(input_file.size for input_file in inputs)
         size = self.planned_bytes / wanted if wanted else DEFAULT_SHARD_BYTES
         if request.mode == "full":
-            return self._plan_shards([self._pin_whole_file(input_file) for input_file in inputs], size)
+            whole = [self._pin_whole_file(input_file) for input_file in inputs]
+            self._plan_schema(request, whole)
+            return self._plan_shards(whole, size)
         seen_files = request.source_state
         new, replaced, self.source_state = find_unread_segments(
             inputs, seen_files, self._find_complete_end, self._offset_to_position
@@ -528,11 +595,12 @@ class FileSource(Source[FileOptionsT]):
                 code="too-many-files",
             )
         if request.range is None:
+            self._plan_schema(request, replaced + new)
             plans = self._plan_shards(replaced, size)
             return plans + self._plan_shards(new, size, first=len(plans), flags="n")
-        plans = []
-        if request.ranges or not seen_files:
-            plans = self._plan_slices(request.range.field, slice_range(request), inputs, size)
+        whole = [self._pin_whole_file(input_file) for input_file in inputs] if request.ranges or not seen_files else []
+        self._plan_schema(request, whole or new)
+        plans = self._plan_slices(request.range.field, slice_range(request), whole, size) if whole else []
         late = self._plan_shards(new, size, first=len(plans), flags="nr") if seen_files else []
         return plans + late
 
@@ -577,9 +645,8 @@ class FileSource(Source[FileOptionsT]):
         return [pin_segment(input_file, start, end) for start, end in itertools.pairwise(points)]
 
     def _plan_slices(
-        self, field: str, slices: list[tuple[Any, Any]], inputs: list[InputFile], size: float
+        self, field: str, slices: list[tuple[Any, Any]], whole: list[Segment], size: float
     ) -> list[ShardPlan]:
-        whole = [self._pin_whole_file(input_file) for input_file in inputs]
         parts = [whole] * len(slices)
         if len(slices) >= MIN_SLICES_TO_SCAN:
             parts = [[] for _ in slices]
@@ -588,7 +655,9 @@ class FileSource(Source[FileOptionsT]):
                     parts[index] += [pin_segment(segment.input_file, start, end) for start, end in spans]
         plans: list[ShardPlan] = []
         for number, covers in enumerate(slices):
-            slice_segments = parts[number] or [make_empty_segment(inputs[0])]  # a part without rows is covered too
+            slice_segments = parts[number] or [
+                make_empty_segment(whole[0].input_file)
+            ]  # a part without rows is covered too
             plans += self._plan_shards(
                 slice_segments, size, first=len(plans), flags="" if number else "r", covers=covers
             )
@@ -654,6 +723,13 @@ class FileSource(Source[FileOptionsT]):
     def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"
         return build_file_changed_error(f"path {self.options.path!r}", change)
+
+
+def _spread_evenly(files: Sequence[Result]) -> Sequence[Result]:
+    """Choose the files to sample, including the first and the last."""
+    if len(files) <= SCHEMA_SAMPLE_FILES:
+        return files
+    return [files[index * (len(files) - 1) // (SCHEMA_SAMPLE_FILES - 1)] for index in range(SCHEMA_SAMPLE_FILES)]
 
 
 class SliceFinder:

@@ -89,3 +89,9 @@ class Utf8Transcoder(io.RawIOBase):
     def close(self) -> None:
         self._stream.close()
         super().close()
+
+
+@functools.lru_cache(maxsize=16)
+def is_ascii_superset(encoding: str) -> bool:
+    """Check whether each byte below 128 is always its ASCII character, as in UTF-8 and the Western code pages."""
+    return codecs.lookup(encoding).name.startswith(("utf-8", "ascii", "iso8859", "cp125", "cp437", "cp85", "mac-roman"))

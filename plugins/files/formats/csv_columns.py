@@ -1,0 +1,95 @@
+"""Parses blocks of CSV with Arrow. It imports pyarrow.
+
+Arrow accepts more than Python's reader does, such as text after a closing quote, and it turns a blank line into a row.
+So a block must first match the grammar of RFC 4180, in which the two agree. Arrow reads all columns as text.
+"""
+
+import functools
+from collections.abc import Collection, Sequence
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.csv
+
+from collect_node.plugin import Type
+from collect_node.plugin.arrow import cast_column, replace_with_nulls
+from plugins.files.reading.casts import Cast
+from plugins.files.reading.columns import build_column
+from plugins.files.reading.lines import BOM
+
+
+def cut_regular_records(block: bytes, delimiter: str, quote: str) -> bytes:
+    """Return the whole records of a block of lines. Returns b"" if they do not all match the grammar."""
+    if _matches_grammar(block, delimiter, quote):
+        return block
+    if not quote or block.count(quote.encode()) % 2 == 0:
+        return b""
+    end, quotes = len(block), 1
+    while quotes % 2:  # the block ends inside a quoted field
+        start = block.rfind(b"\n", 0, block.rfind(quote.encode(), 0, end)) + 1
+        end, quotes = start, quotes + block.count(quote.encode(), start, end)
+    return block[:end] if end and _matches_grammar(block[:end], delimiter, quote) else b""
+
+
+def _matches_grammar(block: bytes, delimiter: str, quote: str) -> bool:
+    offsets = pa.array([0, len(block)], pa.int32()).buffers()[1]
+    text = pa.Array.from_buffers(pa.binary(), 1, [None, offsets, pa.py_buffer(block)])
+    return bool(pc.match_substring_regex(text, _build_grammar(delimiter, quote))[0].as_py())
+
+
+@functools.lru_cache(maxsize=16)
+def _build_grammar(delimiter: str, quote: str) -> str:
+    """Build the pattern for records. A quote inside a field without quotes is an ordinary character."""
+    comma, mark = (rf"\x{ord(char):02x}" if char else "" for char in (delimiter, quote))
+    field = rf"[^{mark}{comma}\r\n\x00][^{comma}\r\n\x00]*"
+    if quote:
+        field = rf"(?:{field}|(?:{mark}[^{mark}\x00]*{mark})+)"
+    record = rf"(?:{field}|(?:(?:{field})?{comma})+(?:{field})?)"
+    return rf"\A(?:{record}\r?\n)*(?:{record})?\z"
+
+
+def parse_texts(block: bytes, encoding: str, names: Sequence[str], delimiter: str, quote: str) -> pa.Table | None:
+    """Parse regular records into text columns. Returns None if a row has another width, or does not decode."""
+    try:
+        if not block.isascii():
+            text = block.decode(encoding)
+            block = block if encoding == "utf-8" else text.encode()
+        if block.startswith(BOM):  # Arrow would remove it
+            return None
+        return pyarrow.csv.read_csv(
+            pa.BufferReader(block),
+            pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=len(block) + 1),
+            pyarrow.csv.ParseOptions(delimiter, quote or False, newlines_in_values=True),
+            pyarrow.csv.ConvertOptions(check_utf8=False, column_types=dict.fromkeys(names, pa.string())),
+        )
+    except (UnicodeError, pa.ArrowException):
+        return None
+
+
+def has_row(table: pa.Table, row: Sequence[str]) -> bool:
+    """Check whether a table of texts contains this row."""
+    for index, value in enumerate(row):
+        if not pc.any(matches := pc.equal(table.column(index), value)).as_py():
+            return False
+        table = table.filter(matches)
+    return True
+
+
+def convert_texts(table: pa.Table, nulls: Collection[str], casts: Sequence[tuple[int, Cast, Type]]) -> pa.Table | None:
+    """Apply the options `null` and `types`. Returns None if a value does not fit."""
+    columns = [replace_with_nulls(column, nulls) for column in table.columns] if nulls else table.columns
+    for index, cast, target in casts:
+        if (column := _cast_texts(replace_with_nulls(columns[index], [""]), cast, target)) is None:
+            return None
+        columns[index] = column
+    return pa.table(columns, table.column_names)
+
+
+def _cast_texts(texts: pa.ChunkedArray, cast: Cast, target: Type) -> pa.ChunkedArray | None:
+    is_verbatim = target.kind in ("text", "interval")  # Arrow would keep a value of only spaces
+    if cast.is_standard and not is_verbatim and (column := cast_column(texts, target)) is not None:
+        return column
+    distinct = pc.unique(texts)
+    values, fits = cast.convert_column(distinct.to_pylist())
+    converted = build_column(values, target) if fits else None
+    return None if converted is None else pc.take(converted, pc.index_in(texts, distinct))
