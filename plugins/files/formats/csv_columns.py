@@ -59,7 +59,7 @@ def parse_texts(block: bytes, encoding: str, names: Sequence[str], delimiter: st
         return pyarrow.csv.read_csv(
             pa.BufferReader(block),
             pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=len(block) + 1),
-            pyarrow.csv.ParseOptions(delimiter, quote or False, newlines_in_values=True),
+            pyarrow.csv.ParseOptions(delimiter=delimiter, quote_char=quote or False, newlines_in_values=True),
             pyarrow.csv.ConvertOptions(check_utf8=False, column_types=dict.fromkeys(names, pa.string())),
         )
     except (UnicodeError, pa.ArrowException):

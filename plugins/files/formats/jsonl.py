@@ -67,7 +67,7 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
             return ReadResult()
         if self.selection is not None and self.selection.field.partition(".")[0] in self._casts:
             return ReadResult()  # rows are selected by the values in the file
-        table = parse_records(text, tuple(known[name] for name in names), self._casts)
+        table = parse_records(text, tuple(field for field in self.schema.fields if field.name in names), self._casts)
         return ReadResult() if table is None or len(table) != lines else self._build_block_result(table, len(block))
 
     def _parse_lines(self, text: bytes, lines: int, chunk: ReadResult) -> list[Record]:

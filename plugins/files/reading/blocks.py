@@ -51,6 +51,8 @@ class BlockReader(SegmentReader):
             block = cut_lines(data, wanted, limit - chunk.scanned)
             if not block or (parsed := self._parse_block(block)).table is None:
                 break
+            if tables and tables[0].schema != parsed.table.schema:
+                break
             self._skip_block(parsed.size)
             self.position += parsed.size if self._input_file.is_plain else parsed.scanned
             chunk.scanned, chunk.size = chunk.scanned + parsed.scanned, chunk.size + parsed.size
