@@ -217,7 +217,7 @@ def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None
 def replace_with_nulls(texts: pa.ChunkedArray, null_texts: Collection[str]) -> pa.ChunkedArray:
     """Return a column of text with null in place of each of `null_texts`."""
     is_null = pc.is_in(texts, pa.array(null_texts, pa.string()))
-    return pc.if_else(is_null, None, texts) if pc.any(is_null).as_py() else texts
+    return pc.if_else(is_null, pa.scalar(None, pa.string()), texts) if pc.any(is_null).as_py() else texts
 
 
 def count_texts(texts: pa.ChunkedArray, wanted: Collection[str]) -> dict[str, int]:
@@ -274,7 +274,7 @@ def _parse_decimals(texts: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | N
     precision, scale, arrow_type = target.precision or 0, target.scale, to_arrow_type(target)
     if 0 < scale < precision <= 38:
         marks = pc.binary_slice(texts.cast(pa.binary()), -scale - 1, -scale)
-        if pc.all(pc.equal(marks, b".")).as_py():
+        if pc.all(pc.equal(marks, pa.scalar(b".", pa.binary()))).as_py():
             digits = pc.binary_replace_slice(texts, -scale - 1, -scale, "")
             if _are_plain_digits(digits, scale + 1, min(precision, 18)):
                 unscaled = digits.cast(pa.int64()).cast(pa.decimal128(19))
@@ -288,7 +288,7 @@ def _parse_floats(texts: pa.ChunkedArray) -> pa.ChunkedArray | None:
     """Parse numbers. A text with more digits than a float always keeps must be the shortest text of its float."""
     if not _match_texts(texts, r"-?(0|[1-9]\d*)(\.\d+)?([eE][+-]?\d\d?)?|NaN|nan"):
         return None
-    long = texts.filter(pc.greater(pc.binary_length(texts), FLOAT_DIGITS))
+    long = texts.filter(pc.greater(pc.binary_length(texts), pa.scalar(FLOAT_DIGITS, pa.int32())))
     others = long.filter(pc.not_equal(long.cast(pa.float64()).cast(pa.string()), long))
     try:
         for text in pc.unique(others).to_pylist():

@@ -69,7 +69,7 @@ def parse_texts(block: bytes, encoding: str, names: Sequence[str], delimiter: st
 def has_row(table: pa.Table, row: Sequence[str]) -> bool:
     """Check whether a table of texts contains this row."""
     for index, value in enumerate(row):
-        if not pc.any(matches := pc.equal(table.column(index), value)).as_py():
+        if not pc.any(matches := pc.equal(table.column(index), pa.scalar(value, pa.string()))).as_py():
             return False
         table = table.filter(matches)
     return True

@@ -59,9 +59,9 @@ class BlockReader(SegmentReader):
             chunk.dropped += parsed.dropped
             tables.append(parsed.table)
         if tables:
-            import pyarrow as pa
+            from pyarrow import concat_tables
 
-            chunk.table = pa.concat_tables(tables)
+            chunk.table = concat_tables(tables)
         return bool(tables)
 
     def _convert_integers(self, records: list[Record]) -> None:

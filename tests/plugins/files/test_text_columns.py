@@ -1,4 +1,4 @@
-"""CSV and JSON Lines give the same rows and dead letters as columns and as rows. Python's csv and json are the oracle."""
+"""CSV and JSON Lines give the same rows and dead letters on both paths. Python's csv and json are the oracle."""
 
 import csv
 import gzip
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pyarrow  # noqa: F401 -- small files are read as columns only if it is imported already
+import pyarrow as pa  # noqa: F401 -- small files are read as columns only if it is imported already
 import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
@@ -135,7 +135,9 @@ async def test_both_paths_read_polluted_csv_alike(
     polluted = b"".join(data.draw(st.permutations(rows + data.draw(st.lists(odd, max_size=4)))))
     content = header + polluted.removesuffix(data.draw(st.sampled_from([b"", end.encode()])))
     clean = header + b"1,1.50,0.5,2024-01-01,x\n2,2.50,0.25,2024-01-02,y\n"
-    await compare_paths(CsvSource, content, clean, data, delimiter=",", header="skip", columns=[*COLUMN_TYPES], **options)
+    await compare_paths(
+        CsvSource, content, clean, data, delimiter=",", header="skip", columns=[*COLUMN_TYPES], **options
+    )
 
 
 @generated
@@ -155,11 +157,12 @@ async def test_the_columns_have_the_values_that_python_reads(records: list[dict[
     text = f"{','.join(COLUMN_TYPES)}\n".encode() + b"".join(map(format_csv, records))
     json_lines = [format_json(record) + b"\n" for record in records]
     with tempfile.TemporaryDirectory() as name:
-        Path(name, "x.csv").write_bytes(text)
-        Path(name, "x.jsonl").write_bytes(b"".join(json_lines))
+        folder = Path(name)
+        (folder / "x.csv").write_bytes(text)
+        (folder / "x.jsonl").write_bytes(b"".join(json_lines))
         as_text = dict.fromkeys(COLUMN_TYPES, "text")
-        from_csv = await copy_to_parquet(CsvSource, CsvSource.Options(path="x.csv"), Path(name), types=as_text)
-        from_json = await copy_to_parquet(JsonlSource, JsonlSource.Options(path="x.jsonl"), Path(name))
+        from_csv = await copy_to_parquet(CsvSource, CsvSource.Options(path="x.csv"), folder, types=as_text)
+        from_json = await copy_to_parquet(JsonlSource, JsonlSource.Options(path="x.jsonl"), folder)
     assert from_csv.rows == list(csv.DictReader(io.StringIO(text.decode(), newline="")))
     assert from_json.rows == list(map(json.loads, json_lines))
     assert from_csv.columnar_rows == from_json.columnar_rows == len(records)

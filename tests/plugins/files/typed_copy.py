@@ -52,17 +52,22 @@ async def copy_to_parquet(
     paths: Sequence[bool] = (True,),
     batch_records: int = 32_768,
 ) -> Copy:
-    """`paths`: whether to accept columns. If there are several, the shard resumes with the next one after each batch."""
+    """`paths`: whether to accept columns. With several, the shard resumes with the next after each batch."""
     source, sink, roots = source_class(), ParquetSink(), FolderRoots(folder)
     await source.initialize(make_context(options, roots=roots))
     plans = await source.plan(make_request(**request))
     copy = Copy(schema or source.schema, folder=Path(tempfile.mkdtemp(dir=folder)))
     context = make_context(ParquetSink.Options(path=copy.folder.name, types=dict(types)), roots=roots)
-    await sink.initialize(replace(context, count_changed_values=lambda *at: copy.changed.update({f"{at[0]}: {at[1]}": at[2]})))
+    await sink.initialize(
+        replace(context, count_changed_values=lambda *at: copy.changed.update({f"{at[0]}: {at[1]}": at[2]}))
+    )
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     planned, choices, records = make_request(**request, schema=copy.schema), itertools.cycle(paths), 0
     for plan in plans:
-        shard, has_more = CollectContext(request=planned, shard=plan, batch_records=batch_records, batch_bytes=4 << 20), True
+        shard, has_more = (
+            CollectContext(request=planned, shard=plan, batch_records=batch_records, batch_bytes=4 << 20),
+            True,
+        )
         while has_more:
             has_more = False
             async with contextlib.aclosing(source.collect(replace(shard, accepts_columns=next(choices)))) as batches:
