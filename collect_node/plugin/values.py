@@ -177,7 +177,7 @@ def _convert_float(target: Type, value: Any) -> float:
     result = float(number)
     if is_special_number(number):
         return result
-    if not (result == number or Decimal(repr(result)) == number):
+    if not (result == number or Decimal(repr(result)) == number or _is_printed_float(value, result)):
         raise ValueError("it would be rounded")
     if target.kind == "float32":
         single: float = struct.unpack("f", struct.pack("f", result))[0]
@@ -185,6 +185,14 @@ def _convert_float(target: Type, value: Any) -> float:
             raise ValueError("it would be rounded")
         return single
     return result
+
+
+def _is_printed_float(value: Any, number: float) -> bool:
+    """Check whether a text is this float with more digits than needed, as C and R print 0.1: 0.10000000000000001."""
+    if not isinstance(value, str):
+        return False
+    written = Decimal(value.strip())
+    return Decimal(f"{number:.{len(written.as_tuple().digits) - 1}e}") == written
 
 
 def _convert_decimal(target: Type, value: Any) -> Decimal:

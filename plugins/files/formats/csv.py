@@ -52,6 +52,8 @@ class CsvSource(FileSource[CsvOptions]):
         options = self.options
         if name in options.types:
             return declare_fields(options.types)[name]
+        if is_partition and "" in values:
+            return Field(name, types.TEXT, inferred=True)
         null_texts = () if is_partition else options.null_texts
         return Field(name, infer_text_type(values, null_texts) if options.infer else types.TEXT, inferred=True)
 

@@ -4,8 +4,9 @@ The rules are conservative: a column gets a type only if every sampled value is 
 type. Anything that may be a code, such as 01067, +49 30 or a number with 16 digits, makes the column text.
 """
 
+import datetime as dt
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from collect_node.plugin import Type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS
@@ -25,8 +26,7 @@ _PATTERNS = {
     kind: re.compile(pattern, re.ASCII)
     for kind, pattern in {
         "int64": _INTEGER,
-        # An exponent needs a point or a sign, because 12E3 is more often a code than a number.
-        "float64": rf"{_INTEGER}(?:\.\d+(?:[eE][+-]?\d{{1,3}})?|[eE][+-]\d{{1,3}})?|NaN|nan|-?(?:[iI]nf|Infinity)",
+        "float64": rf"{_INTEGER}(?:\.\d+)?(?:[eE][+-]?\d{{1,3}})?|NaN|nan|-?(?:[iI]nf|Infinity)",
         "boolean": "true|false|True|False|TRUE|FALSE",
         "date": _DATE,
         "datetime": rf"{_INSTANT}|{_DATE}",
@@ -37,36 +37,41 @@ _PATTERNS = {
 
 
 def infer_text_type(texts: Iterable[str | None], null_texts: Collection[str] = ()) -> Type:
-    """Return the type that all texts spell, apart from `null_texts`. It is text if there is none, or no value."""
-    distinct = {text for text in set(texts) if text is not None and text not in null_texts}
+    """Return the type that all texts spell, apart from "" and `null_texts`. It is text if there is none, or no value."""
+    distinct = set(filter(None, texts)).difference(null_texts)
     kinds = (kind for kind, pattern in _PATTERNS.items() if distinct and all(map(pattern.fullmatch, distinct)))
     kind = next(kinds, "text")
     if kind == "float64":
         return _infer_fraction_type(distinct)
-    return Type(kind) if kind in ("int64", "text") or _can_convert(distinct, Type(kind)) else types.TEXT
+    if kind in ("date", "datetime", "timestamp") and not _can_parse(distinct, dt.datetime.fromisoformat):
+        return types.TEXT
+    return Type(kind)
 
 
 def _infer_fraction_type(texts: Collection[str]) -> Type:
     """Choose a decimal for amounts, which have a fixed number of decimals, and a float for measurements."""
-    if not any(text[-1].isdigit() for text in texts):
-        return types.TEXT
-    fractions = [text for text in texts if "." in text]
-    scales = {len(text) - text.index(".") - 1 for text in fractions}
-    is_plain = re.search("[a-zA-Z]", "".join(texts)) is None
+    joined, parts = "\n".join(texts), [text.partition(".") for text in texts]
+    scales = {len(fraction) for _, point, fraction in parts if point}
+    if not scales and re.search(r"\d[eE][+-]", joined) is None:
+        is_code = re.search(r"\d[eE]", joined) or not re.search(r"\d", joined)  # such as 12E3, or only "nan"
+        return types.TEXT if is_code else types.FLOAT64
+    fractions, is_plain = [text for text in texts if "." in text], re.search("[a-zA-Z]", joined) is None
     is_padded = len(fractions) == len(texts) or any(text.endswith("0") for text in fractions)
     if not (is_plain and is_padded and len(scales) == 1):
         if is_plain and len({text.rstrip("0") for text in fractions}) < len(fractions):
             return types.TEXT  # 1.1 and 1.10 may be two versions or chapters
-        if _can_convert([text for text in texts if len(text) > FLOAT_DIGITS or not is_plain], types.FLOAT64):
+        doubtful = [text for text in texts if len(text) > FLOAT_DIGITS or not is_plain]
+        if _can_parse(doubtful, build_converter(types.FLOAT64)):
             return types.FLOAT64
-    digits = max(len(text.partition(".")[0].lstrip("-")) for text in texts) + max(scales, default=0) + SPARE_DIGITS
+    digits = max([len(whole) for whole, _, _ in parts]) + max(scales, default=0) + SPARE_DIGITS
     if not is_plain or digits > MAX_INFERRED_DIGITS:
         return types.TEXT
     return Type("decimal", SHORT_DECIMAL_DIGITS if digits <= SHORT_DECIMAL_DIGITS else MAX_INFERRED_DIGITS, max(scales))
 
 
-def _can_convert(texts: Iterable[str], target: Type) -> bool:
+def _can_parse(texts: Iterable[str], parse: Callable[[str], object]) -> bool:
     try:
-        return str not in set(map(type, map(build_converter(target), texts)))  # a zero date stays a str
+        list(map(parse, texts))
     except ValueError:
         return False
+    return True

@@ -541,10 +541,9 @@ class FileSource(Source[FileOptionsT]):
                     declared |= {field.name: field for field in schema.fields if not field.inferred}
                     if len(set(itertools.chain(columns, *records))) > MAX_FIELDS:
                         return Schema()
-                    for name, values in (
-                        {field.name: [] for field in schema.fields} | transpose_records(records)
-                    ).items():
-                        columns.setdefault(name, []).extend(values)
+                    sample = transpose_records(records)
+                    for name in sample | schema.index_fields():
+                        columns.setdefault(name, []).extend(sample.get(name, ()))
         in_files = set(columns)
         for segment in segments if self.options.hive_partitioning else ():
             for name, value in self._parse_partition_values(segment.input_file, self._column_flags).items():

@@ -53,7 +53,7 @@ RECORDS = st.fixed_dictionaries(
         "note": NOTES,
     }
 )
-REQUESTS = st.sampled_from(
+REQUESTS: st.SearchStrategy[Any] = st.sampled_from(
     [
         {},
         {"hints": {"shards": 3}},
@@ -101,7 +101,7 @@ async def compare_paths(source: Any, content: bytes, clean: bytes, data: st.Data
 
     The types are inferred from the `clean` content, as if the sample had missed the rest.
     """
-    request, pack = data.draw(REQUESTS), data.draw(st.sampled_from([bytes, gzip.compress]))
+    request, is_compressed = data.draw(REQUESTS), data.draw(st.booleans())
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "part=1").mkdir()
@@ -113,7 +113,7 @@ async def compare_paths(source: Any, content: bytes, clean: bytes, data: st.Data
         (folder / "part=1" / "x").write_bytes(clean)
         as_text = ["id", "day", *["price"] * (source is CsvSource)] if data.draw(st.booleans()) else []
         same = {"schema": (await copy()).schema, "types": COLUMN_TYPES | dict.fromkeys(as_text, "text")}
-        (folder / "part=1" / "x").write_bytes(pack(content))
+        (folder / "part=1" / "x").write_bytes(gzip.compress(content) if is_compressed else content)
         rows = await copy(paths=[False], **same)
         switches = data.draw(st.lists(st.booleans(), min_size=2, max_size=6))
         for paths, size in (([True], 1000), (switches, data.draw(st.integers(1, 5)))):
