@@ -37,7 +37,7 @@ _PATTERNS = {
 
 
 def infer_text_type(texts: Iterable[str | None], null_texts: Collection[str] = ()) -> Type:
-    """Return the type that all texts spell, apart from "" and `null_texts`. It is text if there is none, or no value."""
+    """Return the type that all texts spell, apart from "" and `null_texts`. Without one, or without values: text."""
     distinct = set(filter(None, texts)).difference(null_texts)
     kinds = (kind for kind, pattern in _PATTERNS.items() if distinct and all(map(pattern.fullmatch, distinct)))
     kind = next(kinds, "text")

@@ -67,7 +67,10 @@ async def test_inference_is_conservative(tmp_path: Path, texts: str, expected: s
 async def test_real_files_arrive_as_duckdb_reads_them(tmp_path: Path, name: str) -> None:
     shutil.copy(DATA / name, tmp_path)
     copy = await copy_to_parquet(CsvSource, CsvSource.Options(path=name), tmp_path)
-    source, stored = f"FROM read_csv('{DATA / name}', nullstr = 'NA', sample_size = -1)", f"FROM '{copy.folder}/*.parquet'"
+    source, stored = (
+        f"FROM read_csv('{DATA / name}', nullstr = 'NA', sample_size = -1)",
+        f"FROM '{copy.folder}/*.parquet'",
+    )
     with duckdb.connect() as db:
         columns = [row[:2] for row in db.execute(f"DESCRIBE {source}").fetchall()]
         assert [row[:2] for row in db.execute(f"DESCRIBE {stored}").fetchall()] == columns
@@ -91,7 +94,10 @@ async def test_options_override_the_inference(tmp_path: Path) -> None:
     day = dt.datetime.fromisoformat("2024-01-31T10:00")
     assert copy.rows == [{"n": 7, "price": Decimal("1234.50"), "data": b"hi", "day": day, "other": "1"}]
     assert [code for code, _ in copy.letters] == ["type"]
-    assert describe_types((await copy_csv(tmp_path, "a,b\n1,1\nNA,-\n", null=["-"])).schema) == {"a": "text", "b": "int64"}
+    assert describe_types((await copy_csv(tmp_path, "a,b\n1,1\nNA,-\n", null=["-"])).schema) == {
+        "a": "text",
+        "b": "int64",
+    }
     with pytest.raises(InvalidOption, match="'money' is not a type"):
         CsvSource.Options(path="x.csv", types={"a": "money"})
 
