@@ -527,6 +527,14 @@ class Transform(Plugin[OptionsT]):
         """
         return ""
 
+    @staticmethod
+    def list_verbatim_fields(options: OptionsT, /) -> list[str]:
+        """List the fields whose spelling matters to a `typed` transform, for example because it hashes them.
+
+        A source that infers its types then gives the JSON number 17 as it is, and not as 17.0 in a column of floats.
+        """
+        return []
+
 
 def find_fault(plugin: object, base: type) -> str | None:
     """Explain why a node would refuse this plugin class, and how to fix it. None: it would accept it.

@@ -1,14 +1,15 @@
 """Gives lists of JSON values to the plugins that are not `typed`, and reads single values of batches in any form."""
 
+import contextlib
 from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Record, Schema, Type
+from collect_node.plugin import Batch, Columns, Record, Schema, Transform, Type
 from collect_node.plugin.ordering import get_column
-from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
+from collect_node.plugin.types import FLOAT64, FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS, TEXT
 from collect_node.plugin.values import to_json_value
 
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}
@@ -75,6 +76,19 @@ def drop_stale_fields(given: Batch, result: Batch) -> Batch:
             kept.append(field)
     has_key = {*given.schema.key} <= {field.name for field in kept}
     return replace(result, schema=Schema(tuple(kept), given.schema.key if has_key else ()))
+
+
+def protect_verbatim_fields(inferred: Schema, steps: Sequence[tuple[type[Transform], Any]]) -> Schema:
+    """Keep a source from making floats of numbers whose spelling a transform needs. `steps`: with their options."""
+    names: set[str] = set()
+    for transform, options in reversed(steps):
+        for name in list(names):
+            with contextlib.suppress(LookupError):
+                names.add(transform.source_field(options, name))
+        names.update(transform.list_verbatim_fields(options))
+    floats = {field.name for field in inferred.fields if field.inferred and field.type == FLOAT64} & names
+    fields = (replace(field, type=TEXT) if field.name in floats else field for field in inferred.fields)
+    return Schema(tuple(fields), inferred.key)
 
 
 def list_first_records(records: Sequence[Record], limit: int) -> Sequence[Record]:

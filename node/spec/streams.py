@@ -109,7 +109,7 @@ def choose_stream_settings(
             )
         warnings.append(describe_missing_field(field))
         field = ""
-    steps = [_bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
+    steps = [bind_transform(registry, table) for table in (*spec.transform, *rule.transform)]
     key, keyless = (rule.key, "") if rule.key else _trace_source_key(stream, steps)
     tables = [(registry.get_sink(table["plugin"]), table) for table in spec.sink]
     keys = [_choose_sink_key(table, key, stream, rule, steps, several=bool(name)) for _, table in tables]
@@ -141,7 +141,7 @@ _Step = tuple[type[Transform], Any]
 """A transform and its options."""
 
 
-def _bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
+def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
     plugin = registry.get_transform(table["plugin"])
     return plugin, decode_options(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
 

@@ -170,6 +170,10 @@ class FieldsOptions(PluginOptions, kw_only=True):
         overwritten = new_name in self.set or any(old != name and new == new_name for old, new in self.rename.items())
         return "" if overwritten or name in self.mask else new_name
 
+    def list_verbatim_fields(self) -> list[str]:
+        """List the fields whose text is used; see `Transform.list_verbatim_fields`."""
+        return [*self.mask, *(name for name, word in self.types.items() if parse_type(word).kind in ("text", "json"))]
+
     def _parse_type(self, name: str) -> Type:
         try:
             return parse_type(self.types[name])
@@ -201,6 +205,7 @@ class FieldsTransform(Transform[FieldsOptions]):
     typed = True
     source_field = staticmethod(FieldsOptions.source_field)
     trace_key = staticmethod(FieldsOptions.trace_key)
+    list_verbatim_fields = staticmethod(FieldsOptions.list_verbatim_fields)
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
