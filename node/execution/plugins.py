@@ -33,13 +33,14 @@ from node.execution.dead_letters import ReplaySource
 from node.execution.loop import TimeSlice
 from node.execution.plugin_calls import PluginSettings, RaiseAlert, StoreDeadLetters, TenantCache
 from node.execution.plugin_context import RateLimiter, TaskLocks, Unlimited
+from node.execution.records import protect_verbatim_fields
 from node.execution.roots import FolderRoots
 from node.execution.sandbox import Sandboxes
 from node.execution.secrets import Secrets, mask_record, mask_secrets, replace_surrogates
 from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.problems import Refused
 from node.spec.effective import has_keys_in_all_sinks
-from node.spec.streams import narrow_spec
+from node.spec.streams import bind_transform, narrow_spec
 from node.spec.tenant_grants import explain_grant, may_use_secret
 from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
 from plugins.registry import PluginRegistry
@@ -258,8 +259,12 @@ class JobPlugins:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
         typed = self.accepts_columns
         records, size = self._choose_batch_size(source, columnar=typed and source.columnar)
+        request = self.build_request()
+        if request.schema.fields and self.spec.transform:
+            steps = [bind_transform(self._host.registry, table) for table in self.spec.transform]
+            request = msgspec.structs.replace(request, schema=protect_verbatim_fields(request.schema, steps))
         return CollectContext(
-            request=self.build_request(),
+            request=request,
             shard=self.job.plan or _SINGLE_SHARD,
             resume=resume,
             token=self.job.token,

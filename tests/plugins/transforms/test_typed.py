@@ -19,6 +19,7 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.testing import make_context
 from collect_node.plugin.types import TEXT, build_schema, parse_type
 from collect_node.plugin.values import convert_value, to_json_value
+from node.execution.records import protect_verbatim_fields
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 from plugins.transforms.operations import LAYOUT_WORDS
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
@@ -194,6 +195,13 @@ def test_documents_are_hashed_as_in_the_first_release() -> None:
     plain = {"at": "2024-01-31T00:00:00.000Z", "prices": ["1.50"]}
     first, second = apply_typed({"mask": {"a": "hash"}, "mask_key": "k"}, schema, [{"a": typed}, {"a": plain}]).records
     assert first == second
+
+
+def test_numbers_that_are_hashed_are_not_inferred_as_floats() -> None:
+    schema = Schema(tuple(Field(name, parse_type("number"), inferred=True) for name in "abc"))
+    options = [FieldsOptions(rename={"a": "x"}), FieldsOptions(mask={"x": "last4"}, types={"b": "text", "c": "number"})]
+    protected = protect_verbatim_fields(schema, [(FieldsTransform, step) for step in options])
+    assert [field.type.kind for field in protected.fields] == ["text", "text", "float64"]
 
 
 def test_json_columns_and_structs_are_flattened_and_masked() -> None:
