@@ -18,7 +18,10 @@
 Reading. `relation` describes a table, a view or a query. `shards` cuts it into ranges of its key, `scan` reads a range
 page by page in the order that `keyset` defines, and `choice` leaves out the rows that a range or a cursor does not
 select. `cursor_boundary` finds the upper bound of an incremental run and the rows at that bound, and `horizon` keeps
-the cursor below open transactions. `binlog` reads the log of changes.
+the cursor below open transactions. `binlog` reads the log of changes. `snapshot` reads a relation without a key.
+`probing` finds the columns whose values need another type than the declared one. `batches` turns pages into batches,
+and `tables` into Arrow columns. `postgresql_pages`, `postgresql_values` and `postgresql_wire` read COPY, values and
+type modifiers of PostgreSQL.
 
 Writing. `columns` creates tables and changes them as records need it, with the types that `kinds` chooses. `writer`
 writes the records of a shard, `state` the positions of the shards, and `publish` publishes the rows of a finished run,

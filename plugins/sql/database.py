@@ -314,7 +314,10 @@ class Database(abc.ABC):
     async def copy_page(
         self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
     ) -> RowPage | None:
-        """Do what `fetch_page` does, straight into Arrow. `kinds`: see `Column.driver_kind`. None: there is no way."""
+        """Do what `fetch_page` does, straight into Arrow. Returns None if there is no way.
+
+        `kinds`: the `Column.driver_kind` of each value; "" for a part of the key that is not among the columns.
+        """
         del statement, values, kinds, max_bytes
         return None
 

@@ -322,24 +322,44 @@ class Mysql(ServerDatabase):
     async def fetch_page(
         self, statement: str, values: Sequence[Any], large_columns: Sequence[int] = (), max_bytes: int = 0
     ) -> RowPage:
+        rows: list[Row] = []
+
+        def add_rows(fetched: Sequence[Row]) -> int:
+            rows.extend(fetched)
+            return sum(len(row[index] or "") for index in large_columns for row in fetched)
+
+        return RowPage(rows, await self._read_result(statement, values, add_rows, max_bytes))
+
+    async def copy_page(
+        self, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
+    ) -> RowPage | None:
+        from plugins.sql.tables import RowPacker
+
+        if not all(kinds):
+            return None
+        packer = RowPacker(kinds)
+        truncated = await self._read_result(statement, values, packer.add_rows, max_bytes)
+        return RowPage(packer.join_rows(), truncated)
+
+    async def _read_result(
+        self, statement: str, values: Sequence[Any], add_rows: Callable[[Sequence[Row]], int], max_bytes: int
+    ) -> bool:
+        """Pass the rows to `add_rows`, which returns their size. Returns True if `max_bytes` has cut the result off."""
         from asyncmy.cursors import SSCursor
 
-        rows: list[Row] = []
         size = 0
         async with self.guard_call():
             cursor = self.connection.cursor(SSCursor)
             await cursor.execute(self._interpolate_values(statement, values))
             while fetched := await cursor.fetchmany(FETCH_ROWS):
-                rows += fetched
-                size += sum(len(row[index] or "") for index in large_columns for row in fetched)
-                if size > max_bytes:
+                if (size := size + add_rows(fetched)) > max_bytes:
                     break
             else:
                 await cursor.close()
-                return RowPage(rows)
+                return False
         self._abort_connection()  # otherwise the driver reads on to the end of the result
         await self.connect()
-        return RowPage(rows, truncated=True)
+        return True
 
     @contextlib.asynccontextmanager
     async def open_cursor(self, statement: str, values: Sequence[Any]) -> AsyncIterator[FetchRows]:

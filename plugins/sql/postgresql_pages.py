@@ -3,6 +3,7 @@
 The table has the values that the driver would return for the same statement, so that either can stand for the other.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Sequence
 from typing import Any
@@ -13,6 +14,8 @@ from pyarrow import csv
 from plugins.sql.database import PLACEHOLDER, RowPage
 from plugins.sql.tables import TableRows, build_driver_schema
 
+MIN_READ_BYTES, READ_PAUSE = 64 << 10, 0.002
+"""After a smaller read, wait this many seconds. A wake-up for each 8 kB from the server took 40 % of the CPU."""
 _PARSE_OPTIONS = csv.ParseOptions(newlines_in_values=True, ignore_empty_lines=False)
 
 
@@ -24,18 +27,20 @@ async def copy_page(
     connection: Any, statement: str, values: Sequence[Any], kinds: Sequence[str], max_bytes: int
 ) -> RowPage:
     """Fetch rows until they exceed `max_bytes`. That ends the transaction, which must then be rolled back."""
-    block = bytearray()
+    block = bytearray(b"\n")  # Arrow would drop a byte order mark at the very start
 
     async def append_rows(rows: bytes) -> None:
         block.extend(rows)  # the driver passes on whole rows only
         if len(block) > max_bytes:
             raise _PageFull
+        if len(rows) < MIN_READ_BYTES < len(block):
+            await asyncio.sleep(READ_PAUSE)
 
     with contextlib.suppress(_PageFull):
         await connection.copy_from_query(_interpolate_values(statement, values), output=append_rows, format="csv")
     if truncated := len(block) > max_bytes:
         del block[_find_row_end(block, max_bytes) :]
-    return RowPage(TableRows(_parse_csv(block, build_driver_schema(kinds))) if block else (), truncated)
+    return RowPage(TableRows(_parse_csv(block, build_driver_schema(kinds))) if len(block) > 1 else (), truncated)
 
 
 def _interpolate_values(statement: str, values: Sequence[Any]) -> str:
@@ -58,7 +63,7 @@ def _find_row_end(block: bytearray, offset: int) -> int:
 
 def _parse_csv(block: bytearray, schema: pa.Schema) -> pa.Table:
     table = csv.read_csv(
-        pa.BufferReader(pa.py_buffer(b"\n" + block)),  # Arrow would drop a byte order mark at the very start
+        pa.BufferReader(pa.py_buffer(block)),
         csv.ReadOptions(column_names=schema.names, skip_rows=1, use_threads=False, block_size=len(block) + 2),
         _PARSE_OPTIONS,
         csv.ConvertOptions(

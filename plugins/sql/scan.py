@@ -76,7 +76,7 @@ class KeysetScan:
         selected = self._list_selected()
         self._select = ", ".join(selected)
         self._key_offsets = [selected.index(key.select) for key in order if key.select in selected]
-        self._driver_kinds = [column.driver_kind for column in columns] + ["text"] * (len(selected) - len(columns))
+        self._driver_kinds = [column.driver_kind for column in columns] + [""] * (len(selected) - len(columns))
 
     def _list_selected(self) -> list[str]:
         selected = [column.select for column in self.columns.values()]

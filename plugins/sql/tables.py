@@ -38,9 +38,33 @@ class TableRows(Sequence[Row]):
         return tuple(column[index].as_py() for column in self.table.columns)
 
 
+class RowPacker:
+    """Packs rows into Arrow as they arrive, while they are still in the cache of the core."""
+
+    def __init__(self, kinds: Sequence[str]) -> None:
+        self._type = pa.struct(build_driver_schema(kinds))
+        self._parts: list[Sequence[Row]] = []
+
+    def add_rows(self, rows: Sequence[Row]) -> int:
+        """Return the bytes that the rows take."""
+        try:
+            table = pa.Table.from_struct_array(pa.array(rows, self._type))
+        except _ERRORS:
+            self._parts.append(rows)
+            return len(repr(rows))
+        self._parts.append(TableRows(table))
+        return int(table.get_total_buffer_size())
+
+    def join_rows(self) -> Sequence[Row]:
+        tables = [part.table for part in self._parts if isinstance(part, TableRows)]
+        if tables and len(tables) == len(self._parts):
+            return TableRows(pa.concat_tables(tables).combine_chunks())
+        return [row for part in self._parts for row in part]
+
+
 def build_driver_schema(kinds: Sequence[str]) -> pa.Schema:
     """Return the schema of rows whose values have these kinds; see `Column.driver_kind`."""
-    return pa.schema([(str(index), arrow.to_arrow_type(Type(kind))) for index, kind in enumerate(kinds)])
+    return pa.schema([(str(index), arrow.to_arrow_type(Type(kind or "text"))) for index, kind in enumerate(kinds)])
 
 
 def build_table(rows: Sequence[Row], columns: Sequence[Column]) -> pa.Table | None:

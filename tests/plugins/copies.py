@@ -14,6 +14,7 @@ from collect_node.plugin import (
     CollectContext,
     CollectRequest,
     RunSummary,
+    Schema,
     ShardPlan,
     Since,
     SinkContext,
@@ -52,6 +53,7 @@ class CopyRunner:
         self._runs = 0
         self._notes: dict[str, Any] = {}
         self.cursor: Any = None
+        self.accepts_columns = False
         self.alerts: list[str] = []
         self.dead_letters: Counter[tuple[int, int]] = Counter()
         self.between: Callable[[], object] = lambda: None
@@ -77,6 +79,7 @@ class CopyRunner:
         source = await self._start_plugin(self._source(), self._options)
         try:
             plans = json_round_trip(await source.plan(request), list[ShardPlan])
+            request = msgspec.structs.replace(request, schema=source.schema)
             self.between()
             self._chance.shuffle(plans)
             highs = [await self._copy_shard(source, request, plan) for plan in plans]
@@ -96,7 +99,9 @@ class CopyRunner:
             shard = SinkContext(task=TASK_ID, run=request.run, shard=plan.key, key=key, mode=mode)
             position = (await sink.open(shard)).position
             for _ in range(200):
-                context = CollectContext(request=request, shard=plan, resume=position, batch_records=3)
+                context = CollectContext(
+                    request=request, shard=plan, resume=position, batch_records=3, accepts_columns=self.accepts_columns
+                )
                 batches = []
                 async with contextlib.aclosing(source.collect(context)) as stream:
                     async for batch in stream:
@@ -107,7 +112,7 @@ class CopyRunner:
                     break
                 for batch in batches[: self._chance.choice([1, 200, 200])]:  # the rest is lost, and read again
                     records = [{"n": record["n"], "v": record["v"]} for record in batch.records]
-                    await sink.write(msgspec.structs.replace(batch, records=records, fields={}))
+                    await sink.write(msgspec.structs.replace(batch, records=records, fields={}, schema=Schema()))
                     self.dead_letters.update((letter.raw["n"], letter.raw["v"]) for letter in batch.rejected)
                     values = ordering.get_column(batch.records, request.since.field) if request.since else []
                     high = high.include_values(values if batch.max_cursor is None else [batch.max_cursor])

@@ -172,11 +172,10 @@ class Campaign:
         if identified and table.shape in NON_UNIQUE:
             table.options["key"] = [*table.key, "n"]
         options = SqlSource.Options(url=self.session.url, **table.options)
+        runner = CopyRunner(SqlSource, options, self.folder, table.name, keyed=keyed, chance=table.random)
+        runner.accepts_columns = table.random.random() < 0.5
         try:
-            yield (
-                table,
-                CopyRunner(SqlSource, options, self.folder, table.name, keyed=keyed, chance=table.random),
-            )
+            yield table, runner
         except Exception as error:  # noqa: BLE001 -- the test reports all failing cases together
             print(f"seed {seed}:", *table.statements, sep="\n  ")
             self.failures.append(f"seed {seed}, {table.shape}, {table.statements[0]}: {error!r:.300}")
@@ -197,6 +196,7 @@ def campaign(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
 
     monkeypatch.setattr(Database, "transaction", interleaved)
     monkeypatch.setattr(scan, "PAGE_ROWS", 3)
+    monkeypatch.setattr(scan, "FIRST_ROWS", 1)
     monkeypatch.setattr(shards, "MIN_ROWS_TO_SHARD", 4)
     with open_session(request, server, tmp_path) as session:
         for statement in SETUP[server]:
