@@ -74,6 +74,8 @@ class SchemaEvolution:
         overrides: The types that the task names for new columns. These columns are never widened.
         fixed: The stored columns that must not be changed, because the sink did not create them.
         fold_case: Returns the same text for all names that mean the same column.
+        is_verbatim: Gets a column, the field that the batch declares for it, and its values. Returns whether the sink
+            checks and converts these values itself.
 
     """
 
@@ -87,11 +89,12 @@ class SchemaEvolution:
         overrides: Mapping[str, Type] | None = None,
         fixed: Container[str] = (),
         fold_case: Callable[[str], str] = str,
+        is_verbatim: Callable[[Field, Field | None, list[Any]], bool] = lambda *_: False,
     ) -> None:
         self._context, self._choose_field, self._on_special = context, choose_field, on_special
         self._overrides, self._fixed, self._fold_case = overrides or {}, fixed, fold_case
         self._columns = {fold_case(column.name): column for column in stored.fields}
-        self._has_destination = bool(stored.fields)
+        self._has_destination, self._is_verbatim = bool(stored.fields), is_verbatim
         self._declared = Schema()
         self._changed_values: dict[tuple[str, str], int] = {}
         self.schema = stored
@@ -234,7 +237,9 @@ class SchemaEvolution:
         column = self._columns.get(self._fold_case(name))
         if column is None:
             column = self._add_column(Field(name, infer_type(values), inferred=True))
-        elif column.type == types.NULL and column.name not in self._fixed:
+        if self._is_verbatim(column, field, values):
+            return values
+        if column.type == types.NULL and column.name not in self._fixed:
             column = self._widen_column(column, self._choose_field(Field(name, infer_type(values), inferred=True)))
         own = None if field is None or field.inferred else field.type
         nulls = {text: count for text in _list_null_texts(field, column) if (count := values.count(text))}

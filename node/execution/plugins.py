@@ -319,6 +319,11 @@ class JobPlugins:
     def _should_replace(self, index: int) -> bool:
         return self.job.replaces and self.spec.sink[index].get("mode") != "append"
 
+    def _choose_default_mode(self, index: int) -> str:
+        """A full refresh of an incremental task replaces too, but later runs will append to its rows."""
+        modes = self._host.registry.get_sink(str(self.spec.sink[index]["plugin"])).modes
+        return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
+
     def build_sink_context(self, index: int, *, shard: str | None = None) -> SinkContext:
         job, table = self.job, self.spec.sink[index]
         return SinkContext(
@@ -329,7 +334,7 @@ class JobPlugins:
             stream=self.stream,
             generation=job.generation,
             key=table.get("key", ()),
-            mode=table.get("mode") or "append",
+            mode=table.get("mode") or self._choose_default_mode(index),
             resume=job.resume,
             replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,

@@ -23,7 +23,8 @@ the cursor below open transactions. `binlog` reads the log of changes. `snapshot
 and `tables` into Arrow columns. `postgresql_pages`, `postgresql_values` and `postgresql_wire` read COPY, values and
 type modifiers of PostgreSQL.
 
-Writing. `columns` creates tables and changes them as records need it, with the types that `kinds` chooses. `writer`
+Writing. `fitting` converts the values of a batch and decides which columns it needs, and `columns` creates and changes
+the tables. `postgresql_copy` encodes rows for COPY. `swap` lets a full run write each row once. `writer`
 writes the records of a shard, `state` the positions of the shards, and `publish` publishes the rows of a finished run,
 which `transfer` moves into the user's tables. `ownership` knows which tables and columns are the task's own, and
 `constraints` respects the rules of the user's tables.

@@ -1,54 +1,52 @@
-"""Creates the tables of the sink, and adds and widens columns as the records need them."""
+"""Describes, creates and changes the tables of the sink. `plugins.sql.fitting` decides which columns they need.
+
+Other shards may change a table at any time. So a column is changed under a lock, and only if the table is still as it
+was described. Otherwise a shard could narrow a column that another one has just widened.
+"""
 
 # ruff: noqa: S608 -- identifiers are quoted
 
 import contextlib
 import dataclasses
 import hashlib
-from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from plugins.sql import kinds
-from plugins.sql.database import KIND_PATTERN, Column, Database, ForeignKey, TableSchema, WriteRules
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable
+from collect_node.plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
+from plugins.sql.database import Column, Database, ForeignKey, TableChange, TableSchema, WriteRules
 from plugins.sql.state import SHARD_COLUMN, StateTables
 
 ColumnValues = Mapping[str, Sequence[Any]]
 """Field -> its values, one per record."""
-ColumnKinds = Mapping[str, str]
 
 BATCH_COLUMN = "_collect_batch"
 """The column of a staging table that has the same random number in all rows of one INSERT."""
 MAX_NAME_LENGTH = 190
 """Characters of a column that holds a name."""
-MAX_ALTER_ATTEMPTS = 5
+MAX_ALTER_ATTEMPTS = 8
 """Attempts to alter a table. Other shards may be changing it too."""
-
-
-def to_columns(records: Sequence[Record]) -> dict[str, Sequence[Any]]:
-    """Transpose records into one list of values per field. Missing fields are null."""
-    names = list(records[0]) if records else []
-    if all(map(names.__eq__, map(list, records))):
-        values = list(chain.from_iterable(map(dict.values, records)))
-        return {name: values[index :: len(names)] for index, name in enumerate(names)}
-    names = list(dict.fromkeys(chain.from_iterable(records)))
-    return {name: [record.get(name) for record in records] for name in names}
+MAX_EXACT_FLOAT = 2**53
+"""A float64 holds all integers up to this one."""
 
 
 class SchemaManager:
-    """Evolves the schema of tables to fit the records. `types`: the column kinds that the task names.
+    """The tables of one schema. `context`: that of the sink.
 
     Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table.
     """
 
-    def __init__(self, db: Database, schema: str | None, types: ColumnKinds, *, may_alter: bool = True) -> None:
+    def __init__(self, db: Database, context: PluginContext, *, may_alter: bool = True) -> None:
         self._db = db
+        self.context = context
         self.may_alter = may_alter
-        self.schema = schema
-        self._types = types
+        self.schema: str | None = context.options.schema
         self._tables: dict[str, TableSchema] = {}
+        self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
+        self._declarations: dict[str, str | None] = {}
 
     def use_database(self, db: Database) -> None:
         """Continue on another connection, with the descriptions that are cached."""
@@ -71,7 +69,41 @@ class SchemaManager:
 
     async def drop_table(self, name: str) -> None:
         await self._db.execute(f"DROP TABLE IF EXISTS {self.quote_table(name)}")
-        self._tables.pop(name, None)
+        self.forget_table(name)
+
+    def forget_table(self, name: str) -> None:
+        for cache in (self._tables, self._versions, self._rules):
+            cache.pop(name, None)
+
+    async def track_table(self, name: str) -> TableSchema | None:
+        """Describe a table so that `is_table_current` can tell when the description is out of date."""
+        if name in self._versions:
+            return await self.describe_table(name)
+        self.forget_table(name)
+        async with self._db.combine_statements():
+            if (version := await self._db.read_table_version(self.schema, name)) is None:
+                return None
+            self._versions[name] = version
+            return await self.describe_table(name)
+
+    async def is_table_current(self, name: str) -> bool:
+        """Check that a table is as `track_table` has described it. If it is not, forget the description."""
+        if await self._db.read_table_version(self.schema, name) == self._versions.get(name):
+            return True
+        self.forget_table(name)
+        return False
+
+    async def resolve_field(self, field: Field) -> Field:
+        """Return a field without the parts of its source's declaration that this database does not have."""
+        if field.native is None:
+            return field
+        system, declaration = field.native
+        if system != (self._db.choose_column(Field("", TEXT)).native or ("",))[0]:
+            return replace(field, native=None)
+        if declaration not in self._declarations:
+            self._declarations[declaration] = await self._db.resolve_declaration(declaration)
+        resolved = self._declarations[declaration]
+        return replace(field, native=None if resolved is None else (system, resolved))
 
     async def read_write_rules(self, name: str) -> WriteRules:
         """Read the rules of a table. A table that does not exist has none."""
@@ -92,81 +124,73 @@ class SchemaManager:
             keys.append(ForeignKey(child, columns, parent, referenced))
         return keys
 
-    async def ensure_table(
-        self,
-        name: str,
-        values: ColumnValues,
-        hints: ColumnKinds,
-        key: Sequence[str] = (),
-        *,
-        fixed: Container[str] = (),
-    ) -> TableSchema:
-        """Return the table, after it was changed to hold the values.
+    async def change_table(
+        self, name: str, table: TableSchema | None, columns: Sequence[Field], key: Sequence[str] = ()
+    ) -> bool:
+        """Create a table with these columns, or add and change them. Returns False if another shard was faster.
 
-        Args:
-            name: The table.
-            values: The values of each field.
-            hints: The kinds that the source names.
-            key: An upsert needs a unique index on these fields.
-            fixed: Columns that keep their type, as `Database.fold_case` spells them.
-
+        `table`: from `track_table`. `key`: the primary key of a new table; an existing one gets a unique index.
         """
-        self.check_column_names(name, values)
-
-        def plan_ddl(table: TableSchema | None) -> list[str]:
-            known = index_columns(self._db, table)
-            new = {
-                field: self._choose_kind(field, values[field], hints)
-                for field in values
-                if self._db.fold_case(field) not in known
-            }
+        if not self.may_alter:
+            raise Permanent(f"table {name}: would have to be changed", code="column")
+        self.check_column_names(name, [column.name for column in columns])
+        db, quoted_name, known = self._db, self.quote_table(name), index_columns(self._db, table)
+        try:
             if table is None:
-                return [self._build_create_table(name, new, key)]
-            added = [self._build_add_column(name, field, kind) for field, kind in new.items() if kind is not None]
-            widened = self._build_widening_ddl(name, table, values, fixed, check=False)
-            return added + widened + (self._build_unique_index(name, table, key) if key else [])
+                await db.execute(self._build_create_table(name, columns, key))
+                return True
+            async with db.lock_definition(quoted_name):
+                if not await self.is_table_current(name):
+                    return False
+                if changed := [column for column in columns if db.fold_case(column.name) in known]:
+                    await self._alter_columns(name, table, changed)
+                for column in columns:
+                    if db.fold_case(column.name) not in known:
+                        await db.execute(self._build_add_column(name, column))
+                for statement in self.build_unique_index(name, table, key):
+                    await db.execute(statement)
+                return True
+        finally:
+            self.forget_table(name)
 
-        return await self._apply_ddl(name, plan_ddl)
+    async def _alter_columns(self, name: str, table: TableSchema, columns: Sequence[Field]) -> None:
+        for column in columns:
+            if await self.would_round_integers(name, column):
+                raise Retryable(f"table {name}: the column {column.name} has just got large integers", code="conflict")
+        await self.alter_table(name, table, TableChange(columns))
 
-    async def widen_columns(self, name: str, values: ColumnValues, fixed: Container[str]) -> bool:
-        """Widen columns for values that the database has refused. Returns whether the table has changed."""
+    async def alter_table(self, name: str, table: TableSchema, change: TableChange) -> None:
+        """Call `Database.alter_table`, and name the remedy if it fails."""
+        try:
+            await self._db.alter_table(self.schema, name, table, change)
+        except Permanent as error:
+            if error.code != "query":
+                raise
+            listed = ", ".join(map(self._db.format_column, change.columns)) or "another primary key"
+            remedy = "drop the view or the constraint that depends on it, run the task, and create that again"
+            raise Permanent(f"the source now needs {listed}: {error}; {remedy}", code="schema-changed") from error
+        finally:
+            self.forget_table(name)
 
-        def plan_ddl(table: TableSchema | None) -> list[str]:
-            return [] if table is None else self._build_widening_ddl(name, table, values, fixed, check=True)
-
-        before = self._tables.pop(name, None)
-        with contextlib.suppress(Permanent):  # no type fits, or a view depends on the column: the values stay refused
-            await self._apply_ddl(name, plan_ddl)
-        return _list_column_kinds(await self.describe_table(name)) != _list_column_kinds(before)
-
-    async def ensure_columns(self, name: str, columns: Sequence[Column], fixed: Container[str]) -> TableSchema:
-        """Create or alter a table to hold the values of these columns, and return it. `fixed`: see `ensure_table`."""
-
-        def plan_ddl(table: TableSchema | None) -> list[str]:
-            if table is None:
-                return [self._build_create_table(name, {column.name: column.kind for column in columns}, ())]
-            existing = index_columns(self._db, table)
-            statements = []
-            for column in columns:
-                field = self._db.fold_case(column.name)
-                if (known := existing.get(field)) is None:
-                    statements.append(self._build_add_column(name, column.name, column.kind))
-                elif field not in fixed and (kind := kinds.find_common_kind([known.kind, column.kind])) != known.kind:
-                    statements.append(self._db.build_alter_type(self.quote_table(name), known, kind or ""))
-            return statements
-
-        return await self._apply_ddl(name, plan_ddl)
+    async def would_round_integers(self, name: str, column: Field) -> bool:
+        """Check whether a table has integers that the new type of their column, a float, cannot hold."""
+        old = (await self.describe_columns(name)).get(self._db.fold_case(column.name))
+        if old is None or column.type.kind not in FLOAT_KINDS or old.value_type.kind not in ("int64", "uint64"):
+            return False
+        large = f"{old.quoted} NOT BETWEEN -{MAX_EXACT_FLOAT} AND {MAX_EXACT_FLOAT}"
+        return bool(await self._db.fetch_rows(f"SELECT 1 FROM {self.quote_table(name)} WHERE {large} LIMIT 1"))
 
     async def copy_table_definition(self, name: str, staging: str, unchecked: Sequence[str]) -> None:
         """Create a staging table that enforces the constraints of a table, if the database can copy it.
 
-        Otherwise `ensure_table` creates a plain one, and a row that breaks a constraint fails the publish.
+        Otherwise the writer creates a plain one, and a row that breaks a constraint fails the publish.
         """
         if await self.describe_table(staging) is None:
             with contextlib.suppress(Permanent):  # also if another shard was faster
                 await self._db.copy_table_definition(self.schema, name, staging, unchecked)
         if await self.describe_table(staging) is not None:
-            await self.ensure_columns(staging, [Column(name=SHARD_COLUMN, kind="text")], {SHARD_COLUMN})
+            add = self._build_add_column(staging, self._db.choose_column(Field(SHARD_COLUMN, TEXT)))
+            await self._apply_ddl(staging, lambda table: [] if table and SHARD_COLUMN in table.columns else [add])
 
     async def add_batch_column(self, staging: str) -> None:
         """Add the column `BATCH_COLUMN` with an index, so that the rows of one INSERT can be found quickly."""
@@ -174,14 +198,26 @@ class SchemaManager:
         def plan_ddl(table: TableSchema | None) -> list[str]:
             assert table is not None
             if BATCH_COLUMN not in table.columns:
-                return [self._build_add_column(staging, BATCH_COLUMN, "integer")]
+                return [self._build_add_column(staging, self._db.choose_column(Field(BATCH_COLUMN, INT64)))]
             index = f"{self._db.quote_name(f'{staging}_batch')} ON {self.quote_table(staging)} ({BATCH_COLUMN})"
             return [] if any(known.columns == (BATCH_COLUMN,) for known in table.indexes) else [f"CREATE INDEX {index}"]
 
         await self._apply_ddl(staging, plan_ddl)
 
-    async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> TableSchema:
-        """Create a table with the key columns of `keyed_table` and one more text column, if it is missing."""
+    async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
+        """Create a table with the key columns of `keyed_table` and one more text column, or make it follow them."""
+        known, columns = await self.describe_columns(keyed_table), await self.describe_columns(name)
+        wanted = {field: known[field] for field in map(self._db.fold_case, key)}
+        wider = [
+            replace(column.field, name=columns[field].name)
+            for field, column in wanted.items()
+            if field in columns and column.value_type != columns[field].value_type and self._db.typed
+        ]
+        follows = all(widen_type(columns[self._db.fold_case(new.name)].value_type, new.type) for new in wider)
+        if columns and not (follows and {*columns} == {*wanted, extra}):  # the task has started over with another key
+            await self.drop_table(name)
+        elif wider:
+            await self.change_table(name, await self.track_table(name), wider)
 
         def plan_ddl(table: TableSchema | None) -> list[str]:
             quoted_name, listed = self.quote_table(name), self._db.quote_columns(key)
@@ -195,7 +231,7 @@ class SchemaManager:
                 return [create, index]
             return [] if table.indexes else [index]
 
-        return await self._apply_ddl(name, plan_ddl)
+        await self._apply_ddl(name, plan_ddl)
 
     async def _apply_ddl(self, name: str, plan_ddl: Callable[[TableSchema | None], list[str]]) -> TableSchema:
         """Execute the statements of `plan_ddl` until it returns no more, and return the table."""
@@ -206,7 +242,7 @@ class SchemaManager:
                 return table
             if not self.may_alter:
                 break
-            self._tables.pop(name, None)
+            self.forget_table(name)
             try:
                 for statement in statements:
                     await self._db.execute(statement)
@@ -215,48 +251,23 @@ class SchemaManager:
                     raise
         raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
 
-    def _choose_kind(self, field: str, values: Sequence[Any], hints: ColumnKinds) -> str | None:
-        """Choose the kind of a new column. None: all values are null, and nothing else indicates its kind."""
-        if field in self._types or not self._db.typed:
-            return self._types.get(field, "")
-        hint = hints.get(field, "")
-        if KIND_PATTERN.fullmatch(hint) and kinds.can_hold_values(Column(name=field, kind=hint), values, check=True):
-            return hint
-        return kinds.infer_kind(values)
-
-    def _build_create_table(self, name: str, wanted: Mapping[str, str | None], key: Sequence[str]) -> str:
-        columns = {field: kind for field, kind in wanted.items() if kind is not None} or dict.fromkeys(wanted, "text")
-        parts = [
-            self._format_column(field, columns[field], in_key=field in key) for field in dict.fromkeys([*key, *columns])
-        ]
+    def _build_create_table(self, name: str, columns: Sequence[Field], key: Sequence[str]) -> str:
+        parts = [*map(self._db.format_column, columns)]
         parts += [f"PRIMARY KEY ({self._db.quote_columns(key)})"] if key else []
         return f"CREATE TABLE IF NOT EXISTS {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
 
-    def _build_widening_ddl(
-        self, name: str, table: TableSchema, values: ColumnValues, fixed: Container[str], *, check: bool
-    ) -> list[str]:
-        known = {field: column for field, column in index_columns(self._db, table).items() if field not in fixed}
-        return [
-            self._db.build_alter_type(self.quote_table(name), column, kinds.widen_kind(column, values[field]))
-            for field in values
-            if (column := known.get(self._db.fold_case(field)))
-            and not kinds.can_hold_values(column, values[field], check=check)
-        ]
-
-    def _build_unique_index(self, name: str, table: TableSchema, key: Sequence[str]) -> list[str]:
+    def build_unique_index(self, name: str, table: TableSchema, key: Sequence[str]) -> list[str]:
         """Build the statement that creates the unique index of an upsert, if it is missing."""
         unique = [index for index in table.indexes if index.unique]
-        if table.key == tuple(key) or any({*index.columns} == {*key} for index in unique):
+        if not key or table.key == tuple(key) or any({*index.columns} == {*key} for index in unique):
             return []
         digest = hashlib.blake2b("\0".join([name, *key]).encode(), digest_size=6).hexdigest()
         index = self._db.quote_name(f"collect_{digest}")
         return [f"CREATE UNIQUE INDEX {index} ON {self.quote_table(name)} ({self._db.quote_columns(key)})"]
 
-    def _build_add_column(self, name: str, field: str, kind: str) -> str:
-        return f"ALTER TABLE {self.quote_table(name)} ADD COLUMN {self._format_column(field, kind)}"
-
-    def _format_column(self, field: str, kind: str, *, in_key: bool = False) -> str:
-        return f"{self._db.quote_name(field)} {self._db.get_native_type(kind, in_key=in_key)}".rstrip()
+    def _build_add_column(self, name: str, column: Field) -> str:
+        added = self._db.format_column(replace(column, nullable=True))
+        return f"ALTER TABLE {self.quote_table(name)} ADD COLUMN {added}"
 
     def check_column_names(self, table: str, fields: Collection[str]) -> None:
         """Raise Permanent if the database cannot tell two fields apart, or would truncate a name."""
@@ -282,10 +293,6 @@ class SinkPart:
     db: Database
     state: StateTables
     schemas: SchemaManager
-
-
-def _list_column_kinds(table: TableSchema | None) -> list[str]:
-    return [] if table is None else [column.kind for column in table.columns.values()]
 
 
 def index_columns(db: Database, table: TableSchema | None) -> dict[str, Column]:

@@ -9,24 +9,22 @@ import contextlib
 import functools
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from collect_node.plugin.types import NULL, Field, Type
 
+if TYPE_CHECKING:
+    import pyarrow as pa
+
 PLACEHOLDER = "\0"
 """Marks a parameter in a statement. No database allows this character in a statement."""
 
 MAX_LOCK_RETRY_SECONDS = 3600.0
 """Seconds for which a shard that makes no progress keeps trying to get a lock."""
-KINDS = (
-    "boolean", "integer", "decimal", "number", "text", "date", "time", "datetime", "timestamp", "binary", "json"
-)  # fmt: skip
 TIME_KINDS = ("date", "datetime", "timestamp")
-KIND_PATTERN = re.compile(rf"({'|'.join(KINDS)})(\( *[0-9]{{1,4}} *(, *[0-9]{{1,4}} *)?\))?")
-"""All that may name the type of a column: a kind, and digits in brackets."""
 ALIAS = "collect_query"
 """The name that a source gives its table or query in FROM."""
 _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
@@ -74,6 +72,10 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def field(self) -> Field:
         return Field(self.name, self.value_type, self.nullable, self.native, self.inferred)
+
+    @property
+    def declaration(self) -> str:
+        return self.native[1] if self.native else ""
 
 
 class SortKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -148,6 +150,21 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
     """The primary key, where `key` is SQLite's rowid instead."""
     inherited: bool = False
     """Whether a SELECT also returns rows of child tables, to which the indexes and constraints do not apply."""
+
+    @property
+    def primary_key(self) -> tuple[str, ...]:
+        return self.declared_key or (self.key if {*self.key} <= {*self.columns} else ())
+
+
+class TableChange(NamedTuple):
+    """New definitions for some `columns` of a table, from `Database.choose_column`.
+
+    `key`: the new primary key, if it changes. `empty`: the table has no rows, so any type may follow any other.
+    """
+
+    columns: Sequence[Field]
+    key: Sequence[str] | None = None
+    empty: bool = False
 
 
 class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -231,7 +248,7 @@ class Database(abc.ABC):
     """Whether an index is used for `(a, b) > (x, y)`."""
 
     types: Mapping[str, str]
-    """Kind -> the type of a new column. "name": short text that a key can hold."""
+    """The types for the node's own tables: "integer", "text", "timestamp", and "name" for short text in a key."""
     typed: ClassVar[bool] = True
     """Whether columns have types. If not, each value keeps its own."""
     for_update: ClassVar[str] = " FOR UPDATE"
@@ -244,6 +261,12 @@ class Database(abc.ABC):
     """A column as text that compares case and accents exactly."""
     table_options: ClassVar[str] = ""
     """The end of CREATE TABLE."""
+    transactional_ddl: ClassVar[bool] = True
+    """Whether a transaction can create and change tables."""
+    swaps_tables: ClassVar[bool] = False
+    """Whether the dialect has `is_swappable`, `wait_for_readers` and `swap_tables`."""
+    takes_tables: ClassVar[bool] = False
+    """Whether the dialect has `insert_table`."""
 
     label: str
     """The server and database, for error messages; without credentials."""
@@ -257,6 +280,10 @@ class Database(abc.ABC):
     def is_reusable(self) -> bool:
         """Whether the connection is open and idle, so that another task may use it."""
         return False
+
+    @property
+    def in_transaction(self) -> bool:
+        return self._in_block
 
     def quote_name(self, *names: str) -> str:
         """Build a quoted identifier, such as "schema"."table"."""
@@ -371,6 +398,10 @@ class Database(abc.ABC):
         NOT NULL and CHECK on the columns `unchecked`; a database that cannot leave these out makes no copy.
         """
 
+    async def has_triggers(self, schema: str | None, name: str) -> bool:
+        """Check whether a table has any trigger. Only a dialect without `transactional_ddl` needs it."""
+        raise NotImplementedError
+
     async def enforce_constraints(self, *, enabled: bool = True) -> None:  # noqa: B027 -- most databases always do
         """Turn on the checks that the database omits by default. Call it outside of transactions."""
 
@@ -394,8 +425,49 @@ class Database(abc.ABC):
         await self.execute(f"DELETE FROM {table} WHERE {where.text}", *where.values)  # noqa: S608 -- quoted
 
     @abc.abstractmethod
-    def build_alter_type(self, table: str, column: Column, kind: str) -> str:
-        """Build the statement that gives a column a wider type."""
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
+        """Return the column for a field, with its declaration in `native`. Without one, it gets no column yet.
+
+        `key`: the fields of the primary key. `compact`: the database has found the rows of the table too wide.
+        """
+
+    async def resolve_declaration(self, declaration: str) -> str | None:
+        """Return a declaration from a source of this system as this database takes it. None: it lacks the type."""
+        return declaration
+
+    def format_column(self, column: Field) -> str:
+        """Return the definition of a column from `choose_column` or from the catalogue."""
+        assert column.native is not None
+        return f"{self.quote_name(column.name)} {column.native[1]}".rstrip() + ("" if column.nullable else " NOT NULL")
+
+    @abc.abstractmethod
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        """Change columns of a table in one step. Needs `lock_definition`, or a transaction that has the table alone."""
+
+    @contextlib.asynccontextmanager
+    async def lock_definition(self, table: str) -> AsyncIterator[None]:  # noqa: ARG002 -- for others
+        """Keep other sinks from changing the definition of a table during the block."""
+        async with self.transaction():
+            yield
+
+    async def is_swappable(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- for others
+        """Check that a table is no more than its columns, its primary key and its rows, and nothing depends on it."""
+        return False
+
+    async def wait_for_readers(self) -> bool:
+        """Wait a moment until all open snapshots have ended. Returns False if one is still open."""
+        raise NotImplementedError
+
+    async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
+        """Put the table `new` in the place of `name`, which may be missing. Needs a transaction.
+
+        Returns False, and changes nothing, if `name` is in use or not swappable.
+        """
+        raise NotImplementedError
+
+    async def share_definition(self, table: str) -> None:
+        """Keep the definition of a table as it is until the transaction ends."""
+        await self.execute(f"SELECT 1 FROM {table} LIMIT 0")  # noqa: S608 -- quoted
 
     def fold_case(self, name: str) -> str:
         """Return the name by which the database finds a column. Most databases are case-insensitive."""
@@ -423,22 +495,37 @@ class Database(abc.ABC):
 
     @abc.abstractmethod
     def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
-        """Convert JSON values to the form that `insert_rows` takes for this column."""
+        """Convert values in either form to what `insert_rows` takes for this column. Raises ValueError."""
+
+    def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:  # noqa: ARG002 -- for others
+        """Return the SQL and the parameter that stand for a value from `encode_column`."""
+        return PLACEHOLDER, value
+
+    def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
+        """Tell whether the values of a field go to `encode_column` without being converted to the column's type."""
+        return False
+
+    @abc.abstractmethod
+    def can_store_special(self, target: Type, value: Any) -> bool:
+        """Tell whether a column can hold a special value, such as NaN. True may leave the decision to the server."""
+
+    def can_insert_table(self, columns: Sequence[Column], rows: "pa.Table") -> bool:  # noqa: ARG002 -- for others
+        """Tell whether `insert_table` takes these Arrow columns as they are. They have the types of the `columns`."""
+        return False
+
+    async def insert_table(
+        self, schema: str | None, table: str, columns: Sequence[Column], rows: "pa.Table", on_conflict: str = ""
+    ) -> None:
+        """Do what `insert_rows` does, for rows that have passed `can_insert_table`."""
+        raise NotImplementedError
 
     def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         """Check quickly whether the records may have a value that no column can hold. `text`: their JSON."""
         return False
 
-    def explain_refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
-        """Return why no column can hold this value. `text`: its JSON. Returns "" if the value can be stored."""
+    def explain_refusal(self, value: Any) -> str:  # noqa: ARG002 -- for others
+        """Return why no column can hold this value. Returns "" if the value can be stored."""
         return ""
-
-    def get_native_type(self, kind: str, *, in_key: bool = False) -> str:
-        """Return the type of a new column."""
-        if kind not in self.types and not KIND_PATTERN.fullmatch(kind):  # it goes into the statement unquoted
-            raise Permanent(f"{kind!r} is not the name of a type", code="column")
-        base, _, digits = kind.partition("(")
-        return self.types["name" if in_key and base == "text" else base] + (f"({digits}" if digits else "")
 
     @contextlib.asynccontextmanager
     async def transaction(self, *, read_only: bool = False) -> AsyncIterator[None]:
@@ -501,12 +588,17 @@ def _join_conditions(operator: str, conditions: Sequence[SqlCondition]) -> SqlCo
     return SqlCondition(text, tuple(value for condition in conditions for value in condition.values))
 
 
-def match_keys(db: Database, columns: Sequence[Column], keys: Iterable[Sequence[Any]]) -> SqlCondition:
-    """Select the rows in which the columns have one of these lists of JSON values."""
+def match_keys(
+    db: Database,
+    columns: Sequence[Column],
+    keys: Iterable[Sequence[Any]],
+    bind: Callable[[Column, Any], tuple[str, Any]] | None = None,
+) -> SqlCondition:
+    """Select the rows in which the columns have one of these lists of values. `bind`: by default for JSON values."""
     return join_or(
         join_and(
             SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
-            for column, (placeholder, parameter) in zip(columns, map(db.bind_value, columns, key), strict=True)
+            for column, (placeholder, parameter) in zip(columns, map(bind or db.bind_value, columns, key), strict=True)
         )
         for key in keys
     )

@@ -11,6 +11,7 @@ from collect_node.plugin import types
 from collect_node.plugin.types import TimeUnit, Type
 
 _ARGUMENTS = re.compile(r"\s*\(.*\)", re.DOTALL)
+_FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 6}
 
 
 def strip_arguments(declaration: str) -> str:
@@ -45,3 +46,13 @@ def _choose_unit(digits: int) -> TimeUnit:
     if digits == 0:
         return "s"
     return "ms" if digits <= 3 else "us"
+
+
+def fill_declaration(table: Mapping[str, str], source: Type) -> str:
+    """Return the declaration for a type from a table that maps each kind to a native type. This is the other direction.
+
+    The brackets of the native type are filled in, or left out if the type has no limit.
+    """
+    decimal = f"({source.precision},{source.scale})" if source.precision else ""
+    declaration = table[source.kind].replace("(p,s)", decimal).replace("(n)", f"({source.length})")
+    return declaration.replace("(unit)", f"({_FRACTION_DIGITS[source.unit]})")

@@ -22,7 +22,17 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import CollectError, FirstRun, Permanent, PluginContext, Record, RecordError, SinkContext
+from collect_node.plugin import (
+    Batch,
+    CollectError,
+    FirstRun,
+    Permanent,
+    PluginContext,
+    Record,
+    RecordError,
+    Schema,
+    SinkContext,
+)
 from plugins.sql.columns import SchemaManager
 from plugins.sql.connection import connect_database
 from plugins.sql.database import PLACEHOLDER, Database
@@ -48,7 +58,7 @@ class _Member:
 
     run: FirstRun
     records: list[Record]
-    shape: Hashable
+    shape: tuple[tuple[str, ...], Schema]
     stored: "asyncio.Future[bool]" = field(default_factory=asyncio.Future)
 
     def set_result(self, *, stored: bool) -> None:
@@ -67,6 +77,9 @@ class _UnstoredClaims(TableOwnership):
     """The claims of a task that has just joined a table. Its receipt stores them."""
 
     async def record_existing_rows(self, name: str) -> None:
+        pass
+
+    async def refresh_claims(self) -> None:
         pass
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Any = ("",)) -> None:
@@ -106,8 +119,9 @@ class CommitGroup:
         names = tuple(dict.fromkeys(name for record in records for name in record))
         if CHANGE in names or any(batch.schema.fields and not batch.records for batch in run.batches):
             return False
-        hints = tuple(dict.fromkeys(hint for batch in run.batches for hint in batch.fields.items()))
-        self._queue.append(member := _Member(run, records, (names, hints, *{batch.schema for batch in run.batches})))
+        if len(schemas := {batch.schema for batch in run.batches if batch.records}) > 1:
+            return False
+        self._queue.append(member := _Member(run, records, (names, next(iter(schemas), Schema()))))
         if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._drain_queue())
         return await member.stored
@@ -175,7 +189,7 @@ class CommitGroup:
             if error.code == "source-missing":
                 self._version = None
                 return members
-            if error.code not in ("value", "refused", "conflict"):
+            if error.code not in ("value", "refused", "conflict", "type"):
                 raise
             stored, unfit, half = [], [], len(members) // 2
             for part in (members[:half], members[half:]) if half else ():
@@ -215,7 +229,7 @@ class CommitGroup:
             await state.upsert_row(TABLES, {"run": "", "name": options.table, "staging": ""}, "run", "name")
         version = await db.read_table_version(options.schema, options.table)
         if version is None or version != self._version:
-            self._schemas, self._version = SchemaManager(db, options.schema, options.types, may_alter=False), version
+            self._schemas, self._version = SchemaManager(db, self._context, may_alter=False), version
         self._schemas.use_database(db)
         if await self._schemas.describe_table(options.table) is None:
             return None
@@ -237,15 +251,15 @@ class CommitGroup:
         """Upsert the records of tasks of one shape, and return their fields. None: the table would have to change."""
         name, pending = self._options.table, PendingRecords()
         for member in members:
-            pending.records += member.records
-        for batch in members[0].run.batches:
-            pending.fields.update(batch.fields)
+            pending.add_batch(Batch("", member.records, None, None, schema=member.shape[1]))
         try:
             writes = await writer.prepare_writes(name, pending)
         except Permanent as error:
             if error.code != "column":
                 raise
             return None
+        if writer.has_changed_values:
+            raise Permanent("each task must count its own changed values", code="value")
         if refusals := await writer.write(writes, search=False):
             raise refusals[0].error
         return sorted(writer.ownership.get_claimed_columns(name, TableClaim.WROTE)) if writes else []

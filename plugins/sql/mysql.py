@@ -9,6 +9,8 @@ import array
 import asyncio
 import base64
 import contextlib
+import hashlib
+import json
 import logging
 import re
 import ssl
@@ -19,8 +21,8 @@ from typing import Any, Self
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.exact_json import JsonText, from_json, to_json, to_text
-from collect_node.plugin.types import Type
+from collect_node.plugin.exact_json import JsonText, from_json, has_long_numbers, parse_exact_number, to_json
+from collect_node.plugin.types import INTEGER_RANGES, Field, Type
 from plugins.sql import mysql_types
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -32,12 +34,12 @@ from plugins.sql.database import (
     RowPage,
     SortKey,
     SqlCondition,
+    TableChange,
     TableIndex,
     TableSchema,
     WriteRules,
     build_lock_wait_error,
 )
-from plugins.sql.kinds import MAX_INT64
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
 from plugins.sql.url import (
     ConnectionSettings,
@@ -74,6 +76,7 @@ PACKET_HEADER = 16
 """Bytes of max_allowed_packet that are left for the protocol."""
 OVERFLOW_MARKER = 7_140_921
 """An arbitrary number by which the overflow of `Mysql.build_upsert_clause` is recognised in the server's message."""
+MAX_INT64 = INTEGER_RANGES["int64"][1]
 MAX_SCALE = 30
 """The most digits after the point that a column can declare."""
 MAX_KEY_LENGTH = 3072
@@ -181,26 +184,22 @@ _ERRORS: dict[int, tuple[type[CollectError], str, str]] = {
 }
 
 
-_TYPES = {
-    "boolean": "BOOLEAN",
-    "integer": "BIGINT",
-    "decimal": "DECIMAL",
-    "number": "DOUBLE",
-    "text": "LONGTEXT",
-    "date": "DATE",
-    "time": "TIME(6)",
-    "datetime": "DATETIME(6)",
-    "timestamp": "DATETIME(6)",  # TIMESTAMP ends in 2038
-    "binary": "LONGBLOB",
-    "json": "JSON",
-}
+_TYPES = {"integer": "BIGINT", "text": "LONGTEXT", "timestamp": "DATETIME(6)"}
+_MARIADB_TYPES = ("uuid", "inet4", "inet6")
+_STRICT_MODE = """
+sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
+                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',STRICT_ALL_TABLES')"""
+"""Refuses values that do not fit, and stores zero dates and empty text as they are."""
 
 
+_SPECIAL_TIME = re.compile(r"\d{4}-\d\d-\d\d.*|-?\d+:.*")
+"""A zero date, or a time that is negative or longer than a day."""
+_COLLATION_EXISTS = f"SELECT 1 FROM information_schema.collations WHERE collation_name = {PLACEHOLDER}"
 _GENERATED = re.compile(r"(VIRTUAL|STORED) GENERATED")
-_TRIGGERS = f"""
+_ALL_TRIGGERS = f"""
 SELECT action_statement FROM information_schema.triggers
-WHERE event_object_schema = coalesce({PLACEHOLDER}, DATABASE()) AND event_object_table = {PLACEHOLDER}
-  AND event_manipulation = 'INSERT' AND action_timing = 'BEFORE'"""
+WHERE event_object_schema = coalesce({PLACEHOLDER}, DATABASE()) AND event_object_table = {PLACEHOLDER}"""
+_TRIGGERS = f"{_ALL_TRIGGERS} AND event_manipulation = 'INSERT' AND action_timing = 'BEFORE'"
 _IS_ORDINARY = f"""
 SELECT 1 FROM information_schema.tables
 WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACEHOLDER} AND engine = 'InnoDB'
@@ -224,6 +223,7 @@ class Mysql(ServerDatabase):
     table_options = " CHARACTER SET utf8mb4"
     null_test = "<=> NULL"  # IS NULL is also true of a zero date
     row_comparisons = False
+    transactional_ddl = False
 
     def __init__(self, settings: ConnectionSettings) -> None:
         from asyncmy.errors import MySQLError
@@ -232,7 +232,7 @@ class Mysql(ServerDatabase):
         self.connection: Any = None
         """The driver's connection, for reading the binary log."""
         self._transport: Any = None
-        self._mariadb = False
+        self._mariadb = self._is_mysql_5 = False
         self._max_packet = 0
         self._read_connection: Any = None
         """The driver's connection that has the settings `_READ_SETTINGS`."""
@@ -257,13 +257,13 @@ class Mysql(ServerDatabase):
         self._transport = self.connection._transport  # noqa: SLF001 -- the driver has no options for keepalive
         detect_dead_peer(self._transport)
         self._mariadb = "MariaDB" in self.connection.server_version
+        self._is_mysql_5 = self.connection.server_version.startswith("5.")
         exact = "utf8mb4_nopad_bin" if self._mariadb else "utf8mb4_bin"
         self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
         limit = f"max_statement_time = {timeout}" if self._mariadb else f"max_execution_time = {timeout * 1000:.0f}"
-        strict = "sql_mode = concat(@@sql_mode, ',STRICT_ALL_TABLES')"
         wait = max(1, int(self._lock_wait))
         waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {STALL_TIMEOUT}"
-        await self.execute(f"SET time_zone = '+00:00', {strict}, {limit}, {waits}")
+        await self.execute(f"SET time_zone = '+00:00', {_STRICT_MODE}, {limit}, {waits}")
         await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         [[self._max_packet]] = await self.fetch_rows("SELECT @@max_allowed_packet")
         return self
@@ -408,7 +408,7 @@ class Mysql(ServerDatabase):
             None,
         )
         self._mariadb, self._max_packet, self.types = other._mariadb, other._max_packet, other.types
-        self._read_connection = other._read_connection
+        self._read_connection, self._is_mysql_5 = other._read_connection, other._is_mysql_5
 
     def _is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing() and self.connection.connected
@@ -475,15 +475,60 @@ class Mysql(ServerDatabase):
             await prepared.close()
         return [_declare_column(self._describe_column(field), _build_declaration(field)) for field in result.fields]
 
-    def get_native_type(self, kind: str, *, in_key: bool = False) -> str:
-        digits = [*map(int, re.findall(r"\d+", kind)), 0][:2] if "(" in kind else [65, 30]
-        if not kind.startswith("decimal"):
-            return super().get_native_type(kind, in_key=in_key)
-        return f"DECIMAL({digits[0]},{digits[1]})" if digits <= [65, 30] and digits[1] <= 30 else _TYPES["text"]
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
+        column = mysql_types.choose_column(field)
+        if any(part.name == field.name for part in key) and column.native:
+            sized = sum(mysql_types.choose_column(part).type.kind in ("text", "binary", "json", "null") for part in key)
+            max_bytes = (mysql_types.MAX_KEY_BYTES - mysql_types.MAX_FIXED_KEY_BYTES * (len(key) - sized)) // (
+                sized or 1
+            )
+            return mysql_types.fit_into_key(column, max_bytes, self._get_exact_collation())
+        if compact and column.native and column.native[1].startswith(("varchar", "char", "varbinary")):
+            return mysql_types.choose_column(Field(field.name, Type(column.type.kind), field.nullable))
+        return column
 
-    def build_alter_type(self, table: str, column: Column, kind: str) -> str:
-        new_type = self.get_native_type(kind, in_key=not column.nullable) + ("" if column.nullable else " NOT NULL")
-        return f"ALTER TABLE {table} MODIFY {column.quoted} {new_type}"
+    def _get_exact_collation(self) -> str:
+        """Return a collation under which case, accents and trailing spaces count. MySQL 5 has none for the spaces."""
+        if self._mariadb:
+            return "utf8mb4_nopad_bin"
+        return "utf8mb4_bin" if self._is_mysql_5 else "utf8mb4_0900_bin"
+
+    async def resolve_declaration(self, declaration: str) -> str | None:
+        plain, _, collation = declaration.rpartition(" COLLATE ")
+        if plain and not await self.fetch_rows(_COLLATION_EXISTS, collation):
+            return plain
+        return None if declaration in _MARIADB_TYPES and not self._mariadb else declaration
+
+    def format_column(self, column: Field) -> str:
+        """Say NULL. Some servers otherwise make a timestamp NOT NULL, and store the present time for null."""
+        return super().format_column(column) + (" NULL" if column.nullable else "")
+
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        actions = [f"MODIFY {self.format_column(column)}" for column in change.columns]
+        if change.key is not None:
+            actions = ["DROP PRIMARY KEY"] * bool(table.key) + actions
+            actions += [f"ADD PRIMARY KEY ({self.quote_columns(change.key)})"] if change.key else []
+        await self.execute(f"ALTER TABLE {self.quote_table(schema, name)} {', '.join(actions)}")
+
+    @contextlib.asynccontextmanager
+    async def lock_definition(self, table: str) -> AsyncIterator[None]:
+        """Take a named lock, because ALTER TABLE ends a transaction. That only keeps the connection out of the pool."""
+        name = (
+            "collect_" + hashlib.blake2b(f"{self._settings.url.database} {table}".encode(), digest_size=16).hexdigest()
+        )
+        async with self.transaction():
+            [[locked]] = await self.fetch_rows(f"SELECT GET_LOCK({PLACEHOLDER}, {self._lock_wait})", name)
+            if not locked:
+                raise build_lock_wait_error(f"{self.label}: another shard is changing the table {table}")
+            try:
+                yield
+            finally:
+                if self._is_open() and not self._interrupted:
+                    await self.execute(f"DO RELEASE_LOCK({PLACEHOLDER})", name)
+
+    async def share_definition(self, table: str) -> None:
+        """Take the lock of a writer at once. Asking for it later would deadlock with an ALTER TABLE that waits."""
+        await self.execute(f"SELECT 1 FROM {table} LIMIT 0 FOR UPDATE")
 
     def build_upsert_clause(self, columns: Sequence[str], key: Sequence[str]) -> str:
         """Make the first assignment fail, with an overflow, unless the row has exactly the same key.
@@ -512,6 +557,9 @@ class Mysql(ServerDatabase):
     async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
         if not unchecked and await self.fetch_rows(_IS_ORDINARY, schema, name):
             await self.execute(f"CREATE TABLE {self.quote_table(schema, copy)} LIKE {self.quote_table(schema, name)}")
+
+    async def has_triggers(self, schema: str | None, name: str) -> bool:
+        return bool(await self.fetch_rows(_ALL_TRIGGERS, schema, name))
 
     async def delete_where(self, table: str, where: SqlCondition) -> None:
         """Let no foreign key cascade. The catalogue hides those of tables that the user may not read."""
@@ -573,16 +621,27 @@ class Mysql(ServerDatabase):
         return True
 
     def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
-        types = set(map(type, values))
+        classes = set(map(type, values))
         if column.kind == "binary":
-            return [None if value is None else base64.b64decode(value) for value in values]
-        if column.kind in TIME_KINDS:
-            return [None if value is None else _format_utc_time(to_text(value)) for value in values]
-        if column.kind == "number" and int in types:
-            return [None if value is None else float(value) for value in values]
-        if int in types and types <= _INTEGER_TYPES and max(filter(None, values), default=0) > MAX_INT64:
+            return [base64.b64decode(value, validate=True) if isinstance(value, str) else value for value in values]
+        if column.key_type == "bit":
+            return [None if value is None else int(value).to_bytes(8) for value in values]
+        if int in classes and classes <= _INTEGER_TYPES and max(filter(None, values), default=0) > MAX_INT64:
             return [None if value is None else str(value) for value in values]  # the driver would make it negative
-        return serialize_values(column, values, types)
+        if Decimal in classes:
+            return [format(value, "f") if isinstance(value, Decimal) else value for value in values]
+        values = serialize_values(column, values, classes)
+        if column.kind == "json" and not self._mariadb:
+            _refuse_long_numbers(values)
+        return [value and _format_utc_time(value) for value in values] if column.kind in TIME_KINDS else values
+
+    def is_verbatim(self, column: Field, field: Field | None) -> bool:
+        """A boolean of MySQL is a `tinyint(1)`, which also holds other small numbers."""
+        is_flag = column.native == (mysql_types.SYSTEM, "tinyint(1)")
+        return is_flag and field is not None and (field.native == column.native or field.type.kind in INTEGER_RANGES)
+
+    def can_store_special(self, target: Type, value: Any) -> bool:  # noqa: ARG002 -- for others
+        return isinstance(value, str) and _SPECIAL_TIME.fullmatch(value) is not None
 
     def _describe_column(self, field: Any) -> Column:
         code, quoted, scale = field.type_code, self.quote_name(field.name), field.scale
@@ -664,6 +723,19 @@ async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettin
                 raise
             _without_tls.add(server)
     return await asyncmy.connect(**arguments)
+
+
+def _refuse_long_numbers(documents: Sequence[str | None]) -> None:
+    """Raise ValueError if MySQL would round a number in these JSON texts. MariaDB keeps the text."""
+
+    def check_number(text: str) -> None:
+        is_integer = text.lstrip("-").isdigit()
+        if not -(2**63) <= int(text) < 2**64 if is_integer else isinstance(parse_exact_number(text), Decimal):
+            raise ValueError(f'MySQL would round the number {text[:40]}; name the type "text" in the sink\'s `types`')
+
+    for text in documents:
+        if text and has_long_numbers(text.encode()):
+            json.loads(text, parse_int=check_number, parse_float=check_number)
 
 
 def _format_utc_time(text: str) -> str:
@@ -769,4 +841,6 @@ def _parse_indexes(rows: Sequence[Row]) -> tuple[dict[str, TableIndex], dict[str
     return whole, prefixed
 
 
-DIALECT = Dialect(schemes=("mysql", "mariadb"), port=3306, create_database=Mysql)
+DIALECT = Dialect(
+    schemes=("mysql", "mariadb"), port=3306, create_database=Mysql, choose_column=mysql_types.choose_column
+)

@@ -1,18 +1,20 @@
 """Records which parts of a table belong to a task, so that the sink leaves the rest alone.
 
-The table `_collect_owned` holds one row for each claim. Claims are only ever added, and each is stored before the
-change that it describes. So shards that work on the same table at the same time agree about it.
+The table `_collect_owned` holds one row for each claim. Each claim is stored before the change that it describes, and
+stays. So shards that work on the same table at the same time agree about it.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import dataclasses
 import enum
-from collections.abc import Collection, Iterable
+import hashlib
+from collections.abc import Collection, Iterable, Sequence
 
+from collect_node.plugin import Field, Permanent
+from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.columns import SinkPart, index_columns
-from plugins.sql.database import PLACEHOLDER
-from plugins.sql.kinds import has_narrow_type
-from plugins.sql.state import SHARD_COLUMN, TABLES, TARGETS
+from plugins.sql.database import PLACEHOLDER, Column, TableSchema
+from plugins.sql.state import SHARD_COLUMN, STREAM_PLACEHOLDER, TABLES, TARGETS
 
 CLAIMS_TABLE = "_collect_owned"
 _FIELDS = ("task", "name", "claim", "field")
@@ -31,6 +33,10 @@ class TableClaim(enum.StrEnum):
     """It has written a column. If a record lacks the field, the column becomes NULL."""
     CREATED = "created"
     """It has created a column, so the sink may widen the column's type."""
+    DECLARED = "declared"
+    """It has given a column a type. If the column has none of these types, the user has changed it since."""
+    STANDALONE = "standalone"
+    """One of its staging tables may take the place of the table; see `plugins.sql.swap`. It ends with that table."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -39,12 +45,18 @@ class TableOwnership(SinkPart):
 
     task: str
     _claims: dict[tuple[str, str], set[str]] = dataclasses.field(default_factory=dict)
+    _seen: dict[str, TableSchema] = dataclasses.field(default_factory=dict)
+    """The description of each table after which the claims were last read."""
 
     async def ensure_claims_table(self) -> None:
         """Create the table of claims if it is missing. Call it outside of transactions."""
-        await self.schemas.ensure_table(
-            CLAIMS_TABLE, {field: [] for field in _FIELDS}, dict.fromkeys(_FIELDS, "text"), _FIELDS
-        )
+        db, table = self.db, self.schemas.quote_table(CLAIMS_TABLE)
+        columns = ", ".join(f"{db.quote_name(field)} {db.types['name']}" for field in _FIELDS)
+        create = f"CREATE TABLE IF NOT EXISTS {table} ({columns}, PRIMARY KEY ({db.quote_columns(_FIELDS)}))"
+        try:
+            await db.execute(create + db.table_options)
+        except Permanent:  # another shard may have done so at the same moment
+            await db.execute(create + db.table_options)
 
     async def load_claims(self) -> None:
         """Read the claims, and adopt the tables that version 1.0.0 has written."""
@@ -60,7 +72,9 @@ class TableOwnership(SinkPart):
         """Read the claims that were stored since the last call."""
         table = self.schemas.quote_table(CLAIMS_TABLE)
         statement = f"SELECT name, claim, field FROM {table} WHERE task = {PLACEHOLDER}"
-        for name, claim, field in await self.db.fetch_rows(statement, self.task):
+        names = [] if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
+        statement += f" AND name = {PLACEHOLDER}" * len(names)
+        for name, claim, field in await self.db.fetch_rows(statement, self.task, *names):
             self._claims.setdefault((name, claim), set()).add(field)
 
     def has_claim(self, name: str, claim: TableClaim) -> bool:
@@ -72,9 +86,19 @@ class TableOwnership(SinkPart):
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Iterable[str] = ("",)) -> None:
         """Store a claim on a table, or on some of its columns. Needs a transaction."""
-        for column in sorted({*map(self.db.fold_case, columns)} - self.get_claimed_columns(name, claim)):
-            row = {"task": self.task, "name": name, "claim": claim.value, "field": column}
-            await self.db.upsert_row(self.schemas.quote_table(CLAIMS_TABLE), row, _FIELDS)
+        columns = sorted({*map(self.db.fold_case, columns)} - self.get_claimed_columns(name, claim))
+        if columns:
+            rows = ", ".join([f"({', '.join(PLACEHOLDER * len(_FIELDS))})"] * len(columns))
+            insert = f"INSERT INTO {self.schemas.quote_table(CLAIMS_TABLE)} ({', '.join(_FIELDS)}) VALUES {rows}"
+            values = [value for column in columns for value in (self.task, name, claim.value, column)]
+            await self.db.execute(f"{insert} {self.db.build_upsert_clause(_FIELDS, _FIELDS)}", *values)
+
+    async def drop_staging_table(self, name: str, staging: str) -> None:
+        await self.schemas.drop_table(staging)
+        if any(claim.startswith(staging) for claim in self.get_claimed_columns(name, TableClaim.STANDALONE)):
+            where = " AND ".join(f"{field} {'LIKE' if field == 'field' else '='} {PLACEHOLDER}" for field in _FIELDS)
+            delete = f"DELETE FROM {self.schemas.quote_table(CLAIMS_TABLE)} WHERE {where}"
+            await self.db.execute(delete, self.task, name, TableClaim.STANDALONE.value, f"{staging} %")
 
     async def record_existing_rows(self, name: str) -> None:
         """Store whether the table has rows before the task's first upsert. Call it outside of transactions."""
@@ -103,10 +127,43 @@ class TableOwnership(SinkPart):
             await self.add_claim(name, TableClaim.WROTE, fields)
         await self.refresh_claims()
 
+    async def claim_types(self, name: str, columns: Sequence[Field]) -> None:
+        """Store that the task is about to give these columns their types."""
+        created = self.get_claimed_columns(name, TableClaim.CREATED)
+        existing = await self.schemas.describe_columns(name)
+        changed = [existing[field].field for column in columns if (field := self.db.fold_case(column.name)) in existing]
+        own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
+        async with self.db.transaction():
+            await self.add_claim(name, TableClaim.DECLARED, map(self._describe_type, own))
+        await self.refresh_claims()
+
+    def _describe_type(self, column: Field) -> str:
+        """Return digests of the name and of the type. Either may be too long for a claim."""
+        parts = (self.db.fold_case(column.name), str(column.type))
+        return " ".join(hashlib.blake2b(part.encode(), digest_size=6).hexdigest() for part in parts)
+
     async def find_fixed_columns(self, name: str) -> set[str]:
         """Find the columns whose type the user has chosen. The sink never changes these."""
-        columns, created = await self.schemas.describe_columns(name), self.get_claimed_columns(name, TableClaim.CREATED)
-        return {field for field, column in columns.items() if field not in created or has_narrow_type(column)}
+        table = await self.schemas.describe_table(name)
+        if table is not None and table is not self._seen.get(name):
+            await self.refresh_claims()
+            self._seen[name] = table
+        created, declared = (
+            self.get_claimed_columns(name, claim) for claim in (TableClaim.CREATED, TableClaim.DECLARED)
+        )
+        typed_columns = {claim.split()[0] for claim in declared}
+
+        def has_own_type(column: Column) -> bool:
+            claim = self._describe_type(column.field)
+            return claim in declared if claim.split()[0] in typed_columns else not _has_narrow_type(column)
+
+        columns = index_columns(self.db, table)
+        return {field for field, column in columns.items() if field not in created or not has_own_type(column)}
+
+    async def is_own_table(self, name: str) -> bool:
+        """Tell whether the task has created the table. The user can only have added columns after the first one."""
+        first = next(iter(await self.schemas.describe_columns(name)), None)
+        return first is not None and first not in await self.find_fixed_columns(name)
 
     async def _adopt_legacy_table(self, name: str, staging: str) -> None:
         """Add the claims for a table of version 1.0.0, which widened any column."""
@@ -117,3 +174,9 @@ class TableOwnership(SinkPart):
         if any(published for (published,) in await self.state.select_rows(TARGETS, "published")):
             await self.add_claim(name, TableClaim.PUBLISHED)
         await self.add_claim(name, TableClaim.OPENED)
+
+
+def _has_narrow_type(column: Column) -> bool:
+    """Tell whether the type is narrower than those that version 1.0.0 created, such as `smallint` or `varchar(20)`."""
+    stored = column.value_type
+    return stored.length is not None or (stored.kind in INTEGER_RANGES and stored.kind != "int64")

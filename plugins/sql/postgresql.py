@@ -6,22 +6,21 @@ a pooler such as PgBouncer may sit in between.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import asyncio
-import base64
 import contextlib
 import functools
 import hashlib
-import io
 import itertools
 import math
-import re
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Self
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from collect_node.plugin.exact_json import from_json, to_json, to_text
-from plugins.sql import postgresql_types, postgresql_values
+from collect_node.plugin.exact_json import from_json
+from collect_node.plugin.types import Field, Type
+from collect_node.plugin.values import ZERO_DATE
+from plugins.sql import postgresql_copy, postgresql_types, postgresql_values
 from plugins.sql.database import (
     ALIAS,
     PLACEHOLDER,
@@ -33,11 +32,13 @@ from plugins.sql.database import (
     RowPage,
     SortKey,
     SqlCondition,
+    TableChange,
     TableIndex,
     TableSchema,
     WriteRules,
     build_lock_wait_error,
 )
+from plugins.sql.postgresql_copy import CopyPart
 from plugins.sql.postgresql_wire import parse_type_modifiers, record_messages
 from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
 from plugins.sql.url import (
@@ -51,25 +52,22 @@ from plugins.sql.values import (
     describe_decimal,
     encode_float,
     format_datetime,
-    serialize_values,
     shorten_float32,
     to_base64,
 )
 
+if TYPE_CHECKING:
+    import pyarrow as pa
+
 APPLICATION_NAME = "collect-node"
 """Begins the `application_name` of each transaction."""
 LOCK_TIMEOUT = "55P03"
-ESCAPE = re.compile(rb"\\(?:u....|.)")
-CONTROL = re.compile(rb"\\[bfnrtu]")
-"""The escapes of JSON: all of them, and those that COPY does not know."""
 NUL = b"\\u0000"
 """The character NUL in JSON."""
+SWAP_WAIT, SWAP_POLLS = 1.0, 20
+"""Seconds for which a swap waits for readers, and how often it looks at them."""
 FETCH_ROWS = 200
 """Rows between two checks of how large a page has become."""
-MAX_INSERT_ROWS = 500
-"""The most rows that an upsert sends as literals."""
-COPY_BYTES = 1 << 20
-"""About the most bytes of one COPY. On a slow network, a longer one would look stalled; see `_END_STALLED`."""
 
 
 def _format_utc_timestamp(text: str) -> str:
@@ -124,22 +122,9 @@ class Postgresql(ServerDatabase):
 
     name = "PostgreSQL"
     max_name_bytes = 63
-    nulls_last = True
+    nulls_last = swaps_tables = takes_tables = True
     null_test = "IS NOT DISTINCT FROM NULL"  # IS NULL is also true of a composite value whose fields are null
-    types = {
-        "name": "text",
-        "boolean": "boolean",
-        "integer": "bigint",
-        "decimal": "numeric",
-        "number": "double precision",
-        "text": "text",
-        "date": "date",
-        "time": "time",
-        "datetime": "timestamp",
-        "timestamp": "timestamptz",
-        "binary": "bytea",
-        "json": "jsonb",
-    }
+    types = {"name": "text", "integer": "bigint", "text": "text", "timestamp": "timestamptz"}
 
     def __init__(self, settings: ConnectionSettings) -> None:
         import asyncpg
@@ -325,12 +310,13 @@ class Postgresql(ServerDatabase):
         [[oid]] = await self.fetch_rows(f"SELECT to_regclass({PLACEHOLDER}::text)::oid::int8", source)
         if oid is None:
             return None
+        described = await self.describe_columns(source)  # first, because its lock keeps others from adding a column
         modifiers = await self.fetch_rows(
             f"SELECT attname, atttypmod, attnotnull, attndims FROM pg_attribute WHERE attrelid = {PLACEHOLDER}::oid",
             oid,
         )
         known = {column: details for column, *details in modifiers}
-        columns = [_add_catalog_details(column, *known[column.name]) for column in await self.describe_columns(source)]
+        columns = [_add_catalog_details(column, *known[column.name]) for column in described]
         indexes = []
         for names, unique, primary, downwards, collations in await self.fetch_rows(_INDEXES, oid):
             descending = tuple(itertools.compress(names, downwards))
@@ -364,10 +350,81 @@ class Postgresql(ServerDatabase):
             for attribute, (declaration,) in zip(attributes, declarations, strict=True)
         ]
 
-    def build_alter_type(self, table: str, column: Column, kind: str) -> str:
-        new = self.get_native_type(kind)
-        value = f"{column.quoted}::int" if column.kind == "boolean" and kind != "text" else column.quoted
-        return f"ALTER TABLE {table} ALTER COLUMN {column.quoted} TYPE {new} USING {value}::{new}"
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:  # noqa: ARG002
+        return postgresql_types.choose_column(field)
+
+    async def resolve_declaration(self, declaration: str) -> str | None:
+        if not postgresql_types.is_declaration(declaration):
+            return None
+        if postgresql_types.is_built_in(declaration):
+            return declaration
+        with contextlib.suppress(Permanent):  # it is not the name of a type, or its schema is not ours to use
+            async with self.transaction(), self.savepoint():
+                return declaration if await self.fetch_rows(_TYPE_EXISTS, declaration) else None
+        return None
+
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        target, actions = self.quote_table(schema, name), []
+        if change.key is not None:
+            actions += [f"DROP CONSTRAINT {key}" for (key,) in await self.fetch_rows(_PRIMARY_KEY_NAME, target)]
+        for column in change.columns:
+            old, (_, declaration) = table.columns[column.name], column.native or ("", "")
+            if declaration != old.declaration:
+                value = "NULL" if change.empty else f"{old.quoted}::{declaration}"
+                actions.append(f"ALTER {old.quoted} TYPE {declaration} USING {value}")
+            if column.nullable != old.nullable:
+                actions.append(f"ALTER {old.quoted} {'DROP' if column.nullable else 'SET'} NOT NULL")
+        actions += [f"ADD PRIMARY KEY ({self.quote_columns(change.key)})"] if change.key else []
+        await self.execute(f"ALTER TABLE {target} {', '.join(actions)}")
+
+    @contextlib.asynccontextmanager
+    async def lock_definition(self, table: str) -> AsyncIterator[None]:
+        async with self.transaction():
+            await self.execute(f"LOCK TABLE {table}")
+            yield
+
+    async def is_swappable(self, schema: str | None, name: str) -> bool:
+        return bool(await self.fetch_rows(_IS_SWAPPABLE, self.quote_table(schema, name)))
+
+    async def wait_for_readers(self) -> bool:
+        waiting = None
+        for _ in range(SWAP_POLLS):
+            await self.execute("SELECT pg_stat_clear_snapshot()")
+            snapshots = {tuple(row) for row in await self.fetch_rows(_SNAPSHOTS)}
+            if not (waiting := snapshots if waiting is None else waiting & snapshots):
+                return True
+            await asyncio.sleep(SWAP_WAIT / SWAP_POLLS)
+        return False
+
+    async def swap_tables(self, schema: str | None, name: str, new: str, *, dropped_column: str) -> bool:
+        old, source = self.quote_table(schema, name), self.quote_table(schema, new)
+        if await self.read_table_version(schema, name) is not None and not await self._try_drop_table(schema, name):
+            return False
+        await self.execute(
+            f"ALTER TABLE {source} DROP {dropped_column}; ALTER TABLE {source} RENAME TO {self.quote_name(name)}"
+        )
+        for (key,) in await self.fetch_rows(_PRIMARY_KEY_NAME, old):
+            with contextlib.suppress(Permanent):  # the name is taken
+                async with self.savepoint():
+                    await self.execute(
+                        f"ALTER TABLE {old} RENAME CONSTRAINT {key} TO {self.quote_name(f'{name}_pkey')}"
+                    )
+        return True
+
+    async def _try_drop_table(self, schema: str | None, name: str) -> bool:
+        """Wait only briefly for the lock, because new readers queue up behind the request."""
+        table = self.quote_table(schema, name)
+        await self.execute(f"SAVEPOINT collect_swap; SET LOCAL lock_timeout = {SWAP_WAIT * 1000:.0f}")
+        try:
+            await self.execute(f"LOCK TABLE {table}; SET LOCAL lock_timeout = {math.ceil(self._lock_wait * 1000)}")
+            if await self.is_swappable(schema, name):
+                await self.execute(f"DROP TABLE {table}")
+                return True
+        except Retryable as error:
+            if error.code not in ("busy", "conflict"):
+                raise
+        await self.execute("ROLLBACK TO SAVEPOINT collect_swap")
+        return False
 
     def fold_case(self, name: str) -> str:
         return name
@@ -414,58 +471,63 @@ class Postgresql(ServerDatabase):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table.
+        """Upsert a few rows with a plain INSERT. That saves three round trips and the writes to the catalogue."""
+        if on_conflict and (rows := postgresql_copy.format_few_rows(columns)):
+            into = self.build_insert_prefix(self.quote_table(schema, table), self.quote_columns(columns))
+            await self.execute(f"{into} VALUES {rows} {on_conflict}")
+        else:
+            await self._copy_rows(schema, table, [*columns], postgresql_copy.encode_rows(columns), on_conflict)
 
-        An upsert of a few rows is a plain INSERT instead. That saves three round trips and the writes to the catalogue.
-        """
-        if not on_conflict:
-            await self._copy_rows(schema, table, columns)
-            return
-        target, listed = self.quote_table(schema, table), self.quote_columns(columns)
-        if rows := _format_few_rows(columns):
-            await self.execute(f"{self.build_insert_prefix(target, listed)} VALUES {rows} {on_conflict}")
-            return
-        buffer = f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}"
-        await self.execute(
-            f"CREATE TEMP TABLE IF NOT EXISTS {buffer} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
-        )
-        await self._copy_rows(None, buffer, columns)
-        await self.execute(
-            f"{self.build_insert_prefix(target, listed)} SELECT {listed} FROM {buffer} {on_conflict}; TRUNCATE {buffer}"
-        )
+    def can_insert_table(self, columns: Sequence[Column], rows: "pa.Table") -> bool:
+        return postgresql_copy.choose_format(columns, rows) is not None
+
+    async def insert_table(
+        self, schema: str | None, table: str, columns: Sequence[Column], rows: "pa.Table", on_conflict: str = ""
+    ) -> None:
+        names = [column.name for column in columns]
+        await self._copy_rows(schema, table, names, postgresql_copy.encode_table(columns, rows), on_conflict)
 
     def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:  # noqa: ARG002 -- for others
         return NUL in text
 
-    def explain_refusal(self, value: Any, text: bytes) -> str:  # noqa: ARG002 -- for others
-        return "holds a NUL character, which PostgreSQL cannot store" if NUL in text else ""
+    def explain_refusal(self, value: Any) -> str:
+        has_nul = isinstance(value, str) and "\0" in value
+        return "holds a NUL character, which PostgreSQL cannot store" if has_nul else ""
 
     def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
-        types = set(map(type, values))
-        if column.is_array:
-            return [_format_array(value) if isinstance(value, list) else value for value in values]
-        if column.kind == "binary":
-            values = [None if value is None else "\\x" + base64.b64decode(value).hex() for value in values]
-        elif column.kind == "integer" and bool in types:
-            values = [value and int(value) for value in values]
-        else:
-            values = serialize_values(column, values, types)
-        if float in types and b"null" in to_json([*filter(None, values)]):  # JSON has no infinite numbers
-            return [encode_float(value) if isinstance(value, float) else value for value in values]
-        return values
+        return postgresql_copy.encode_values(column, values)
 
-    async def _copy_rows(self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]]) -> None:
-        for text in _encode_csv(zip(*columns.values(), strict=True)):
+    def bind_encoded(self, column: Column, value: Any) -> tuple[str, Any]:
+        return f"{PLACEHOLDER}::text::{column.key_type}", str(value)
+
+    def is_verbatim(self, column: Field, field: Field | None) -> bool:  # noqa: ARG002 -- for others
+        """An array may have any number of dimensions, whatever its declaration says."""
+        return column.type.kind == "list"
+
+    def can_store_special(self, target: Type, value: Any) -> bool:  # noqa: ARG002 -- for others
+        return not (isinstance(value, str) and ZERO_DATE.fullmatch(value))
+
+    async def _copy_rows(
+        self, schema: str | None, table: str, names: Sequence[str], parts: Iterable[CopyPart], on_conflict: str
+    ) -> None:
+        """Use COPY, the fastest way in. It cannot upsert, so an upsert goes through a temporary table."""
+        target, listed = self.quote_table(schema, table), self.quote_columns(names)
+        if on_conflict:
+            schema, table = (
+                None,
+                f"_collect_{hashlib.blake2b(f'{target} {listed}'.encode(), digest_size=8).hexdigest()}",
+            )
+            await self.execute(
+                f"CREATE TEMP TABLE IF NOT EXISTS {table} ON COMMIT DROP AS SELECT {listed} FROM {target} LIMIT 0"
+            )
+        for data, options in parts:
             async with self._ensure_transaction():
                 await self._connection.copy_to_table(
-                    table,
-                    schema_name=schema,
-                    columns=[*columns],
-                    source=io.BytesIO(text),
-                    format="csv",
-                    null="null",
-                    escape="\\",
+                    table, schema_name=schema, columns=names, source=memoryview(data), **options
                 )
+        if on_conflict:
+            into = self.build_insert_prefix(target, listed)
+            await self.execute(f"{into} SELECT {listed} FROM {table} {on_conflict}; TRUNCATE {table}")
 
     def _describe_column(self, name: str, pg_type: Any) -> Column:
         quoted = select = self.quote_name(name)
@@ -540,6 +602,44 @@ WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
   WHERE typtype = 'd' AND (suffix = '' OR typcategory <> 'A') OR typtype <> 'd' AND typinput = 'array_in'::regproc)
 SELECT DISTINCT ON (place) format_type(type, modifier) || suffix FROM resolved ORDER BY place, depth DESC"""
 """The declarations for some types and modifiers, with each domain replaced by its base type."""
+_SNAPSHOTS = f"""
+SELECT virtualxid FROM pg_stat_activity JOIN pg_locks USING (pid)
+WHERE locktype = 'virtualxid' AND granted AND backend_xmin IS NOT NULL AND datname = current_database()
+  AND usesysid IS NOT NULL AND pid <> pg_backend_pid() AND application_name NOT LIKE '{APPLICATION_NAME}%'"""
+"""The transactions of other programs that hold a snapshot. All users see these columns."""
+_IS_SWAPPABLE = f"""
+SELECT 1 FROM pg_class AS t, pg_type AS r
+WHERE t.oid = to_regclass({PLACEHOLDER}::text) AND r.oid = reltype AND pg_get_userbyid(relowner) = current_user
+  AND relkind = 'r' AND relpersistence = 'p' AND relreplident = 'd' AND reltablespace = 0 AND reloptions IS NULL
+  AND relacl IS NULL AND typacl IS NULL AND NOT (relrowsecurity OR relforcerowsecurity OR relispartition)
+  AND relam = (SELECT oid FROM pg_am WHERE amname = current_setting('default_table_access_method'))
+  AND NOT EXISTS (SELECT FROM pg_default_acl WHERE defaclrole = relowner AND defaclobjtype = 'r'
+                  AND defaclnamespace IN (0, relnamespace))
+  AND NOT EXISTS (SELECT FROM pg_attribute JOIN pg_type ON oid = atttypid
+                  WHERE attrelid = t.oid AND attnum > 0 AND (
+                  attacl IS NOT NULL OR attoptions IS NOT NULL OR attstattarget >= 0 OR attstorage <> typstorage
+                  OR attcollation <> typcollation OR typtype = 'd'
+                  OR to_jsonb(pg_attribute) ->> 'attcompression' <> ''))
+  AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND (NOT indisprimary OR NOT indimmediate
+                  OR indisclustered OR indnatts <> indnkeyatts))
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND refobjid = t.oid
+                  AND (classid, objid) NOT IN (('pg_type'::regclass, reltype), ('pg_class'::regclass, reltoastrelid))
+                  AND (classid, objid) NOT IN (SELECT 'pg_constraint'::regclass, oid FROM pg_constraint
+                                               WHERE conrelid = t.oid AND contype IN ('p', 'n')))
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_type'::regclass AND refobjid IN (reltype, r.typarray)
+                  AND deptype <> 'i')
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = t.oid
+                  AND refclassid IN ('pg_class'::regclass, 'pg_extension'::regclass))
+  AND NOT EXISTS (SELECT FROM pg_description WHERE classoid = 'pg_class'::regclass AND objoid = t.oid)
+  AND NOT EXISTS (SELECT FROM pg_seclabel WHERE classoid = 'pg_class'::regclass AND objoid = t.oid)
+  AND NOT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = t.oid)
+  AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database())
+  AND NOT EXISTS (SELECT FROM pg_publication_tables WHERE (schemaname, tablename) = (
+                  (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), relname))"""
+"""Views, foreign keys, indexes, triggers, defaults, checks, policies and statistics all appear in pg_depend."""
+_TYPE_EXISTS = f"SELECT 1 FROM pg_type WHERE oid = to_regtype({PLACEHOLDER}::text) AND typtype <> 'p'"
+_PRIMARY_KEY_NAME = f"""
+SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::text::regclass AND contype = 'p'"""
 _TABLE_VERSION = f"""
 SELECT string_agg((attrelid, attname, atttypid, atttypmod, attnotnull, atthasdef, attidentity, attgenerated)::text, ''
                   ORDER BY attnum)
@@ -615,55 +715,6 @@ JOIN pg_attribute AS parent ON parent.attrelid = confrelid AND parent.attnum = r
 WHERE own.oid = {PLACEHOLDER}::text::regclass"""
 
 
-def _format_array(values: Sequence[Any]) -> str:
-    """Write a list as an array literal, such as `{"a",NULL}`. A list in a list is another dimension."""
-    return "{" + ",".join(map(_format_element, values)) + "}"
-
-
-def _format_element(value: Any) -> str:
-    if value is None:
-        return "NULL"
-    if isinstance(value, list):
-        return _format_array(value)
-    text = to_text(encode_float(value) if isinstance(value, float) else value)
-    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
-
-
-def _format_few_rows(columns: Mapping[str, Sequence[Any]]) -> str:
-    """Write rows as a list for VALUES. Returns "" if they are better sent with COPY.
-
-    The literals have no type, so the server reads each as it would read it from COPY.
-    """
-    if any(len(values) > MAX_INSERT_ROWS for values in columns.values()):
-        return ""
-    text = ",".join(f"({','.join(map(_quote_literal, row))})" for row in zip(*columns.values(), strict=True))
-    return text if len(text) <= COPY_BYTES and PLACEHOLDER not in text else ""
-
-
-def _quote_literal(value: Any) -> str:
-    if value is None:
-        return "NULL"
-    return "E'" + to_text(value).replace("\\", "\\\\").replace("'", "''") + "'"
-
-
-def _encode_csv(rows: Iterable[Row]) -> Iterator[bytes]:
-    """Yield the rows as whole CSV lines, about `COPY_BYTES` at a time.
-
-    A JSON array without its brackets is a CSV line, except for escapes; the module `csv` is much slower. Each text is
-    quoted, so the server never takes it for null.
-    """
-    text, start = b"\n".join([line[1:-1] for line in map(to_json, rows)]) + b"\n", 0
-    while start < len(text):
-        end = text.find(b"\n", start + COPY_BYTES) + 1 or len(text)
-        part, start = text[start:end], end
-        yield ESCAPE.sub(lambda match: _unescape_control_char(match[0]), part) if CONTROL.search(part) else part
-
-
-@functools.cache
-def _unescape_control_char(escape: bytes) -> bytes:
-    return msgspec.json.decode(b'"%b"' % escape, type=str).encode() if CONTROL.match(escape) else escape
-
-
 def _number_placeholders(statement: str) -> str:
     """Replace the placeholders of a statement by `$1`, `$2`…"""
     first, *rest = statement.split(PLACEHOLDER)
@@ -687,4 +738,9 @@ def _add_catalog_details(column: Column, modifier: int, not_null: bool, dimensio
     return msgspec.structs.replace(column, nullable=not not_null)
 
 
-DIALECT = Dialect(schemes=("postgresql", "postgres"), port=5432, create_database=Postgresql)
+DIALECT = Dialect(
+    schemes=("postgresql", "postgres"),
+    port=5432,
+    create_database=Postgresql,
+    choose_column=postgresql_types.choose_column,
+)

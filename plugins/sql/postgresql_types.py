@@ -5,9 +5,13 @@ that the table does not name are text, as the server writes them: enums, composi
 declarations name types that another database may not have.
 """
 
+import re
+
+from msgspec.structs import replace
+
 from collect_node.plugin import types
-from collect_node.plugin.types import Type
-from plugins.sql.declarations import look_up_type
+from collect_node.plugin.types import Field, Type
+from plugins.sql.declarations import fill_declaration, look_up_type, strip_arguments
 
 SYSTEM = "postgresql"
 """The first part of `Field.native`."""
@@ -38,6 +42,31 @@ FROM_NATIVE = {
     **dict.fromkeys(("xml", "tsvector", "point", "line", "lseg", "box", "path", "polygon", "circle"), "text"),
 }
 """The name of a native type -> its type; see `declarations`."""
+TO_NATIVE = {
+    "boolean": "boolean",
+    **dict.fromkeys(("int8", "uint8", "int16"), "smallint"),
+    **dict.fromkeys(("uint16", "int32"), "integer"),
+    **dict.fromkeys(("uint32", "int64"), "bigint"),
+    "uint64": "numeric(20,0)",
+    "float32": "real",
+    "float64": "double precision",
+    "decimal": "numeric(p,s)",
+    "text": "text",
+    "binary": "bytea",
+    "date": "date",
+    "time": "time(unit) without time zone",
+    "datetime": "timestamp(unit) without time zone",
+    "timestamp": "timestamp(unit) with time zone",
+    **dict.fromkeys(("duration", "interval"), "interval"),
+    "uuid": "uuid",
+    **dict.fromkeys(("json", "list", "struct", "map"), "jsonb"),
+}
+"""A kind -> the type of a new column. `text(n)` is `character varying(n)`. A list of flat values is an array."""
+MAX_VARCHAR_LENGTH = 10_485_760
+
+_NAME = r'(?:[a-z_][a-z0-9_$]*|"(?:[^"\0]|"")+")'
+_DECLARATION = re.compile(rf"{_NAME}(\.{_NAME})?( [a-z]+)*(\([\w,-]+\))?( [a-z]+)*(\[\])*", re.ASCII)
+"""It has no room for a second column or statement. Only the server can tell whether its words name a type."""
 
 
 def from_native_type(declaration: str) -> Type:
@@ -46,3 +75,33 @@ def from_native_type(declaration: str) -> Type:
         return types.build_list_type(from_native_type(declaration[:-2]))
     name = "interval" if declaration.startswith("interval ") else declaration  # such as `interval year to month`
     return look_up_type(FROM_NATIVE, name) or types.TEXT
+
+
+def to_native_type(source: Type) -> str:
+    """Return the declaration of a new column for a type."""
+    if source.kind == "list" and source.children[0].type.kind not in (*types.NESTED_KINDS, "null"):
+        return to_native_type(source.children[0].type) + "[]"
+    if source.length and source.length <= MAX_VARCHAR_LENGTH:
+        return f"character varying({source.length})"
+    declaration = fill_declaration(TO_NATIVE, source)
+    return declaration.replace("(6)", "") if source.kind in types.TIMED_KINDS else declaration
+
+
+def is_declaration(text: str) -> bool:
+    """Check that a text has the form of a declaration."""
+    return _DECLARATION.fullmatch(text) is not None
+
+
+def is_built_in(declaration: str) -> bool:
+    """Check whether every server has the type of a well-formed declaration."""
+    return strip_arguments(declaration.rstrip("[]")) in FROM_NATIVE
+
+
+def choose_column(field: Field) -> Field:
+    """Return the column for a field. A field whose type is null gets none yet."""
+    if field.type == types.NULL:
+        return replace(field, native=None)
+    system, declaration = field.native or ("", "")
+    if system != SYSTEM or not is_declaration(declaration) or from_native_type(declaration) != field.type:
+        declaration = to_native_type(field.type)
+    return replace(field, type=from_native_type(declaration), native=(SYSTEM, declaration))

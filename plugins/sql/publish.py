@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from collect_node.plugin import Permanent, Retryable, RunSummary
 from plugins.runs import Publication, decide_publication, rank_run
 from plugins.sql.columns import SinkPart
-from plugins.sql.database import Row, SqlCondition
+from plugins.sql.database import PLACEHOLDER, Row, SqlCondition
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import MOVING, POSITIONS, PUBLISHED, STAGED, TABLES, TARGETS
 from plugins.sql.transfer import RowTransfer
@@ -34,7 +34,7 @@ class SqlPublisher(SinkPart):
         async with self.db.combine_statements():
             tables = await state.select_rows(TABLES, "name, staging", run=run.run)
             await self.ownership.refresh_claims()
-        await self.transfer.prepare_tables(tables)
+        await self._prepare_tables(tables)
         async with self.db.transaction():
             last_published = await state.read_last_published_run(run.generation)
             publication = decide_publication(run, last_published)
@@ -52,16 +52,27 @@ class SqlPublisher(SinkPart):
             leftovers = await self.record_publication([name for name, _ in tables])
         await self.drop_leftovers(leftovers)
 
+    async def _prepare_tables(self, tables: Sequence[Row]) -> None:
+        run, state = self.run, self.state
+        last = await state.read_last_published_run(run.generation) if any(staging for _, staging in tables) else None
+        starts_over = last is not None and last[0] != run.generation
+        starts_over = starts_over and decide_publication(run, last) is Publication.REPLACE
+        await self.transfer.prepare_tables(tables, starts_over=starts_over)
+        if starts_over:
+            await self._check_staging_complete()
+            listed = SqlCondition(", ".join(PLACEHOLDER * len(run.shards)) or "NULL", tuple(run.shards))
+            await self.transfer.rebuild_tables(listed)
+
     async def record_publication(self, names: Iterable[str]) -> Sequence[Row]:
         """Record that the rows of the run are in these tables of the user. Needs a transaction.
 
-        Returns the run and the staging table of each table that the task has filled, for `drop_leftovers`.
+        Returns the run, the name and the staging table of each table that the task has filled, for `drop_leftovers`.
         """
         for name in names:
             await self.ownership.add_claim(name, TableClaim.PUBLISHED)
         await self.verifier.record_counts()
         await self.state.upsert_row(TARGETS, {"published_generation": self.run.generation, "published": self.run.run})
-        return await self.state.select_rows(TABLES, "run, staging")
+        return await self.state.select_rows(TABLES, "run, name, staging")
 
     async def _transfer_rows(self, tables: Sequence[Row], *, replaces: bool, first: bool) -> None:
         """Move the rows of the shards that are being published. `tables`: name and staging table, for this run.
@@ -71,14 +82,20 @@ class SqlPublisher(SinkPart):
         run, names = self.run, {name for name, staging in tables if staging}
         where, values = self.state.build_where(run=run.run, published=MOVING)
         shards = SqlCondition(f"SELECT shard FROM {self.state.quoted_names[POSITIONS]} WHERE {where}", tuple(values))
+        left = await self.state.select_rows(POSITIONS, "records", run=run.run, published=STAGED) if names else ()
+        whole = run.complete and not any(records for (records,) in left)
+        whole = whole and not (names and await self.state.select_rows(POSITIONS, "1", run=run.run, published=PUBLISHED))
+        swapped = await self.transfer.swap_tables(replaces=replaces, whole=whole)
         if replaces:
             staged = names or await self.db.fetch_rows(shards.text, *shards.values)  # a direct upsert replaces nothing
             if staged and run.complete and not first:
                 earlier = await self.state.list_tables()
                 names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}
-            await self.transfer.replace_rows(sorted(names), shards, first=first, key=run.key)
+            await self.transfer.replace_rows(sorted(names - swapped), shards, first=first, key=run.key)
         else:
             await self.transfer.append_rows(shards)
+        if run.complete:
+            await self.transfer.add_missing_keys()
 
     async def _sweep_missing_rows(self) -> None:
         """Delete or mark the rows that earlier runs wrote and this full run has not seen.
@@ -133,11 +150,11 @@ class SqlPublisher(SinkPart):
         """
         this_rank = rank_run(0, self.run.run)
         older = set()
-        for run, staging in tables:
+        for run, name, staging in tables:
             if rank_run(0, run) < this_rank:
                 older.add(run)
             if staging and (run in older or (run == self.run.run and self.run.complete)):
-                await self.schemas.drop_table(staging)
+                await self.ownership.drop_staging_table(name, staging)
         if not older:
             return
         async with self.db.transaction():

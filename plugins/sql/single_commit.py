@@ -13,7 +13,7 @@ from plugins.sql.publish import SqlPublisher
 from plugins.sql.state import PUBLISHED
 from plugins.sql.writer import PendingRecords, ShardWriter
 
-_DECLINED_CODES = ("column", "value", "refused", "conflict")
+_DECLINED_CODES = ("column", "value", "refused", "conflict", "type")
 
 
 async def commit_and_publish(
@@ -57,4 +57,6 @@ async def _store_run(
             raise refusals[0].error
         checkpoint = Checkpoint(to.position, publisher.run.records, to.max_cursor)
         await state.write_checkpoint(context.run, context.shard, checkpoint, PUBLISHED)
-        return await publisher.record_publication(pending)
+        tables = await publisher.record_publication(pending)
+    direct.report_changed_values()
+    return tables

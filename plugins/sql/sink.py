@@ -21,6 +21,7 @@ from collect_node.plugin import (
     Checkpoint,
     CollectError,
     Erasure,
+    Field,
     FirstRun,
     Permanent,
     Position,
@@ -33,11 +34,13 @@ from collect_node.plugin import (
     SinkHistory,
 )
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
+from collect_node.plugin.types import TYPE_WORDS
 from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import SchemaManager
 from plugins.sql.connection import SqlOptions, connect_database, list_database_files
-from plugins.sql.database import KIND_PATTERN, KINDS, Database
+from plugins.sql.database import Database
+from plugins.sql.fitting import parse_column_type
 from plugins.sql.group_commit import commit_in_group
 from plugins.sql.ownership import TableOwnership
 from plugins.sql.publish import SqlPublisher
@@ -80,7 +83,7 @@ class SqlSinkOptions(SqlOptions):
     types: Annotated[
         dict[str, str],
         about(
-            f"The types of new columns: {', '.join(KINDS)}. By default they follow the source and the values.",
+            f"The types of new columns: {TYPE_WORDS}. By default they follow the source and the values.",
             {"price": "decimal(10,2)", "paid_at": "timestamp"},
         ),
     ] = {}
@@ -103,14 +106,11 @@ class SqlSinkOptions(SqlOptions):
             raise InvalidOption("table", "is not a valid table name", allowed=allowed)
         if not (self.schema or "").isprintable():
             raise InvalidOption("schema", "contains a control character", remedy="remove it")
-        for kind in self.types.values():
-            if not KIND_PATTERN.fullmatch(kind):
-                raise InvalidOption(
-                    "types",
-                    f"has no type {kind!r}",
-                    allowed=KINDS,
-                    remedy="name one of them; only digits may follow in brackets, as in decimal(10,2)",
-                )
+        for word in self.types.values():
+            try:
+                parse_column_type(word)
+            except ValueError:
+                raise InvalidOption("types", f"has no type {word!r}", allowed=TYPE_WORDS) from None
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)
@@ -123,7 +123,7 @@ class SqlSink(Sink[SqlSinkOptions]):
 
     modes = frozenset({"upsert", "append", "replace"})
     list_paths = staticmethod(list_database_files)
-    refuses_at_commit = True
+    refuses_at_commit = typed = True
     first_run_modes = frozenset({"upsert"})
     stream_options = ("table",)
     _writer: ShardWriter
@@ -132,6 +132,13 @@ class SqlSink(Sink[SqlSinkOptions]):
         self._db: Database | None = None
         self._pending: dict[str, PendingRecords] = {}
         self._count = self._size = 0
+
+    @staticmethod
+    def choose_column(options: SqlSinkOptions, field: Field) -> Field | None:
+        if field.name in options.types:
+            field = Field(field.name, parse_column_type(options.types[field.name]), field.nullable)
+        choose = options.parsed_url.dialect.choose_column
+        return choose(field) if choose else None
 
     @property
     def needs_commit(self) -> bool:
@@ -170,6 +177,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             replaces=context.replaces or starts_over,
             table_per_stream=STREAM_PLACEHOLDER in self.options.table,
             on_delete=self.options.on_delete,
+            starts_over=starts_over,
         )
         if STREAM_PLACEHOLDER not in self.options.table:
             await self._writer.open_destination(self.options.table)
@@ -186,11 +194,9 @@ class SqlSink(Sink[SqlSinkOptions]):
                 "prefix before {stream} in `table`",
                 code="options",
             )
-        if batch.fields and not batch.records and batch.start == batch.end:
-            await self._writer.create_empty_table(name, batch.fields)
-        pending = self._pending.setdefault(name, PendingRecords())
-        pending.records += batch.records
-        pending.fields.update(batch.fields)
+        if batch.schema.fields and not batch.records and batch.start == batch.end:
+            await self._writer.create_empty_table(name, batch.schema)
+        self._pending.setdefault(name, PendingRecords()).add_batch(batch)
         self._count += len(batch.records)
         self._size += size
 
@@ -206,9 +212,15 @@ class SqlSink(Sink[SqlSinkOptions]):
             try:
                 await self._try_commit(expected, to, search=search)
             except _RolledBack as rolled_back:
-                if search and not await self._writer.widen_columns(rolled_back.refusals):
-                    raise self._discard_refused_records(rolled_back.refusals) from None
-                search = not search
+                if search:
+                    errors = [
+                        RecordError(write.records[0], str(error), code=error.code)
+                        for write, error in rolled_back.refusals
+                    ]
+                    raise self._discard_refused_records(errors) from None
+                search = True
+            except RecordsRefused as refused:
+                raise self._discard_refused_records(refused.errors) from None
             except CollectError as error:
                 conflicts += 1
                 if error.code != "conflict" or conflicts == MAX_COMMIT_ATTEMPTS:
@@ -217,6 +229,7 @@ class SqlSink(Sink[SqlSinkOptions]):
                 await asyncio.sleep(random.uniform(0, 0.1 * conflicts))
             else:
                 self._clear_pending_records()
+                self._writer.report_changed_values()
                 return
 
     async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
@@ -298,7 +311,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             options = self.options
             self._db = await connect_database(self.context, target=f"{options.schema or ''}.{options.table}")
             self._state = StateTables(self._db, options.schema, task, options.table)
-            self._schemas = SchemaManager(self._db, options.schema, options.types)
+            self._schemas = SchemaManager(self._db, self.context)
             self._ownership = TableOwnership(self._db, self._state, self._schemas, task)
             self._verifier = SqlVerifier(self._db, self._state, self._schemas)
             try:
@@ -331,10 +344,11 @@ class SqlSink(Sink[SqlSinkOptions]):
         the shards wait for each other.
         """
         context, state, db = self._context, self._state, await self._ensure_connected(self._context.task)
+        self._writer.forget_changed_values()
         writes = [
             write
             for name, pending in self._pending.items()
-            for write in await self._writer.prepare_writes(name, pending)
+            for write in await self._writer.prepare_writes(name, pending, columnar=not search)
         ]
         async with db.transaction():
             if search:
@@ -349,14 +363,13 @@ class SqlSink(Sink[SqlSinkOptions]):
             stored = Checkpoint(to.position, (stored.committed_records or 0) + self._count, to.max_cursor)
             await state.write_checkpoint(context.run, context.shard, stored, self._status)
 
-    def _discard_refused_records(self, refusals: Sequence[RefusedWrite]) -> RecordsRefused:
+    def _discard_refused_records(self, refusals: Sequence[RecordError]) -> RecordsRefused:
         """Remove the refused records from those that wait for the commit."""
-        reasons = {id(write.records[0]): error for write, error in refusals}
-        errors = []
-        for pending in self._pending.values():
-            refused = [(record, reasons[id(record)]) for record in pending.records if id(record) in reasons]
-            errors += [RecordError(record, str(error), code=error.code) for record, error in refused]
-            pending.records = [record for record in pending.records if id(record) not in reasons]
+        reasons, errors = {id(error.record): error for error in refusals}, []
+        for batch in (batch for pending in self._pending.values() for batch in pending.batches):
+            if refused := [reasons[id(record)] for record in batch.records if id(record) in reasons]:
+                batch.records = [record for record in batch.records if id(record) not in reasons]
+                errors += refused
         self._count -= len(errors)
         return RecordsRefused(errors)
 

@@ -1,6 +1,6 @@
 """SQLite, through the standard library. Each statement runs in a thread, so it does not block the event loop."""
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
-# ruff: noqa: ARG002 -- a file has one schema, columns have no types, and triggers set no columns
+# ruff: noqa: ARG002 -- a file has one schema, and triggers set no columns
 
 import asyncio
 import contextlib
@@ -15,13 +15,15 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from collect_node.plugin.exact_json import JsonText, from_json, has_long_numbers
+from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.exact_json import JsonText, from_json
+from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
 from plugins.sql import sqlite_types
 from plugins.sql.database import (
     PLACEHOLDER,
@@ -32,6 +34,7 @@ from plugins.sql.database import (
     Row,
     RowPage,
     SortKey,
+    TableChange,
     TableIndex,
     TableSchema,
     WriteRules,
@@ -62,6 +65,7 @@ _WRITES = {
     *(sqlite3.SQLITE_CREATE_TABLE, sqlite3.SQLITE_ALTER_TABLE, sqlite3.SQLITE_DROP_TABLE),
     *(sqlite3.SQLITE_CREATE_INDEX, sqlite3.SQLITE_REINDEX),
 }
+_REBUILDS = {sqlite3.SQLITE_CREATE_TRIGGER, sqlite3.SQLITE_DROP_TRIGGER, sqlite3.SQLITE_DROP_INDEX}
 _PRAGMAS = {"table_info", "table_xinfo", "index_list", "index_xinfo", "foreign_key_list"}
 _WRITER_PRAGMAS = {"foreign_keys", "quick_check", "data_version", "page_size"}
 """ALTER TABLE runs quick_check itself. Full-text indexes, which a trigger may fill, ask for the last two."""
@@ -71,6 +75,10 @@ _FORBIDDEN_FUNCTIONS = {"fts3_tokenizer", "load_extension"}
 _HEAD = r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|--.*|/\*(?s:.*?)\*/|[^("'`\[])*+(?=\()"""
 """The names and comments before the first bracket of a CREATE statement."""
 _CREATE_TABLE, _CREATE_UNIQUE = re.compile(f"CREATE TABLE {_HEAD}"), re.compile(f"CREATE UNIQUE INDEX {_HEAD}")
+_QUOTED = r'"(?:[^"]|"")*"'
+_COLUMN = re.compile(rf'({_QUOTED})[^,()"]*(\([\d, ]*\)[^,()"]*)?')
+_PRIMARY_KEY = re.compile(rf", PRIMARY KEY \({_QUOTED}(, {_QUOTED})*\)(?=\)$)")
+"""A column and the primary key, as the sink writes them in a CREATE TABLE statement."""
 _FOREIGN_KEYS = f"""
 SELECT fk.id, NULL, {{other}}.name, fk."from",
        coalesce(fk."to", (SELECT name FROM pragma_table_info(parent.name) WHERE pk = fk.seq + 1))
@@ -89,13 +97,7 @@ class Sqlite(Database):
     rowid_column = ROWID
     typed = False
     for_update = for_share = ""  # a transaction locks the file
-    types = {
-        "": "",
-        **dict.fromkeys(("name", "text", "date", "time", "datetime", "timestamp", "binary", "json"), "TEXT"),
-        **dict.fromkeys(("boolean", "integer"), "INTEGER"),
-        "decimal": "NUMERIC",
-        "number": "NUMERIC",
-    }
+    types = {"name": "TEXT", "integer": "INTEGER", "text": "TEXT", "timestamp": "TEXT"}
 
     def __init__(self, file: Path, label: str, timeout: float, *, writes: bool = False) -> None:
         self.label = label
@@ -226,8 +228,56 @@ class Sqlite(Database):
         names = [(name, self.quote_name(name)) for name, *_ in described]
         return [Column(name=name, quoted=quoted, select=quoted, inferred=True) for name, quoted in names]
 
-    def build_alter_type(self, table: str, column: Column, kind: str) -> str:
-        raise NotImplementedError  # columns without types hold everything
+    async def read_table_version(self, schema: str | None, name: str) -> str | None:
+        rows = await self.fetch_rows(f"SELECT sql FROM sqlite_master WHERE name = {PLACEHOLDER}", name)
+        return str(rows[0][0]) if rows else None
+
+    def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
+        return sqlite_types.choose_column(field)
+
+    async def alter_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
+        """Create the table again, with its rows, indexes and triggers. SQLite cannot change a column."""
+        statement = (
+            f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql NOT NULL ORDER BY type <> 'table'"
+        )
+        definition, *attached = (sql for (sql,) in await self.fetch_rows(statement, name))
+        target, generated = self.quote_name(name), (await self.read_write_rules(schema, name)).generated
+        listed = self.quote_columns(column for column in table.columns if column not in generated)
+        await self.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {target}")
+        statements = [
+            f"DROP TABLE {target}",
+            self._edit_definition(definition, change),
+            f"INSERT INTO {target} ({listed}) SELECT * FROM _collect_rebuilt",
+            "DROP TABLE _collect_rebuilt",
+            *attached,
+        ]
+        await self._run_in_thread(lambda db: _rebuild_table(db, statements))
+
+    def _edit_definition(self, definition: str, change: TableChange) -> str:
+        """Change a CREATE TABLE statement of the sink's own making."""
+        new = {self.quote_name(column.name): self.format_column(column) for column in change.columns}
+        head = _CREATE_TABLE.match(definition)
+        start = head.end() if head else 0
+        body = _COLUMN.sub(lambda old: new.pop(old[1], old[0]), definition[start:])
+        if change.key is not None:
+            key = f", PRIMARY KEY ({self.quote_columns(change.key)})" if change.key else ""
+            body = _PRIMARY_KEY.sub("", body).removesuffix(")") + f"{key})"
+        if new:
+            raise Permanent(
+                f"{self.label}: the column {next(iter(new))} was declared by another program", code="column"
+            )
+        return definition[:start] + body
+
+    @contextlib.asynccontextmanager
+    async def lock_definition(self, table: str) -> AsyncIterator[None]:
+        """Turn foreign keys off. They would delete the rows of other tables when `alter_table` drops this one."""
+        [[enforced]] = await self.fetch_rows("PRAGMA foreign_keys")
+        await self.execute("PRAGMA foreign_keys = 0")
+        try:
+            async with self.transaction():
+                yield
+        finally:
+            await self.execute(f"PRAGMA foreign_keys = {enforced:d}")
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         columns = await self.fetch_rows(f"PRAGMA table_xinfo({self.quote_name(name)})")
@@ -276,15 +326,25 @@ class Sqlite(Database):
         statement = f"{into} VALUES ({', '.join('?' * len(columns))}) {on_conflict}"
         await self._run_in_thread(lambda db: db.executemany(statement, zip(*columns.values(), strict=True)).close())
 
-    def may_refuse_values(self, records: Sequence[Record], text: bytes) -> bool:
-        return has_long_numbers(text) and any(_exceeds_int64(value) for record in records for value in record.values())
-
-    def explain_refusal(self, value: Any, text: bytes) -> str:
-        remedy = 'give the field the type "text" with the transform fields'
-        return f"is an integer of more than 64 bits; {remedy}" if _exceeds_int64(value) else ""
-
     def encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
-        return serialize_values(column, values, set(map(type, values)))
+        classes = set(map(type, values))
+        values = serialize_values(column, values, classes)
+        if Decimal in classes:
+            numeric = sqlite_types.has_numeric_affinity(column.declaration)
+            values = [_encode_decimal(value, numeric=numeric) if type(value) is Decimal else value for value in values]
+        if int in classes and any(map(_exceeds_int64, values)):
+            raise ValueError('an integer has more than 64 bits; name the type "decimal" in the sink\'s `types`')
+        if float in classes and any(value != value for value in values):  # noqa: PLR0124 -- true of NaN only
+            raise ValueError("SQLite would store NaN as null")
+        return values
+
+    def is_verbatim(self, column: Field, field: Field | None) -> bool:
+        """A column without a type holds any value. So does any column, if the source's is declared in the same way."""
+        is_alike = field is not None and field.native == column.native and column.type.kind != "binary"  # base64
+        return column.type == NULL or is_alike
+
+    def can_store_special(self, target: Type, value: Any) -> bool:
+        return not (isinstance(value, float) and math.isnan(value))
 
     async def _has_rowid(self, source: str) -> bool:
         """Check whether the table was made without `WITHOUT ROWID`."""
@@ -422,6 +482,27 @@ def _bind_key(value: Any) -> tuple[str, Any]:
     return PLACEHOLDER, value
 
 
+def _encode_decimal(value: Decimal, *, numeric: bool) -> str | float:
+    """Return text, or the number that a column with numeric affinity would make of it."""
+    if not (numeric and value.is_finite()):
+        return format(value, "f") if abs(value.adjusted()) <= MAX_PRECISION else str(value)
+    if value == value.to_integral_value() and abs(value) < 2**63:
+        return int(value)
+    if Decimal(repr(number := float(value))) != value:
+        raise ValueError(f"SQLite would round {value}; declare the column as DECIMAL_TEXT")
+    return number
+
+
+def _rebuild_table(db: sqlite3.Connection, statements: Sequence[str]) -> None:
+    """Run statements that may also drop and create the indexes and triggers of a table."""
+    db.set_authorizer(lambda *call: sqlite3.SQLITE_OK if call[0] in _REBUILDS else _authorize_writer(*call))
+    try:
+        for statement in statements:
+            db.execute(statement).close()
+    finally:
+        db.set_authorizer(_authorize_writer)
+
+
 def _exceeds_int64(value: Any) -> bool:
     return value.__class__ is int and not -(2**63) <= value < 2**63
 
@@ -487,5 +568,9 @@ def _create_database(settings: ConnectionSettings) -> Sqlite:
 
 
 DIALECT = Dialect(
-    schemes=("sqlite",), create_database=_create_database, is_default_for_path=True, reserved_prefixes=("sqlite_",)
+    schemes=("sqlite",),
+    create_database=_create_database,
+    is_default_for_path=True,
+    reserved_prefixes=("sqlite_",),
+    choose_column=sqlite_types.choose_column,
 )

@@ -4,9 +4,14 @@ So its field is `inferred`. A name that the table does not have follows SQLite's
 decide, the type is null, and the values decide.
 """
 
+import re
+
+from msgspec.structs import replace
+
 from collect_node.plugin import types
-from collect_node.plugin.types import Type
-from plugins.sql.declarations import look_up_type
+from collect_node.plugin.exact_json import FLOAT_DIGITS
+from collect_node.plugin.types import Field, Type
+from plugins.sql.declarations import fill_declaration, look_up_type
 
 SYSTEM = "sqlite"
 """The first part of `Field.native`."""
@@ -26,9 +31,36 @@ FROM_NATIVE = {
     "timestamptz": "timestamp",
     "uuid": "uuid",
     "json": "json",
+    "json_text": "json",
+    "decimal_text": "decimal(p,s)",
+    "time(9)": "time(ns)",
+    "datetime(9)": "datetime(ns)",
+    "timestamptz(9)": "timestamp(ns)",
 }
 """The name of a native type -> its type; see `declarations`."""
+TO_NATIVE = {
+    "null": "",
+    "boolean": "BOOLEAN",
+    **dict.fromkeys(types.INTEGER_RANGES, "INTEGER"),
+    "uint64": "DECIMAL_TEXT(20,0)",
+    **dict.fromkeys(types.FLOAT_KINDS, "REAL"),
+    "decimal": "DECIMAL_TEXT(p,s)",
+    **dict.fromkeys(("text", "duration", "interval"), "TEXT"),
+    "binary": "BLOB",
+    "date": "DATE",
+    "time": "TIME",
+    "datetime": "DATETIME",
+    "timestamp": "TIMESTAMPTZ",
+    "uuid": "UUID",
+    **dict.fromkeys(("json", "list", "struct", "map"), "JSON_TEXT"),
+}
+"""A kind -> the type of a new column. Without TEXT in its name, SQLite would round text that spells a number to 15
+digits. A decimal with no more digits than that is `DECIMAL(p,s)`. Times with nanoseconds end in `(9)`."""
 
+_DECLARATION = re.compile(r"([a-z_][a-z0-9_]*( [a-z]+)* ?(\(\d+(, ?\d+)?\))?)?", re.ASCII | re.IGNORECASE)
+_CONSTRAINT = re.compile(
+    r"\b(constraint|primary|not|null|unique|check|default|collate|references|generated|as|deferrable)\b", re.IGNORECASE
+)
 _AFFINITIES = {
     "int": "integer",
     **dict.fromkeys(("char", "clob", "text"), "text"),
@@ -42,3 +74,30 @@ def from_native_type(declaration: str) -> Type:
     """Return the type of a column with this declaration."""
     affinity = next((name for part, name in _AFFINITIES.items() if part in declaration.lower()), "")
     return look_up_type(FROM_NATIVE, declaration) or look_up_type(FROM_NATIVE, affinity) or types.NULL
+
+
+def to_native_type(source: Type) -> str:
+    """Return the declaration of a new column for a type."""
+    declaration = fill_declaration(TO_NATIVE, source)
+    if source.precision and source.precision <= FLOAT_DIGITS:
+        return declaration.replace("_TEXT", "")
+    return f"{declaration}(9)" if source.unit == "ns" and source.kind != "duration" else declaration
+
+
+def is_declaration(text: str) -> bool:
+    """Check that a text declares a type, and nothing else. The empty text declares a column without a type."""
+    return _DECLARATION.fullmatch(text) is not None and not _CONSTRAINT.search(text)
+
+
+def has_numeric_affinity(declaration: str) -> bool:
+    """Check whether SQLite turns text that spells a number into that number."""
+    name = declaration.lower()
+    return "int" in name or not (not name or any(part in name for part in ("char", "clob", "text", "blob")))
+
+
+def choose_column(field: Field) -> Field:
+    """Return the column for a field."""
+    system, declaration = field.native or ("", "")
+    if system != SYSTEM or not is_declaration(declaration):
+        declaration = to_native_type(field.type)
+    return replace(field, type=from_native_type(declaration), native=(SYSTEM, declaration))

@@ -43,6 +43,7 @@ _COLUMNS = {
 STREAM_PLACEHOLDER = "{stream}"
 SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
+STREAM_PLACEHOLDER = "{stream}"
 STAGED, MOVING, PUBLISHED = range(3)
 """Where the records of a shard are: in a staging table, on their way, or in the user's table."""
 NEW_CHECKPOINT = Checkpoint(committed_records=0)
@@ -57,6 +58,7 @@ class StateTables:
 
     def __init__(self, db: Database, schema: str | None, task: str, target: str) -> None:
         self._db = db
+        self.target = target
         self._scope = {"task": task, "target": target}
         self.quoted_names = {name: db.quote_table(schema, name) for name in _COLUMNS}
 

@@ -4,10 +4,23 @@
 import contextlib
 from collections.abc import Mapping, Sequence
 
-from collect_node.plugin import Erasure, Permanent
-from plugins.sql.columns import SchemaManager
+from msgspec.structs import replace
+
+from collect_node.plugin import Erasure, Field, Permanent, types
+from plugins.sql import swap
+from plugins.sql.columns import MAX_ALTER_ATTEMPTS, SchemaManager
 from plugins.sql.constraints import check_foreign_key, delete_rows, find_incoming_foreign_keys, find_referring_table
-from plugins.sql.database import EVERY_ROW, PLACEHOLDER, TIME_KINDS, Column, Database, ForeignKey, SqlCondition
+from plugins.sql.database import (
+    EVERY_ROW,
+    PLACEHOLDER,
+    TIME_KINDS,
+    Column,
+    Database,
+    ForeignKey,
+    SqlCondition,
+    TableChange,
+    TableSchema,
+)
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
 from plugins.sql.writer import RUN_COLUMN, OnDelete, build_soft_delete, name_key_table
@@ -22,15 +35,145 @@ class RowTransfer:
         self._ownership = ownership
         self._staged: dict[str, tuple[str, list[Column]]] = {}
         """A table of the user -> its staging table, and the columns that the task has written there."""
+        self._starts_over = False
+        self._keys: dict[str, list[str]] = {}
+        """A table of the user whose staging table is standalone -> its future primary key."""
+        self._redefined: dict[str, TableChange] = {}
+        """A table of the user -> its new types and key, which it gets when its old rows are gone."""
 
-    async def prepare_tables(self, tables: Sequence[Sequence[str]]) -> None:
-        """Create or change the user's tables to hold their staged rows. `tables`: pairs of table and staging table."""
+    async def prepare_tables(self, tables: Sequence[Sequence[str]], *, starts_over: bool) -> None:
+        """Find the staged rows. `tables`: pairs of table and staging table. `starts_over`: in a new generation.
+
+        A database that cannot do it later, in the transaction, also changes the user's tables to hold these rows.
+        """
+        self._starts_over = starts_over
         for name, staging in tables:
+            for table in (name, staging):  # a shard of this process may have described them
+                self._schemas.forget_table(table)
             staged = await self._schemas.describe_columns(staging) if staging else {}
             written = self._ownership.get_claimed_columns(name, TableClaim.WROTE)
-            if columns := [column for field, column in staged.items() if field in written]:
-                await self._schemas.ensure_columns(name, columns, await self._ownership.find_fixed_columns(name))
+            if columns := [column for field, column in staged.items() if field in written and SHARD_COLUMN in staged]:
                 self._staged[name] = (staging, columns)
+                if (key := swap.read_standalone_key(self._ownership, name, staging)) is not None:
+                    self._keys[name] = [staged[field].name for field in key if field in staged]
+                if not (self._db.swaps_tables and name in self._keys):
+                    await self._fit_table(name)
+
+    async def swap_tables(self, *, replaces: bool, whole: bool) -> set[str]:
+        """Swap in the standalone staging tables where that is possible, and return the names of these tables.
+
+        `whole`: the publish takes all staged rows, and no more will come. The other tables are changed to hold them.
+        """
+        swapped = set()
+        for name, key in self._keys.items() if self._db.swaps_tables else ():
+            may_swap = whole and (replaces or await self._schemas.describe_table(name) is None)
+            if may_swap and await swap.try_swap(self._ownership, name, self._staged[name][0], key):
+                swapped.add(name)
+                del self._staged[name]
+            else:
+                await self._fit_table(name)
+        return swapped
+
+    async def _fit_table(self, name: str) -> None:
+        """Create or change a table of the user to hold its staged rows."""
+        for _ in range(MAX_ALTER_ATTEMPTS):
+            table, staged = await self._schemas.track_table(name), [column.field for column in self._staged[name][1]]
+            if (
+                table
+                and self._starts_over
+                and name in self._keys
+                and self._ownership.has_claim(name, TableClaim.PUBLISHED)
+            ):
+                await self._plan_redefinition(name, staged)
+            columns = staged if table is None else await self._list_changes(name, staged)
+            if not columns:
+                return
+            await self._ownership.claim_types(name, columns)
+            staging = await self._schemas.describe_table(self._staged[name][0])
+            await self._schemas.change_table(name, table, columns, staging.primary_key if staging and not table else ())
+        raise Permanent(f"table {name}: cannot be made to hold the records", code="column")
+
+    async def _list_changes(self, name: str, staged: Sequence[Field]) -> list[Field]:
+        """Return the staged columns that the table lacks, or has in a narrower form."""
+        existing, fixed = await self._schemas.describe_columns(name), await self._ownership.find_fixed_columns(name)
+        changes = []
+        for column in staged:
+            field = self._db.fold_case(column.name)
+            if (old := existing.get(field)) is None:
+                changes.append(column)
+            elif field not in fixed and name not in self._redefined:
+                is_float = column.type == types.FLOAT64 and old.value_type.kind in types.INTEGER_RANGES
+                is_wider = is_float or types.widen_type(old.value_type, column.type) == column.type
+                nullable = old.nullable or (column.nullable and field not in await self._list_key_fields(name))
+                new = replace(column if is_wider else old.field, name=old.name, nullable=nullable)
+                changes += [new] if (new.native, new.nullable) != (old.native, old.nullable) else []
+        return changes
+
+    async def _list_key_fields(self, name: str) -> list[str]:
+        table = await self._schemas.describe_table(name)
+        return [*map(self._db.fold_case, table.primary_key)] if table else []
+
+    async def _plan_redefinition(self, name: str, staged: Sequence[Field]) -> None:
+        """Note the types and the key that a table of the task's own must get, because the task starts over."""
+        db, new = self._db, {self._db.fold_case(column.name): column for column in staged}
+        existing, fixed = await self._schemas.describe_columns(name), await self._ownership.find_fixed_columns(name)
+        key = None if await self._list_key_fields(name) == [*map(db.fold_case, self._keys[name])] else self._keys[name]
+        columns = [
+            replace(column, name=old.name)
+            for field, old in existing.items()
+            for column in [new.get(field) or replace(old.field, nullable=True)]
+            if field not in fixed and (column.native, column.nullable) != (old.native, old.nullable)
+        ]
+        if (columns or key is not None) and new.keys() <= existing.keys():
+            await self._ownership.claim_types(name, columns)
+            self._redefined[name] = TableChange(columns, key, empty=True)
+        elif not new.keys() <= existing.keys():
+            self._redefined[name] = TableChange(())  # the new columns come first
+        else:
+            self._redefined.pop(name, None)
+
+    async def rebuild_tables(self, shards: SqlCondition) -> None:
+        """Give tables their new types in a database that cannot do so in a transaction. Call it before that begins.
+
+        A copy with the new types and the new rows takes the place of the table in one step. The transaction then
+        replaces these rows by themselves, so a crash at any point leaves a table that a repeated publish completes.
+        """
+        db, schemas = self._db, self._schemas
+        for name, change in [] if db.transactional_ddl else [*self._redefined.items()]:
+            staging, columns = self._staged[name]
+            references = [await schemas.find_foreign_keys(name, incoming=incoming) for incoming in (True, False)]
+            if any(references) or await db.has_triggers(schemas.schema, name):
+                raise Permanent(
+                    f"table {name!r} needs new types or a new key, but has foreign keys or triggers; drop these, "
+                    "run the task, and create them again",
+                    code="schema-changed",
+                )
+            new, old = f"{staging}_new", f"{staging}_old"
+            target, copy, gone = map(schemas.quote_table, (name, new, old))
+            await db.execute(f"DROP TABLE IF EXISTS {copy}, {gone}")
+            await db.execute(f"CREATE TABLE {copy} LIKE {target}")
+            await schemas.alter_table(new, await self._describe_existing_table(name), change)
+            listed, rows = (
+                db.quote_columns(column.name for column in columns),
+                self._build_staged_from_clause(name, shards),
+            )
+            await db.execute(f"INSERT INTO {copy} ({listed}) SELECT {listed} {rows}", *shards.values)
+            await db.execute(f"RENAME TABLE {target} TO {gone}, {copy} TO {target}")
+            await schemas.drop_table(old)
+            schemas.forget_table(name)
+            del self._redefined[name]
+
+    async def _describe_existing_table(self, name: str) -> TableSchema:
+        table = await self._schemas.describe_table(name)
+        assert table is not None
+        return table
+
+    async def add_missing_keys(self) -> None:
+        """Give the tables whose rows were moved the primary keys that their staging tables did not have yet."""
+        for name, key in self._keys.items() if self._db.swaps_tables else ():
+            if name in self._staged and await self._ownership.is_own_table(name):
+                refusal = await swap.add_primary_key(self._ownership, name, key)
+                await swap.report_missing_key(self._ownership, name, key, refusal)
 
     async def append_rows(self, shards: SqlCondition) -> None:
         """Add the staged rows of some shards. `shards`: a query for their names."""
@@ -55,7 +198,12 @@ class RowTransfer:
                 continue
             if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
                 await self._check_table_empty(name)
-            merge_keys[name] = await self._delete_replaced_rows(name, keys, shards)
+            if change := self._redefined.get(name):
+                await delete_rows(self._db, self._schemas.quote_table(name), keys, EVERY_ROW)
+                deferred = change._replace(key=()) if change.key and self._db.swaps_tables and not key else change
+                if deferred.columns or deferred.key or await self._list_key_fields(name):
+                    await self._schemas.alter_table(name, await self._describe_existing_table(name), deferred)
+            merge_keys[name] = () if change else await self._delete_replaced_rows(name, keys, shards)
         for name in references:
             if name in self._staged:
                 await self._insert_staged_rows(name, shards, merge_keys[name])

@@ -14,6 +14,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 
 from collect_node.plugin import CollectError, Retryable
+from collect_node.plugin.types import Field
 from plugins.net import explain_certificate_error
 from plugins.sql.database import ALIAS, Database
 
@@ -69,6 +70,8 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the option `path`, which has no scheme, names a file of this dialect."""
     reserved_prefixes: tuple[str, ...] = ()
     """Prefixes of table names that the database keeps for itself, in lower case."""
+    choose_column: Callable[[Field], Field] | None = None
+    """Returns the column that a sink would create for a field, as far as that is known without a connection."""
 
     @property
     def prefix(self) -> str:

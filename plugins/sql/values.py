@@ -13,14 +13,16 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
-from collect_node.plugin.exact_json import FLOAT_DIGITS, to_json
-from collect_node.plugin.types import Type
+from collect_node.plugin.exact_json import FLOAT_DIGITS, to_text
+from collect_node.plugin.types import JSON, Type
+from collect_node.plugin.values import convert_value, to_json_value
 from plugins.sql.database import Column
 
 CHANGE, CHANGED_AT = "_change", "_changed_at"
 """The fields in which a source of changes names the change, such as "delete", and its time."""
 MAX_INTEGER_DIGITS = 18
 """Digits of integers that fit into 64 bits."""
+_PLAIN_CLASSES = {str, int, float, bool, bytes, Decimal, type(None)}
 
 
 def describe_decimal(precision: int, scale: int) -> tuple[str, Callable[[Any], Any] | None]:
@@ -66,18 +68,14 @@ def shorten_float32(value: float) -> float | str:
     return next((short for short in shorter if struct.pack("f", short) == exact), float(f"{value:.9g}"))
 
 
-def serialize_values(column: Column, values: Sequence[Any], types: set[type]) -> Sequence[Any]:
-    """Convert values for a column: lists and objects become JSON text. In a text column, so does every value that is
-    not a string or null.
-    """
+def serialize_values(column: Column, values: Sequence[Any], classes: set[type]) -> Sequence[Any]:
+    """Return the values as text, numbers and booleans. `classes`: those of the values. Bytes and decimals stay."""
     if column.kind == "json":
-        return [None if value is None else _to_json_text(value) for value in values]
-    if column.kind == "text" and types - {str, type(None)}:
-        return [value if value is None or isinstance(value, str) else _to_json_text(value) for value in values]
-    if types & {list, dict, Decimal}:
-        return [_to_json_text(value) if isinstance(value, list | dict | Decimal) else value for value in values]
-    return values
+        return [None if value is None else str(convert_value(value, JSON)) for value in values]
+    if classes <= _PLAIN_CLASSES:
+        return values
+    return [value if type(value) in _PLAIN_CLASSES else _serialize_value(value) for value in values]
 
 
-def _to_json_text(value: Any) -> str:
-    return to_json(value).decode()
+def _serialize_value(value: Any) -> str:
+    return str(value) if isinstance(value, str) else to_text(to_json_value(value))

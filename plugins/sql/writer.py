@@ -10,21 +10,29 @@ import dataclasses
 import hashlib
 import operator
 import random
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from decimal import Decimal
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, Record, RecordError, SinkContext
-from plugins.sql.columns import BATCH_COLUMN, ColumnValues, SinkPart, index_columns, to_columns
+from collect_node.plugin import Batch, Columns, Field, Permanent, Record, RecordError, Retryable, Schema, SinkContext
+from collect_node.plugin.exact_json import to_json
+from collect_node.plugin.types import NULL, TEXT, Type
+from collect_node.plugin.values import to_json_value
+from plugins.sql.columns import BATCH_COLUMN, ColumnValues, SinkPart
 from plugins.sql.constraints import StagingCheck, delete_rows, plan_staging_check
 from plugins.sql.database import Column, Database, ForeignKey, TableSchema, match_keys
+from plugins.sql.fitting import FittedBatch, TableFitter, TablePlan
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import SHARD_COLUMN, TABLES
+from plugins.sql.swap import plan_swap
 from plugins.sql.values import CHANGE, CHANGED_AT
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 OnDelete = Literal["keep", "delete", "soft_delete"]
 RUN_COLUMN, DELETED_AT = "_collect_run", "_deleted_at"
@@ -36,16 +44,25 @@ ROWS_PER_STATEMENT = 500
 
 
 class PendingRecords(msgspec.Struct):
-    """Records for one table that wait for the commit. `fields`: their types, as far as the source names them."""
+    """The batches for one table that wait for the commit. Consecutive lists of records with one schema are joined."""
 
-    records: list[Record] = []
-    fields: dict[str, str] = {}
+    batches: list[Batch] = []
+
+    def add_batch(self, batch: Batch) -> None:
+        last = self.batches[-1] if self.batches else None
+        if isinstance(batch.records, Columns):
+            self.batches.append(replace(batch))
+        elif last is not None and isinstance(last.records, list) and last.schema == batch.schema:
+            last.records += batch.records
+        else:
+            self.batches.append(replace(batch, records=[*batch.records]))
 
 
 class TableWrite(msgspec.Struct, frozen=True):
-    """Rows for one statement. `values`: the `records` by field. `deleted`: they report deleted rows.
+    """Rows for one statement. `values`: the `records` by field; or `table`: as Arrow columns.
 
-    `tracks_keys`: the keys also go into the key table.
+    `deleted`: they report deleted rows. `tracks_keys`: the keys also go into the key table. `columns`: those that the
+    values were converted for.
     """
 
     name: str
@@ -53,11 +70,14 @@ class TableWrite(msgspec.Struct, frozen=True):
     values: ColumnValues
     deleted: bool = False
     tracks_keys: bool = False
+    table: "pa.Table | None" = None
+    columns: Mapping[str, Column] = {}
 
     def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
         """Return the same write with some of its rows."""
         values = {field: [column[index] for index in indexes] for field, column in self.values.items()}
-        return replace(self, records=[self.records[index] for index in indexes], values=values)
+        records = self.records if isinstance(self.records, list) else [*self.records]
+        return replace(self, records=[records[index] for index in indexes], values=values)
 
 
 class RefusedWrite(NamedTuple):
@@ -71,10 +91,12 @@ class Destination(msgspec.Struct):
     """The table that a run fills for a table of the user: a staging table, or that table itself.
 
     `references`: the foreign keys that refer to it. `prepared`: a staging table was created, and `check` was set.
+    `standalone`: it is a staging table that will take the place of the user's table; see `plugins.sql.swap`.
     """
 
     table: str
     prepared: bool = False
+    standalone: bool = False
     check: StagingCheck | None = None
     references: Sequence[ForeignKey] = ()
 
@@ -84,7 +106,7 @@ class ShardWriter(SinkPart):
     """Writes the records of one shard.
 
     `staged`: into staging tables. `replaces`: their rows will replace the existing ones. `table_per_stream`: each
-    stream has its own table.
+    stream has its own table. `starts_over`: the run is of a new generation, so the table gets new types.
     """
 
     ownership: TableOwnership
@@ -93,10 +115,13 @@ class ShardWriter(SinkPart):
     replaces: bool
     table_per_stream: bool
     on_delete: OnDelete
+    starts_over: bool = False
 
     def __post_init__(self) -> None:
         self._key = self.context.key if self.context.mode == "upsert" else ()
         self._destinations: dict[str, Destination] = {}
+        self._fitter = TableFitter(self.db, self.state, self.schemas, self.ownership)
+        self._changed_values = Counter[tuple[str, str]]()
 
     def bypass_staging(self) -> "ShardWriter":
         """Return a writer that fills the user's tables itself. It knows the destinations that are open."""
@@ -105,9 +130,11 @@ class ShardWriter(SinkPart):
         return writer
 
     def validate_records(self, records: Sequence[Record]) -> int:
-        """Return the size of the records as JSON. Raises RecordError if no table can hold one."""
+        """Return the approximate size of the records. Raises RecordError if no table can hold one."""
+        if isinstance(records, Columns) and self._has_valid_columns(records.table):
+            return int(records.table.nbytes)
         try:
-            text = msgspec.json.encode(records)
+            text = to_json([*records])
         except (TypeError, ValueError, OverflowError):
             text = b""
         names = set[str]().union(*records)
@@ -116,7 +143,15 @@ class ShardWriter(SinkPart):
         if not text or suspect or self.db.may_refuse_values(records, text):
             for record in records:
                 self._validate_record(record)
-        return len(text)
+        return len(text) or sum(len(str(record)) for record in records)
+
+    def _has_valid_columns(self, table: "pa.Table") -> bool:
+        names = table.column_names
+        keyed = all(
+            name in names and not table[name].null_count and not table[name].type.num_fields
+            for name in self.context.key
+        )
+        return keyed and all(map(_is_column_name, names))
 
     def _validate_record(self, record: Record) -> None:
         for field in self.context.key:
@@ -127,7 +162,8 @@ class ShardWriter(SinkPart):
             if not _is_column_name(name):
                 raise RecordError(record, f"{name!r} is not a valid column name", code="column")
             try:
-                reason = self.db.explain_refusal(value, msgspec.json.encode(value))
+                to_json(to_json_value(value))
+                reason = self.db.explain_refusal(value)
             except (TypeError, ValueError, OverflowError) as error:
                 reason = f"cannot be stored: {error}"
             if reason:
@@ -150,30 +186,61 @@ class ShardWriter(SinkPart):
             self._destinations[name] = Destination(staging or name)
         return self._destinations[name]
 
-    async def create_empty_table(self, table: str, fields: Mapping[str, str]) -> None:
-        """Give an empty stream its table. Without the types of the fields, the first record must choose them."""
-        await self.open_destination(table)
-        known = {*self._key} <= {*fields} and (all(fields.values()) or not self.db.typed)
-        if known and all(map(_is_column_name, fields)) and await self.schemas.describe_table(table) is None:
-            await self._evolve_schema(table, {field: [] for field in fields}, fields)
+    async def create_empty_table(self, name: str, schema: Schema) -> None:
+        """Give an empty stream its table, or its new types. If types are missing, the first record must choose them."""
+        await self.open_destination(name)
+        names = [field.name for field in schema.fields]
+        typed = all(field.type != NULL or self.db.choose_column(field).native for field in schema.fields)
+        if typed and {*self._key} <= {*names} and all(map(_is_column_name, names)):
+            await self._fit_batch(name, Batch("", [], None, None, schema=schema))
 
-    async def prepare_writes(self, name: str, pending: PendingRecords) -> list[TableWrite]:
-        """Make the tables fit the records, and return the writes in their order. Call it outside of transactions."""
-        destination = await self.open_destination(name)
-        earlier, deleted, current = _sort_changes(pending.records, self._key)
-        if self.on_delete == "delete":
-            earlier = []
-        writes = await self._prepare_rows(name, earlier, pending.fields)
+    async def prepare_writes(self, name: str, pending: PendingRecords, *, columnar: bool = True) -> list[TableWrite]:
+        """Make the tables fit the records, and return the writes in their order. Call it outside of transactions.
+
+        `columnar`: `Columns` may be written as they are. Raises RecordsRefused for records that do not fit.
+        """
+        destination, before = await self.open_destination(name), self._changed_values
+        while True:
+            self._changed_values = before.copy()
+            writes = [
+                write
+                for batch in pending.batches
+                for write in await self._prepare_batch(name, batch, columnar=columnar)
+            ]
+            now = await self.schemas.describe_columns(destination.table) if writes else {}
+            if all(column.native == now[field].native for write in writes for field, column in write.columns.items()):
+                return writes  # otherwise a later batch has changed the type of a column
+
+    def report_changed_values(self) -> None:
+        """Tell the user of the values in the prepared writes that are not stored exactly. Call it after the commit."""
+        for (field, reason), count in self._changed_values.items():
+            self.schemas.context.count_changed_values(field, reason, count)
+        self.forget_changed_values()
+
+    def forget_changed_values(self) -> None:
+        self._changed_values = Counter()
+
+    @property
+    def has_changed_values(self) -> bool:
+        return bool(self._changed_values)
+
+    async def _prepare_batch(self, name: str, batch: Batch, *, columnar: bool) -> list[TableWrite]:
+        earlier, deleted, current = _sort_changes(batch.records, self._key)
+        writes = [] if self.on_delete == "delete" else await self._prepare_rows(name, replace(batch, records=earlier))
         if deleted:
-            values = to_columns(deleted)
-            if self.on_delete == "keep":  # the row shows that it was deleted
-                await self._evolve_schema(name, values, pending.fields)
-            elif self.on_delete == "soft_delete":
-                await self._evolve_schema(name, {field: values[field] for field in self._key}, pending.fields)
-            elif not self.staged:
+            writes += await self._prepare_deletions(name, replace(batch, records=deleted))
+        return writes + await self._prepare_rows(name, replace(batch, records=current), columnar=columnar)
+
+    async def _prepare_deletions(self, name: str, batch: Batch) -> list[TableWrite]:
+        destination = self._destinations[name]
+        if self.on_delete == "delete":
+            if await self.schemas.describe_table(destination.table) is None:
+                return []
+            if not self.staged:
                 destination.references = await self.schemas.find_foreign_keys(name, incoming=True)
-            writes.append(TableWrite(name, deleted, values, deleted=True))
-        return writes + await self._prepare_rows(name, current, pending.fields)
+        values = (await self._fit_batch(name, batch, partial=True)).values
+        columns = await self.schemas.describe_columns(destination.table)
+        return [TableWrite(name, batch.records, values, deleted=True, columns=columns)]
 
     async def write(self, writes: Sequence[TableWrite], *, search: bool) -> list[RefusedWrite]:
         """Write all rows that the database accepts, and return the others. Needs a transaction.
@@ -184,6 +251,7 @@ class ShardWriter(SinkPart):
         may only have come too early, such as a child before its parent. So the refused rows are tried again for as long
         as one of them succeeds.
         """
+        await self._require_unchanged_tables(writes)
         refusals: list[RefusedWrite] = []
         for write in writes:
             if search:
@@ -198,62 +266,104 @@ class ShardWriter(SinkPart):
                 break
         return refusals
 
-    async def widen_columns(self, refusals: Sequence[RefusedWrite]) -> bool:
-        """Widen the sink's own columns for values that were refused. Returns whether another attempt may succeed."""
-        changed = False
-        for name, destination in self._destinations.items():
-            refused = [write.records[0] for write, error in refusals if write.name == name and error.code == "value"]
-            if refused:
-                fixed = await self.ownership.find_fixed_columns(name)
-                changed |= await self.schemas.widen_columns(destination.table, to_columns(refused), fixed)
-        return changed
+    async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:
+        """Raise Retryable if the values were converted for other types than the columns have now."""
+        for table in {self._destinations[write.name].table for write in writes}:
+            await self.db.share_definition(self.schemas.quote_table(table))
+            if not await self.schemas.is_table_current(table):
+                raise Retryable(f"{self.db.label}: another shard has changed the table {table}", code="conflict")
 
-    async def _prepare_rows(self, name: str, records: Sequence[Record], hints: Mapping[str, str]) -> list[TableWrite]:
-        """Return the writes that insert or update these records.
+    async def _prepare_rows(self, name: str, batch: Batch, *, columnar: bool = False) -> list[TableWrite]:
+        """Return the writes that insert or update the records of a batch.
 
         A field that the task has written before and that a record lacks becomes NULL. If its column is NOT NULL and has
         a default, it gets the default; the statement must then leave the column out.
         """
-        if not records:
+        if not batch.records:
             return []
-        write = TableWrite(name, records, to_columns(records))
-        if self._key:
-            write = _keep_last_record_per_key(write, self._key)
-        table = await self._evolve_schema(name, write.values, hints)
-        if tracks_keys := bool(self._key) and self.on_delete != "keep" and CHANGE not in write.values:
-            await self.schemas.ensure_key_table(
-                name_key_table(self.context.task, name), self._destinations[name].table, self._key, RUN_COLUMN
-            )
-        rules, columns = await self.schemas.read_write_rules(name), index_columns(self.db, table)
-        given = {self.db.fold_case(field): field for field in write.values}
+        table, fitted = self._destinations[name].table, await self._fit_batch(name, batch, columnar=columnar)
+        names = fitted.table.column_names if fitted.table is not None else [*fitted.values]
+        if tracks_keys := bool(self._key) and self.on_delete != "keep" and CHANGE not in names:
+            await self.schemas.ensure_key_table(name_key_table(self.context.task, name), table, self._key, RUN_COLUMN)
+        rules, columns = await self.schemas.read_write_rules(name), await self.schemas.describe_columns(table)
+        given = {self.db.fold_case(field): field for field in names}
         written = self.ownership.get_claimed_columns(name, TableClaim.WROTE)
         fields = {given.get(field, column.name): column for field, column in columns.items() if field in written}
-        values = {field: write.values.get(field, [None] * len(write.records)) for field in fields}
-        write = TableWrite(name, write.records, values, tracks_keys=tracks_keys)
+        write = TableWrite(name, batch.records, {}, tracks_keys=tracks_keys, columns=columns)
         optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
-        return _split_write_by_fields(write, [field for field in optional if None in values[field]])
+        if fitted.table is not None:
+            if {*optional} <= {*names} and (rows := self._complete_table(fitted.table, fields)) is not None:
+                return [replace(write, table=rows)]
+            return await self._prepare_rows(name, batch)
+        write = replace(
+            write, values={field: fitted.values.get(field, [None] * len(batch.records)) for field in fields}
+        )
+        write = _keep_last_record_per_key(write, self._key) if self._key else write
+        return _split_write_by_fields(write, [field for field in optional if None in write.values[field]])
 
-    async def _evolve_schema(self, name: str, values: ColumnValues, hints: Mapping[str, str]) -> TableSchema:
-        """Change the destination to hold the values, and return it."""
-        destination, known = await self.open_destination(name), await self.schemas.describe_table(name)
+    def _complete_table(self, table: "pa.Table", fields: Mapping[str, Column]) -> "pa.Table | None":
+        """Return the Arrow columns for these fields, or None if the database does not take them as they are."""
+        from collect_node.plugin.arrow import build_array
+
+        for field in fields.keys() - table.column_names:
+            table = table.append_column(field, build_array([None] * len(table), fields[field].value_type))
+        table = table.select([*fields])
+        return table if self.db.can_insert_table([*fields.values()], table) else None
+
+    async def _fit_batch(
+        self, name: str, batch: Batch, *, columnar: bool = False, partial: bool = False
+    ) -> FittedBatch:
+        """Change the destination to hold a batch, and return its converted values."""
+        destination, records = await self.open_destination(name), batch.records
+        known = await (self.schemas.describe_table if self.staged else self.schemas.track_table)(name)
+        given = records.table.column_names if isinstance(records, Columns) else set[str]().union(*records)
+        extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
         computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
-        values = {field: column for field, column in values.items() if self.db.fold_case(field) not in computed}
-        hints = {**hints, DELETED_AT: "timestamp", SHARD_COLUMN: "text"}
-        if self.on_delete == "soft_delete":
-            values = {**values, DELETED_AT: []}
-        await self.ownership.claim_fields(name, values)
-        if self.staged:
-            values = {**values, SHARD_COLUMN: []}
-        copied = known if self.staged and not destination.prepared else None
-        if self.staged and known is not None:
-            hints |= {field: column.kind for field, column in known.columns.items()}
-        if copied is not None:
-            await self._copy_table(name, copied)
-        fixed = await self.ownership.find_fixed_columns(name)
-        table = await self.schemas.ensure_table(destination.table, values, hints, self._key, fixed=fixed)
-        if copied is not None:
-            await self._choose_staging_check(name, table)
-        return table
+        names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if _is_column_name(field.name))}
+        await self.ownership.claim_fields(name, [field for field in names if self.db.fold_case(field) not in computed])
+        constrained = self.context.mode != "append" and not self.schemas.context.legacy
+        key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
+        key = key if {*key} <= names else ()
+        if constrained and known is not None and not self.starts_over:
+            await self._require_same_key(name, known, key)
+        if self.staged and not destination.prepared:
+            await self._prepare_staging(name, known, key)
+        plan = TablePlan(
+            name=name,
+            table=destination.table,
+            key=key,
+            unique=bool(self._key),
+            defers_key=self.staged and not self._key and (self.db.swaps_tables or not destination.standalone),
+            standalone=destination.standalone,
+            constrained=constrained,
+            inherits=self.staged and not (self.starts_over and destination.standalone),
+            extra=(*extra, *([Field(SHARD_COLUMN, TEXT)] if self.staged else [])),
+        )
+        fitted = await self._fitter.fit_batch(plan, batch, columnar=columnar and self.db.takes_tables, partial=partial)
+        if self.staged and not destination.prepared:
+            await self._choose_staging_check(name)
+        self._changed_values += fitted.changed
+        return fitted
+
+    async def _require_same_key(self, name: str, table: TableSchema, key: Sequence[str]) -> None:
+        old = table.primary_key
+        differs = old and key and {*map(self.db.fold_case, old)} != {*map(self.db.fold_case, key)}
+        if differs and await self.ownership.is_own_table(name) and not await self.ownership.is_table_shared(name):
+            raise Permanent(
+                f"the primary key is now ({', '.join(key)}), but table {name!r} has the key ({', '.join(old)}). To "
+                "replace the copy with the new key, run the task with `collect run --full-refresh`. To keep the old "
+                f"key, give the sink key = {msgspec.json.encode(old).decode()}",
+                code="schema-changed",
+            )
+
+    async def _prepare_staging(self, name: str, table: TableSchema | None, key: Sequence[str]) -> None:
+        """Decide whether the staging table will take the place of the user's table. Otherwise it begins as a copy."""
+        destination = self._destinations[name]
+        destination.standalone = await plan_swap(
+            self.ownership, name, destination.table, key, replaces=self.replaces, starts_over=self.starts_over
+        )
+        if table is not None and not destination.standalone:
+            await self._copy_table(name, table)
 
     def _find_unwritten_columns(self, table_name: str, table: TableSchema) -> set[str]:
         written = self.ownership.get_claimed_columns(table_name, TableClaim.WROTE)
@@ -269,9 +379,13 @@ class ShardWriter(SinkPart):
             corrected = [column for column in {*table.columns} - unwritten if column.lower() in rules.assigned]
             await self.schemas.copy_table_definition(name, self._destinations[name].table, corrected)
 
-    async def _choose_staging_check(self, table: str, staging: TableSchema) -> None:
+    async def _choose_staging_check(self, table: str) -> None:
         """Choose the checks that the staging table cannot make itself."""
         destination, rules = self._destinations[table], await self.schemas.read_write_rules(table)
+        staging = await self.schemas.describe_table(destination.table)
+        if destination.standalone or staging is None or await self.schemas.describe_table(table) is None:
+            destination.prepared = True
+            return
         final = {column for column in staging.columns if column.lower() not in rules.assigned}
         destination.check = await plan_staging_check(
             self.schemas,
@@ -283,6 +397,7 @@ class ShardWriter(SinkPart):
         )
         if destination.check is not None:
             await self.schemas.add_batch_column(destination.table)
+            await self.schemas.track_table(destination.table)
         destination.prepared = True
 
     async def _may_receive_rows(self, quoted_name: str) -> bool:
@@ -314,23 +429,28 @@ class ShardWriter(SinkPart):
             await self._bisect_write(write.select_rows(range(count // 2, count)), refusals)
 
     async def _apply_insert(self, write: TableWrite) -> None:
-        destination, count = self._destinations[write.name], len(write.records)
-        values, batch = dict(write.values), random.getrandbits(63)
+        destination = self._destinations[write.name]
+        batch, constants = random.getrandbits(63), dict[str, Any]()
         if self.staged:
-            values[SHARD_COLUMN] = [self.context.shard] * count
+            constants[SHARD_COLUMN] = self.context.shard
         if destination.check is not None:
-            values[BATCH_COLUMN] = [batch] * count
+            constants[BATCH_COLUMN] = batch
         rules = await self.schemas.read_write_rules(write.name)
         written = self.ownership.get_claimed_columns(write.name, TableClaim.WROTE)
         reset = [column for column in rules.not_null & rules.defaulted if self.db.fold_case(column) in written]
-        names = await self._insert_values(destination.table, values, reset=reset, frozen=rules.frozen)
+        names = await self._insert_values(destination.table, write, constants, reset=reset, frozen=rules.frozen)
         if destination.check is not None:
             await destination.check.verify_batch(
                 self.db, batch, await self._find_publishable_columns(write.name, names)
             )
         if write.tracks_keys:
-            keys = {field: values[field] for field in self._key} | {RUN_COLUMN: [self.context.run] * count}
-            await self._insert_values(name_key_table(self.context.task, write.name), keys)
+            if write.table is None:
+                keys = replace(write, values={field: write.values[field] for field in self._key})
+            else:
+                keys = replace(write, table=write.table.select([*self._key]))
+            await self._insert_values(
+                name_key_table(self.context.task, write.name), keys, {RUN_COLUMN: self.context.run}
+            )
 
     async def _find_publishable_columns(self, table: str, fields: Sequence[str]) -> list[str]:
         """Choose the staged columns that the user's table can take now. Only the publish adds and widens columns."""
@@ -339,47 +459,63 @@ class ShardWriter(SinkPart):
         return [
             field
             for field, column in (await self._find_columns(table, fields)).items()
-            if self.db.fold_case(field) in fixed or column.kind == staged[field].kind
+            if self.db.fold_case(field) in fixed or column.native == staged[field].native
         ]
 
     async def _insert_values(
-        self, table: str, values: ColumnValues, *, reset: Sequence[str] = (), frozen: Container[str] = ()
+        self,
+        table: str,
+        write: TableWrite,
+        constants: Mapping[str, Any],
+        *,
+        reset: Sequence[str] = (),
+        frozen: Container[str] = (),
     ) -> list[str]:
-        """Insert or update rows, and return the names of the columns that got values.
+        """Insert or update rows, and return the names of the columns that got values. `constants`: equal in all rows.
 
         An update also sets the columns `reset`, to their defaults if they have no values. It never sets those `frozen`.
         """
-        columns = await self._find_columns(table, values)
-        encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
-        defaults = await self._find_columns(table, reset)
-        updated = [name for name in dict.fromkeys([*encoded, *defaults]) if name not in frozen]
+        rows, count = write.table, len(write.records)
+        columns = await self._find_columns(table, [*(write.values if rows is None else rows.column_names), *constants])
+        names, defaults = [column.name for column in columns.values()], await self._find_columns(table, reset)
+        updated = [name for name in dict.fromkeys([*names, *defaults]) if name not in frozen]
         on_conflict = self.db.build_upsert_clause(updated, self._key) if self._key else ""
-        await self.db.insert_rows(self.schemas.schema, table, encoded, on_conflict)
-        return [*encoded]
+        if rows is None:
+            values = {**write.values, **{field: [value] * count for field, value in constants.items()}}
+            encoded = {column.name: self._encode_column(column, values[field]) for field, column in columns.items()}
+            await self.db.insert_rows(self.schemas.schema, table, encoded, on_conflict)
+            return names
+        import pyarrow as pa
+
+        for field, value in constants.items():
+            rows = rows.append_column(field, pa.repeat(value, count))
+        await self.db.insert_table(
+            self.schemas.schema, table, [*columns.values()], rows.select([*columns]), on_conflict
+        )
+        return names
 
     async def _apply_delete(self, write: TableWrite) -> None:
         """Delete or mark rows. With `on_delete = "keep"`, set only the fields that the report of the deletion has."""
         db, destination = self.db, self._destinations[write.name]
         quoted_name = self.schemas.quote_table(destination.table)
-        columns = await self._find_columns(destination.table, write.values)
-        if not {*self._key} <= {*columns}:
-            return  # the table does not exist yet
+        change_fields = [field for field in (CHANGE, CHANGED_AT) if field in write.values and self.on_delete == "keep"]
+        columns = await self._find_columns(destination.table, [*self._key, *change_fields])
+        encoded = {field: self._encode_column(column, write.values[field]) for field, column in columns.items()}
         groups: dict[tuple[Any, ...], list[list[Any]]] = {}
-        for record in write.records:
-            change_fields = [field for field in (CHANGE, CHANGED_AT) if field in columns and self.on_delete == "keep"]
-            changes = tuple((field, record[field]) for field in change_fields if record.get(field) is not None)
-            groups.setdefault(changes, []).append([record[field] for field in self._key])
+        for row in (dict(zip(encoded, values, strict=True)) for values in zip(*encoded.values(), strict=True)):
+            changes = tuple((field, row[field]) for field in change_fields if row.get(field) is not None)
+            groups.setdefault(changes, []).append([row[field] for field in self._key])
         for changes, keys in groups.items():
             for start in range(0, len(keys), ROWS_PER_STATEMENT):
                 chunk = keys[start : start + ROWS_PER_STATEMENT]
-                where = match_keys(db, [columns[field] for field in self._key], chunk)
+                where = match_keys(db, [columns[field] for field in self._key], chunk, db.bind_encoded)
                 if self.on_delete == "delete":
                     await delete_rows(db, quoted_name, destination.references, where)
                     await self.state.record_deletions(destination.table, len(chunk))
                 elif self.on_delete == "soft_delete":
                     await db.execute(*build_soft_delete(db, quoted_name, where.text), *where.values)
                 else:
-                    bound = {columns[field].quoted: db.bind_value(columns[field], value) for field, value in changes}
+                    bound = {columns[field].quoted: db.bind_encoded(columns[field], value) for field, value in changes}
                     listed = ", ".join(f"{column} = {placeholder}" for column, (placeholder, _) in bound.items())
                     values = [value for _, value in bound.values()]
                     await db.execute(f"UPDATE {quoted_name} SET {listed} WHERE {where.text}", *values, *where.values)
@@ -391,11 +527,11 @@ class ShardWriter(SinkPart):
     def _encode_column(self, column: Column, values: Sequence[Any]) -> Sequence[Any]:
         """Raise Permanent (code "value") for values that the driver would fail on, or the database would round."""
         try:
-            if column.kind == "integer" and not {float, Decimal}.isdisjoint(map(type, values)):
-                values = [*map(_to_integer, values)]
             return self.db.encode_column(column, values)
         except (TypeError, ValueError, OverflowError) as error:
-            raise Permanent(f"the column {column.name!r} holds {column.kind} values: {error}", code="value") from None
+            raise Permanent(
+                f"the column {column.name!r} is {column.declaration or 'untyped'}: {error}", code="value"
+            ) from None
 
 
 def name_key_table(task: str, table: str) -> str:
@@ -418,19 +554,13 @@ def _is_column_name(name: str) -> bool:
     return bool(name) and name.isprintable() and not name.lower().startswith("_collect_")
 
 
-def _to_integer(value: Any) -> Any:
-    if not isinstance(value, float | Decimal):
-        return value
-    if value != int(value):
-        raise ValueError(f"{value} has a fraction")
-    return int(value)
-
-
-def _sort_changes(records: list[Record], key: Sequence[str]) -> tuple[list[Record], list[Record], list[Record]]:
+def _sort_changes(records: Sequence[Record], key: Sequence[str]) -> tuple[list[Record], list[Record], Sequence[Record]]:
     """Divide records into the last values of rows that were deleted afterwards, those deletions, and current rows.
 
     The current rows are written last, because the database may take the key of one for the key of a deleted row.
     """
+    if isinstance(records, Columns) and CHANGE not in records.table.column_names:
+        return [], [], records
     if not key or "delete" not in map(operator.methodcaller("get", CHANGE), records):
         return [], [], records
     rows: dict[Any, Record] = {}
@@ -460,12 +590,12 @@ def _split_write_by_fields(write: TableWrite, optional: Sequence[str]) -> list[T
 def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:
     """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
     first = write.values[key[0]]
-    with contextlib.suppress(TypeError):
+    with contextlib.suppress(TypeError, ArithmeticError):
         if all(map(operator.lt, first, first[1:])):  # as most sources give them
             return write
     identities = zip(*(write.values[field] for field in key), strict=True)
     last = {identity: index for index, identity in enumerate(identities)}
     try:
         return write.select_rows([last[identity] for identity in sorted(last)])
-    except TypeError:  # values of different types
+    except (TypeError, ArithmeticError):  # values of different types, or NaN
         return write.select_rows([last[identity] for identity in sorted(last, key=repr)])

@@ -32,7 +32,7 @@ COLUMNS = {
         "at": "timestamp",
     },
 }
-"""Table -> column -> its kind, as in `plugins.sql.kinds`."""
+"""Table -> column -> its kind, as in `plugins.sql.database.Database.types`."""
 COMPARED_COLUMNS = {
     TASKS: ("state", "revision"),
     RUNS: ("state", "records_read", "records_written", "records_dead", "bytes"),

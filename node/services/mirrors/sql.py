@@ -25,9 +25,7 @@ class SqlStore:
         db = await self._db.connect()
         for table in self.tables:
             while (schema := await db.describe_table(None, table)) is None:
-                columns = ", ".join(
-                    f"{db.quote_name(name)} {db.get_native_type(kind)}" for name, kind in COLUMNS[table].items()
-                )
+                columns = ", ".join(f"{db.quote_name(name)} {db.types[kind]}" for name, kind in COLUMNS[table].items())
                 keys = "PRIMARY KEY (id), UNIQUE (task, id)"
                 await db.execute(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
             self._schemas[table] = schema

@@ -13,6 +13,7 @@ from collect_node.plugin import (
     RecordsRefused,
     RunSummary,
     SinkContext,
+    build_schema,
 )
 from collect_node.plugin.testing import make_context
 from plugins.option_decoding import OptionErrors, decode_options
@@ -36,7 +37,7 @@ async def write_run(
     try:
         position = (await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))).position
         for end, records in enumerate(batches, (position or 0) + 1):
-            await sink.write(Batch("s", records, position, end, fields=fields or {}))
+            await sink.write(Batch("s", records, position, end, schema=build_schema(**fields or {})))
             await sink.commit(position, Checkpoint(end))
             position = end
         await sink.publish(RunSummary(task="t", run=run, shards=("0",), records=len(batches[0]), replaces=True))
@@ -58,17 +59,17 @@ async def test_columns_follow_the_values_and_grow(base: ScratchDatabase) -> None
         base,
         [{"id": 1, "n": 1, "none": None}, {"id": 2, "n": None, "flag": True}],
         [{"id": 3, "n": 2.5, "more": [1, {"a": None}], "none": None}],
-        [{"id": 4, "n": "many", "none": "x"}],
+        [{"id": 4, "n": "4", "none": "x"}],
         **KEYED,
     )
     text, number = ("longtext", "bigint") if base.server.startswith("mysql") else ("text", "bigint")
     assert {name: kind for name, kind in read_column_types(base).items() if name in ("id", "n", "none")} == {
         "id": number,
-        "n": text,
+        "n": "double" if base.server.startswith("mysql") else "double precision",
         "none": text,
     }
     stored = {row["id"]: row for row in base.read_table("t")}
-    assert [str(stored[id_]["n"]).removesuffix(".0") for id_ in (1, 2, 3, 4)] == ["1", "None", "2.5", "many"]
+    assert [str(stored[id_]["n"]).removesuffix(".0") for id_ in (1, 2, 3, 4)] == ["1", "None", "2.5", "4"]
     assert str(stored[3]["more"]).replace(" ", "") == '[1,{"a":null}]'
 
 
@@ -98,13 +99,12 @@ async def test_types_of_the_source_and_of_the_task(base: ScratchDatabase, mode: 
     assert (str(stored["day"]), str(stored["late"])[:10]) == ("2024-01-05", "9999-12-31")
 
 
-async def test_a_wrong_hint_costs_no_record(base: ScratchDatabase) -> None:
-    """A transform may have changed the values since the source named their types."""
-    await write_run(base, [{"id": 1, "at": "2024-01-05"}, {"id": 2, "at": "hidden"}], fields={"at": "timestamp"})
-    assert [row["at"] for row in base.read_table("t")] == ["2024-01-05", "hidden"]
-    await write_run(base, [{"id": 1, "at": "2024-01-05"}], fields={"at": "date"}, table="u")
-    await write_run(base, [{"id": 2, "at": "hidden"}], fields={"at": "date"}, table="u", run=R2)
-    assert [row["at"] for row in base.read_table("u")] == ["hidden"]
+async def test_one_odd_value_does_not_turn_a_column_into_text(base: ScratchDatabase) -> None:
+    await write_run(base, [{"id": 1, "at": "2024-01-05"}], fields={"at": "date"}, **KEYED)
+    for odd in ({"id": 2, "at": "hidden"}, {"id": "two"}):
+        with pytest.raises(RecordsRefused, match="does not fit into"):
+            await write_run(base, [odd], fields={"at": "date"}, run=R2, **KEYED)
+    assert read_column_types(base) == {"id": "bigint", "at": "date"}
 
 
 async def test_an_integer_column_of_the_sink_grows_beyond_64_bits(base: ScratchDatabase) -> None:
@@ -215,7 +215,7 @@ async def test_an_infinite_number_does_not_become_null(postgres: ScratchDatabase
             ({"table": "t", "types": {"a": kind}}, "types: has no type")
             for kind in (
                 "decimal(1,1) CHECK(f())",
-                "text(1)\n",
+                "text(1)--",
                 "text(\N{FULLWIDTH DIGIT ONE})",
                 "text()",
                 "name",

@@ -9,12 +9,14 @@ import pytest
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    Field,
     Permanent,
     PositionMoved,
     RecordError,
     RecordsRefused,
     RunSummary,
     SinkContext,
+    parse_type,
 )
 from collect_node.plugin.testing import FolderRoots, make_context, make_records
 from plugins.option_decoding import OptionErrors, decode_options
@@ -84,7 +86,7 @@ async def test_identifiers_are_quoted(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.parametrize(
     ("row", "code"),
-    [({"id": None}, "key"), ({"v": 1}, "key"), ({"id": 2**64}, "value"), ({"id": 1, "": 2}, "column")],
+    [({"id": None}, "key"), ({"v": 1}, "key"), ({"id": 1, "": 2}, "column")],
 )
 async def test_a_record_that_no_row_can_hold_is_refused(tmp_path: Path, row: dict[str, Any], code: str) -> None:
     sink = await open_sink(tmp_path, key=("id",), mode="upsert")
@@ -279,8 +281,10 @@ async def test_a_source_cannot_name_sql_as_a_type_or_a_state_table_as_a_stream(t
     sink = await open_sink(tmp_path, table="{stream}", mode="upsert", key=("id",))
     with pytest.raises(Permanent, match="invalid table name '_collect_targets'"):
         await sink.write(Batch("_collect_targets", ROWS, None, 1))
-    with pytest.raises(Permanent, match="is not the name of a type"):
-        Sqlite(tmp_path, "", 1).get_native_type("text(1), injected text(1)")
+    for forged in ("text(1), injected text(1)", "text references other", "int primary key"):
+        column = SqlSink.choose_column(sink.options, Field("a", parse_type("text"), native=("sqlite", forged)))
+        assert column is not None
+        assert column.native == ("sqlite", "TEXT")
     await sink.shutdown()
 
 

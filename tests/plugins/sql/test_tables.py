@@ -168,7 +168,7 @@ async def test_a_row_that_a_trigger_refuses_becomes_a_dead_letter(db: Warehouse,
     }.get(db.server, "IF NEW.id = 2 THEN SIGNAL SQLSTATE '45000';END IF")
     create_trigger(db, f"INSERT INTO audit VALUES (NEW.id);{refusal}")
     assert ((await db.load_batches(make_rows(1, 2, 3), **MODES[mode])).error, db.refused) == ("", [2])
-    for id_, value in ((4, 1), (5, "wider")):
+    for id_, value in ((4, 1), (5, 1.5)):
         assert ((await db.load_batches(make_rows(id_, added=value), **MODES[mode])).error, db.refused) == ("", [])
     assert db.execute_script("SELECT id FROM t") == db.execute_script("SELECT * FROM audit") == [(1,), (3,), (4,), (5,)]
 
@@ -241,8 +241,8 @@ async def test_a_column_of_the_user_keeps_its_type(
         + make_rows(5, day=[1])
         + make_rows(6, raw=7)
     )
-    await db.load_batches(make_rows(1, n=3.0, own=1), wrong + make_rows(7, own="x"), **MODES[mode])
-    assert db.execute_script("SELECT id, n, own FROM t") == [(1, 3, "1"), (7, None, "x")]
+    await db.load_batches(make_rows(1, n=3.0, own=1), wrong + make_rows(7, own=0.5), **MODES[mode])
+    assert db.execute_script("SELECT id, n, own FROM t") == [(1, 3, 1), (7, None, 0.5)]
     assert db.refused == [2, 3, 4, 5, 6]
 
 
@@ -374,8 +374,8 @@ async def test_tables_of_version_1_are_adopted(db: Warehouse) -> None:
     """That version wrote the same tables, except for the one with the claims."""
     await db.load_batches({"a": make_rows(1, n=1), "b": make_rows(1)}, table="{stream}")
     db.execute_script("DROP TABLE _collect_owned")
-    assert (await db.load_batches({"a": make_rows(2, n="x")}, table="{stream}")).error == ""
-    assert (db.execute_script("SELECT * FROM a"), db.execute_script("SELECT * FROM b")) == ([(2, "x")], [])
+    assert (await db.load_batches({"a": make_rows(2, n=0.5)}, table="{stream}")).error == ""
+    assert (db.execute_script("SELECT * FROM a"), db.execute_script("SELECT * FROM b")) == ([(2, 0.5)], [])
 
 
 async def test_sqlite_never_replaces_another_row(tmp_path: Path) -> None:
