@@ -34,6 +34,8 @@ def try_task(
 ) -> int:
     """Connect to the source of a task and show its first records. Needs no node, and writes nothing.
 
+    It also shows the type of each field, and the column that the sink would create for it.
+
     It uses the folders and secrets that a node would have if you started it here.
 
     For example:
@@ -129,10 +131,15 @@ def _print_sample(result: "Sample") -> None:
         print(f"\n{format_streams(result.streams)}")
     if result.stream and result.records:
         print(f"\nthe stream {sanitize_text(result.stream)} (--stream shows another):")
+    if result.fields:
+        rows = [
+            {"field": name, "type": kind} | {f"in {sink}": columns[name] for sink, columns in result.columns.items()}
+            for name, kind in result.fields.items()
+        ]
+        print(f"\n{format_table(rows)}")
     if not result.records:
         print("\nthe source has no records for this task")
     else:
-        print(f"\n{format_table([{'field': name, 'type': kind} for name, kind in result.fields.items()])}")
         columns = list(result.fields)[:MAX_COLUMNS]
         print(f"\n{format_table([{name: record.get(name) for name in columns} for record in result.records])}")
     for reason, count in result.left_out.items():

@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import CollectContext, Permanent, Range, Record, ShardPlan, Since, Source
+from collect_node.plugin import CollectContext, Field, Permanent, Range, Record, Schema, ShardPlan, Since, Source
+from collect_node.plugin.values import infer_type
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import StreamStatus
 from node.core.protocol.jobs import Job, JobKey
@@ -18,6 +19,7 @@ from node.execution.loop import JobControl
 from node.execution.pipeline import ShardTransforms, check_batch_type, close_stream
 from node.execution.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
 from node.execution.plugins import JobPlugins
+from node.execution.records import to_json_batch
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.effective import compute_lower_bound
 
@@ -32,6 +34,7 @@ class Sample(msgspec.Struct, kw_only=True):
     """The first records as the sinks would get them.
 
     `fields`: name -> type. `left_out`: reason -> number. `note`: why there are not more records.
+    `columns`: for each sink with typed columns, by its plugin: field -> the type that it would store.
     `streams`: how each stream would be collected. `stream`: the one from which the records are.
     """
 
@@ -44,6 +47,7 @@ class Sample(msgspec.Struct, kw_only=True):
     sinks: list[str] = []
     streams: list[StreamStatus] = []
     stream: str = ""
+    columns: dict[str, dict[str, str]] = {}
 
 
 def build_trial_job(data: bytes, run: str = "try") -> Job:
@@ -85,7 +89,6 @@ async def read_sample(
         if not (result.records or result.left_out):
             raise Permanent(f"it has sent nothing within {timeout:g} seconds", code="timeout") from None
         result.note = f"No more records came within {timeout:g} seconds."
-    result.fields = _infer_types(result.records, result.fields)
     del result.records[max_records:]
     return result
 
@@ -119,7 +122,11 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
 
     result = await read_sample(plugins, MAX_RECORDS, timeout=TRIAL_TIMEOUT, queues=False)
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
-    result.fields = {short: result.fields[name] for name, short in names.items()}
+    result.fields = {short: format_value(result.fields[name]) for name, short in names.items()}
+    result.columns = {
+        sink: {short: format_value(columns[name]) for name, short in names.items()}
+        for sink, columns in result.columns.items()
+    }
     result.records = [
         {short: format_value(record[name]) for name, short in names.items() if record.get(name) is not None}
         for record in result.records
@@ -134,8 +141,9 @@ async def _fill_sample(
     """Add batches to `result` until it has enough records."""
     transforms, left_out = ShardTransforms(plugins), Counter[str]()
     await transforms.open()
+    request = msgspec.structs.replace(plugins.build_request(), schema=source.schema)
     for plan in plans:
-        context = CollectContext(request=plugins.build_request(), shard=plan, batch_records=max(max_records, 20))
+        context = CollectContext(request=request, shard=plan, batch_records=max(max_records, 20))
         async with contextlib.AsyncExitStack() as stack:
             batches = source.collect(context)
             stack.push_async_callback(close_stream, batches)
@@ -150,21 +158,39 @@ async def _fill_sample(
                     left_out[drop.reason] += drop.count
                 result.left_out = dict((+left_out).most_common(MAX_REASONS))
                 left_out = Counter(result.left_out)
-                result.fields |= {} if plugins.spec.transform else batch.fields
-                result.records += transformed.records
+                if transformed.records or not result.records:
+                    result.records += to_json_batch(transformed, None).records
+                    _describe_types(result, transformed.schema, plugins)
                 if len(result.records) >= max_records:
                     return
                 await asyncio.sleep(0)  # the time limit must also end a source that never waits
 
 
-def _infer_types(records: Sequence[dict[str, Any]], declared: dict[str, str]) -> dict[str, str]:
-    """Map each field to its type. For a text field, also name the type that all its values fit."""
-    from plugins.files.reading.casts import infer_type
-
-    types = {}
-    for name in dict.fromkeys(name for record in records for name in record):
+def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None:
+    """Set the types of the fields, and of the columns that the sinks would create for them."""
+    fields, records = schema.index_fields(), result.records
+    result.fields = {}
+    for name in dict.fromkeys([*fields, *(name for record in records for name in record)]):
         values = [record[name] for record in records if record.get(name) is not None]
-        kind = infer_type(values) if values else "empty"
-        fits = kind != "text" and all(isinstance(value, str) for value in values) and values
-        types[name] = declared.get(name) or (f"text, fits {kind}" if fits else kind)
-    return types
+        field = fields.setdefault(name, Field(name, infer_type(values), inferred=True))
+        is_text = field.inferred and values and all(isinstance(value, str) for value in values)
+        result.fields[name] = _describe_texts(values) if is_text else str(field.type)
+    result.columns = {}
+    for index, table in enumerate(plugins.spec.sink):
+        sink, context = plugins.prepare_sink(index)
+        chosen = {name: sink.choose_column(context.options, field) for name, field in fields.items()}
+        if columns := {name: _format_column(column) for name, column in chosen.items() if column}:
+            label = f"{table['plugin']} {index + 1}" if table["plugin"] in result.columns else table["plugin"]
+            result.columns[label] = columns
+
+
+def _describe_texts(texts: Sequence[str]) -> str:
+    """Name the type that all these texts spell, as a hint for the option `types`."""
+    from plugins.files.reading import casts
+
+    spelled = casts.infer_type(texts)
+    return "text" if spelled == "text" else f"text, fits {spelled}"
+
+
+def _format_column(column: Field) -> str:
+    return column.native[1] if column.native else str(column.type)

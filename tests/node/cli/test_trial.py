@@ -146,3 +146,14 @@ def test_text_fields_are_shown_with_the_type_that_they_fit(folder: Path, capsys:
     assert run_command(["try", "towns.toml", "-o", "json"]) == 0
     fields = json.loads(capsys.readouterr().out)["fields"]
     assert fields == {"id": "text, fits integer", "town": "text", "since": "text, fits date as %d.%m.%Y"}
+
+
+def test_the_types_that_a_sink_would_store_are_shown(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (folder / "towns.csv").write_text("id,zip,area\n1,01067,118.70\n")
+    source = '[source]\nplugin = "csv"\npath = "towns.csv"\n'
+    sink = '[sink]\nplugin = "parquet"\npath = "out"\ntypes = { area = "decimal(6,2)" }\n'
+    (folder / "towns.toml").write_text(source + sink)
+    assert run_command(["try", "towns.toml", "-o", "json"]) == 0
+    columns = json.loads(capsys.readouterr().out)["columns"]
+    assert columns == {"parquet": {"id": "int64", "zip": "text", "area": "decimal(6,2)"}}
+    assert not (folder / "out").exists()

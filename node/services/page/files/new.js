@@ -162,8 +162,9 @@ const plan = ({ does, sinks, runs_at: at, ranges, warnings }) =>
     ranges?.map(([from, to]) => h('li', null, `It collects ${from} – ${to}`)),
     warnings.map((warning) => h('li', null, prose(warning)))));
 
-const sample = ({ fields: kinds, records, left_out: left, note }) => card('The first records',
-  h('div.sample', null, table(Object.entries(kinds).map(([name, kind]) => [[h('strong', null, name), h('p', null, kind)]]),
+const sample = ({ fields: kinds, columns, records, left_out: left, note }) => card('The first records',
+  h('div.sample', null, table(Object.entries(kinds).map(([name, kind]) => [[h('strong', null, name), h('p', null, kind),
+    Object.entries(columns).map(([sink, stored]) => h('p', null, `${sink}: ${stored[name]}`))]]),
     records.map((record, key) => ({ key, cells: Object.keys(kinds).map((name) => record[name] ?? '–') })),
     note || 'The source has no records for this task.')),
   Object.entries(left).map(([reason, some]) => h('p.notice', null, `${number(some)} left out: ${reason}`)),
