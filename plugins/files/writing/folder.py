@@ -123,8 +123,9 @@ class OutputFolder:
         """Write the outputs that are out of date under hidden names, and add these to `outputs`."""
         if not log.runs:
             return
-        manifest = encode_manifest(self.task, log)
-        if is_outdated := self.store.read_file(MANIFEST_FILE) != manifest:
+        previous = self.store.read_file(MANIFEST_FILE) or b""
+        manifest = encode_manifest(self.store, self.task, log, previous)
+        if is_outdated := previous != manifest:
             outputs[MANIFEST_FILE] = self.store.write_new_file(log.make_temp_name(), manifest)
         is_outdated |= self._doubts_single_file
         if self.single_file and (is_outdated if self.parent_store.has_file(self.single_file) else restore):

@@ -123,6 +123,7 @@ class Archive(msgspec.Struct, frozen=True, kw_only=True):
     """A summary of all pages up to `page`. Their runs are visible, and older than the visible runs after them.
 
     `newest`: the id of the last run. `base`: the id of the first run, if it replaced earlier ones.
+    `entry_bytes`, `entry_checksum`: the length and the CRC-32 of the entries of their files in the manifest.
     """
 
     page: str
@@ -133,6 +134,8 @@ class Archive(msgspec.Struct, frozen=True, kw_only=True):
     records: int
     files: int
     oldest_file: str
+    entry_bytes: int
+    entry_checksum: int
 
 
 class Page(msgspec.Struct, kw_only=True):

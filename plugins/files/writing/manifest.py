@@ -1,11 +1,14 @@
 """Encodes `_manifest.json`, the list of published files for other programs, and the pages with the older files.
 
-In a folder with more than five runs, the first entry of `parts` has `manifest` in place of `file`. It names a page,
-whose `parts` are read in the same way. A program that does not know this fails, rather than missing the older files.
+The manifest lists all files. The entries of older runs are copied from its previous version as bytes, so a run does not
+decode them or read their pages. Above `MAX_LISTED_FILES`, the first entry of `parts` has `manifest` in place of `file`.
+It names a page, whose `parts` are read in the same way. A program that does not know this fails, rather than missing
+the older files.
 """
 
 import json
 import secrets
+import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -15,25 +18,52 @@ from plugins.files.stores.store import FileStore
 from plugins.files.writing.log import PAGES_FOLDER, RUNS_PER_PAGE, Archive, Page, PublishedRun, PublishLog
 
 MANIFEST_FILE = "_manifest.json"
+MAX_LISTED_FILES = 10_000
+"""Older files that the manifest lists itself. Each run copies their entries, about 3 MB."""
+_PARTS = b'\n "parts": ['
 
 
-def encode_manifest(task: str, log: PublishLog) -> bytes:
-    """Return the content of `_manifest.json`. An empty run does not change it."""
+def encode_manifest(store: FileStore, task: str, log: PublishLog, previous: bytes) -> bytes:
+    """Return the content of `_manifest.json`. An empty run does not change it. Raises PageLost.
+
+    `previous`: its present content. The entries of the runs in pages are copied from there if their checksum is right.
+    """
     result, archive = log.select_result(), log.archive
     runs = [run for run in log.list_visible_runs() if not run.is_empty]
-    parts = _list_entries(archive, runs)
-    content = {
-        "version": 2 if parts and "manifest" in parts[0] else 1,
+    is_paged = archive is not None and archive.files > MAX_LISTED_FILES
+    entries = _encode_entries(_list_entries(archive if is_paged else None, runs))
+    if archive is not None and not is_paged:
+        entries = _read_archived_entries(store, log, archive, previous) + entries
+    content: dict[str, Any] = {
+        "version": 2 if is_paged else 1,
         "task": task,
         "generation": result.generation,
         "runs": [run.run for run in runs],
-        "records": sum(part["records"] for part in parts),
+        "records": sum(part.records for run in runs for part in run.parts) + (archive.records if archive else 0),
         "complete": result.complete and (archive is None or archive.complete),
-        "parts": parts,
+        "parts": [],
     }
     if erased := {run.run: run.erased for run in runs if run.erased}:
         content["erased"] = erased
-    return msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n"
+    head, _, tail = msgspec.json.format(msgspec.json.encode(content), indent=1).partition(_PARTS)
+    return b"".join([head, _PARTS, entries[:-1], b"\n " * bool(entries), tail, b"\n"])
+
+
+def _encode_entries(entries: Iterable[dict[str, Any]]) -> bytes:
+    """Encode the items of `parts`, each followed by a comma."""
+    texts = (msgspec.json.format(msgspec.json.encode(entry), indent=1) for entry in entries)
+    return b"".join((b"\n" + text).replace(b"\n", b"\n  ") + b"," for text in texts)
+
+
+def _read_archived_entries(store: FileStore, log: PublishLog, archive: Archive, previous: bytes) -> bytes:
+    start = previous.find(_PARTS) + len(_PARTS)
+    entries = previous[start : start + archive.entry_bytes - 1] + b"," if archive.files else b""
+    if zlib.crc32(entries) == archive.entry_checksum:
+        return entries
+    pages = [log.read_page(store, archive.page)]
+    while pages[-1].archive is not None:
+        pages.append(log.read_page(store, pages[-1].archive.page))
+    return _encode_entries(_list_entries(None, [run for page in reversed(pages) for run in page.runs]))
 
 
 def _list_entries(archive: Archive | None, runs: Iterable[PublishedRun]) -> list[dict[str, Any]]:
@@ -74,6 +104,7 @@ def _summarize_page(name: str, page: Page) -> Archive:
     earlier, first = page.archive, page.runs[0]
     base = earlier.base if earlier else ""
     parts = [part for run in page.runs for part in run.parts]
+    entries = _encode_entries(_list_entries(None, page.runs))
     return Archive(
         page=name,
         generation=first.generation,
@@ -83,6 +114,8 @@ def _summarize_page(name: str, page: Page) -> Archive:
         records=sum(part.records for part in parts) + (earlier.records if earlier else 0),
         files=len(parts) + (earlier.files if earlier else 0),
         oldest_file=(earlier and earlier.oldest_file) or next((part.file for part in parts if part.records), ""),
+        entry_bytes=len(entries) + (earlier.entry_bytes if earlier else 0),
+        entry_checksum=zlib.crc32(entries, earlier.entry_checksum if earlier else 0),
     )
 
 

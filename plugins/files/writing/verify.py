@@ -149,7 +149,7 @@ def _rebuild_manifest(store: FileStore, task: str, log: PublishLog) -> bytes:
         raise Permanent("the commit records of this task are missing", code="sink-damaged")
     if damaged := next((run for run in log.list_visible_runs() if run.damaged), None):
         raise Permanent(f"commit records of run {damaged.run} are missing", code="sink-damaged")
-    return encode_manifest(task, log)
+    return encode_manifest(store, task, log, b"")
 
 
 def _repair_manifest(store: FileStore, task: str) -> bool:

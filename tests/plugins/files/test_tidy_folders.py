@@ -37,6 +37,7 @@ from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import manifest, merging
 from plugins.files.writing.commits import list_run_folders
+from plugins.files.writing.manifest import MANIFEST_FILE
 from tests.plugins.buckets import Files
 from tests.plugins.files.test_file_sinks import make_batch, make_sink
 from tests.plugins.sample_data import read_manifest
@@ -193,7 +194,7 @@ async def test_the_cost_of_a_run_does_not_grow(tmp_path: Path, monkeypatch: pyte
 
         def call(*arguments: Any) -> Any:
             result = method(*arguments)
-            cost[name] += len(result or ())
+            cost["manifest" if arguments[-1] == MANIFEST_FILE else name] += len(result or ())
             return result
 
         monkeypatch.setattr(FolderStore, name, call)
@@ -208,9 +209,26 @@ async def test_the_cost_of_a_run_does_not_grow(tmp_path: Path, monkeypatch: pyte
             costs.append(cost.copy())
     for name in costs[0]:
         early, late = (max(run[name] for run in runs) for runs in (costs[5:15], costs[50:]))
-        assert late <= early * (1.2 if name == "read_file" else 1), name
+        if name == "manifest" and not compact:  # it lists every file, and is read once
+            assert late <= (task.path / MANIFEST_FILE).stat().st_size
+        else:
+            assert late <= early * (1.2 if name in ("read_file", "manifest") else 1), name
     task.check(range(60))
     assert len(task.list_visible_files()) == (1 if compact else 60)
+
+
+async def test_the_manifest_lists_all_files_up_to_a_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plugins.files.writing.manifest.MAX_LISTED_FILES", 15)
+    task = Task(tmp_path)
+    for number in range(20):
+        if number == 12:  # the older entries then come from the pages
+            (task.path / MANIFEST_FILE).write_bytes((task.path / MANIFEST_FILE).read_bytes().replace(b"sha", b"x"))
+        await task.run(number, [number])
+        parts = json.loads((task.path / MANIFEST_FILE).read_bytes())["parts"]
+        assert [part["file"] for part in parts if part["sha256"]] == sorted(path.name for path in task.path.glob("*l"))
+    await task.run(20, [20])
+    assert len(json.loads((task.path / MANIFEST_FILE).read_bytes())["parts"]) == 2
+    task.check(range(21))
 
 
 # ---- merging
