@@ -71,14 +71,16 @@ def cast_plain_column(
     if field is not None and not field.inferred and field.type.kind not in ("text", *types.INTEGER_RANGES):
         return None
     if column.type == pa.string():
-        if null_texts:
-            column = pc.if_else(pc.is_in(column, pa.array(list(null_texts), pa.string())), None, column)
+        column = arrow.replace_with_nulls(column, list(null_texts))
         if target.kind in ("date", "timestamp") and pc.any(pc.match_substring_regex(column, _EDGE_YEARS)).as_py():
             return None
     elif not pa.types.is_integer(column.type):
         return None
-    return arrow.cast_column(column, target)
+    cast = arrow.cast_column(column, target)
+    if cast is not None and target.kind in types.FLOAT_KINDS and pc.all(pc.is_finite(cast)).as_py() is False:
+        return None  # `number` refuses NaN
+    return cast
 
 
 def repeat_value(value: Any, target: Type, count: int) -> pa.Array:
-    return build_column([value], target).take(pa.repeat(0, count))
+    return build_column([value], target).take(pa.repeat(pa.scalar(0, pa.int8()), count))

@@ -34,13 +34,13 @@ from collect_node.plugin.options import (
     PluginUsage,
     Secret,
     about,
-    formerly,
     report_ignored,
 )
 from collect_node.plugin.ordering import get_field
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
 from plugins import formats
+from plugins.files.reading.casts import TypeName
 from plugins.transforms.json_forms import list_json_forms
 from plugins.transforms.nesting import (
     flatten_record,
@@ -88,7 +88,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
         dict[str, str], about("The new names of fields, by their old names.", {"dep_time": "departure"})
     ] = {}
     types: Annotated[
-        dict[str, Annotated[str, formerly(timestamp="instant")]],
+        dict[str, TypeName],
         about(
             "Cast fields to these types, such as `integer`, `number`, `decimal(10,2)`, `boolean`, `date`, "
             "`timestamp`, `uuid`, `json` or `text`. An empty text becomes null.",
@@ -210,7 +210,7 @@ class FieldsTransform(Transform[FieldsOptions]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         options = self.options
-        self._conditions = [compile_condition(text) for text in options.conditions]
+        self._conditions = [compile_condition(text, legacy=context.legacy) for text in options.conditions]
         self._changes = {name: self._build_change(name) for name in options.types | options.mask}
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
         named = {*options.keep, *options.drop, *options.rename, *self._changes}
@@ -258,7 +258,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         if fault or not names or any(outer in present for name in missing for outer in iter_outer_names(name, "")):
             return None
         for condition in self._conditions:
-            table = columns.filter_table(table, condition, self._get_source_field(declared, condition.field))
+            table = columns.filter_table(table, condition, self._get_compared_field(declared, condition.field))
         output = {new: table[old] for old, new in names}
         for old, new in names:
             if old in self._changes:
@@ -315,7 +315,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         self, records: dict[int, Record], condition: Condition, declared: Mapping[str, Field], errors: dict[int, str]
     ) -> dict[int, Record]:
         name, outer = condition.field, condition.field.partition(".")[0]
-        values = list_json_forms(_list_values(records.values(), name), self._get_source_field(declared, name))
+        values = list_json_forms(_list_values(records.values(), name), self._get_compared_field(declared, name))
         if outer != name:
             objects = list_json_forms(_list_values(records.values(), outer), self._get_source_field(declared, outer))
             nested = [inner if isinstance(inner, ValueError) else get_field({outer: inner}, name) for inner in objects]
@@ -332,6 +332,11 @@ class FieldsTransform(Transform[FieldsOptions]):
     def _get_source_field(self, declared: Mapping[str, Field], name: str) -> Field | None:
         """Return the field for `list_json_forms`. The sources of a legacy task give the right form already."""
         return None if self.context.legacy else declared.get(name)
+
+    def _get_compared_field(self, declared: Mapping[str, Field], name: str) -> Field | None:
+        """Return the field for a condition. Booleans stay booleans, so that both `= true` and `= 1` work."""
+        field = self._get_source_field(declared, name)
+        return None if field and field.type.kind == "boolean" else field
 
     def _reshape_record(self, number: int, record: Record, errors: dict[int, str]) -> Record:
         """Return the record with its new fields, and still with the old values."""

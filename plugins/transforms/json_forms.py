@@ -11,6 +11,7 @@ Databases and files differ in four types:
     duration        26:00:00                                       1 day, 2:00:00
 
 MongoDB declares no types. Its times always have three digits after the point, and its decimals are text.
+MySQL's booleans are 0 and 1.
 """
 
 import contextlib
@@ -22,6 +23,7 @@ from typing import Any
 from collect_node.plugin import Field, Type, types
 from collect_node.plugin.exact_json import FLOAT_DIGITS
 from collect_node.plugin.values import convert_value, is_special_number, to_json_value
+from plugins.sql import mysql_types
 from plugins.sql.values import shorten_float32
 
 _PLAIN_CLASSES = {str, int, bool, type(None)}
@@ -32,6 +34,8 @@ _MAX_INTEGER_DIGITS = 18
 def list_json_forms(values: Sequence[Any], field: Field | None) -> Sequence[Any]:
     """Return the JSON forms of the values of a field. A value that has none gives a ValueError in its place."""
     declared = types.NULL if field is None or field.inferred else field.type
+    if declared.kind == "boolean" and field is not None and field.native and field.native[0] == mysql_types.SYSTEM:
+        return [int(value) if isinstance(value, bool) else value for value in values]
     if declared.kind != "decimal" and set(map(type, values)) <= _PLAIN_CLASSES:
         return values
     is_native = field is not None and field.native is not None
@@ -73,8 +77,9 @@ def _to_json_form(value: Any, declared: Type, *, is_native: bool) -> Any:
             ]
         case "struct" | "null", dict():
             return {
-                name: _to_json_form(item, children.get(name, types.NULL), is_native=is_native)
-                for name, item in value.items()
+                name: _to_json_form(value[name], children.get(name, types.NULL), is_native=is_native)
+                for name in children | value  # in the declared order
+                if name in value
             }
     return to_json_value(value)
 

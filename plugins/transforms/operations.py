@@ -51,11 +51,11 @@ class Condition(NamedTuple):
     test: Callable[[Any], bool]
 
 
-def compile_condition(text: str) -> Condition:
+def compile_condition(text: str, *, legacy: bool = False) -> Condition:
     """Return the test that a condition describes. Raises ValueError.
 
     `= ""` is true if the field is null, empty or missing. `<`, `<=`, `>` and `>=` are true only if both values are of
-    the same kind.
+    the same kind. Compared with a number, a boolean is 0 or 1, unless the task is `legacy`.
     """
     match = _OPERATOR.search(text)
     field, value = (text[: match.start()].strip(), text[match.end() :].strip()) if match else ("", "")
@@ -64,15 +64,20 @@ def compile_condition(text: str) -> Condition:
     if value[0] == value[-1] == '"':
         value = value[1:-1]
     symbol, expected = match[0], _to_sort_key(value)
+    is_number = not legacy and expected is not None and expected[0] == ordering.NUMBER
+
+    def read_key(given: Any) -> ordering.SortKey | None:
+        return _to_sort_key(int(given) if is_number and isinstance(given, bool) else given)
+
     if symbol not in _COMPARISONS:
         equal = symbol != "!="
-        return Condition(field, lambda given: (_to_sort_key(given) == expected) is equal)
+        return Condition(field, lambda given: (read_key(given) == expected) is equal)
     if expected is None:
         raise ValueError(f"{symbol} cannot be used with an empty value")
     compare, domain = _COMPARISONS[symbol], expected[0]
 
     def matches_value(given: Any) -> bool:
-        key = _to_sort_key(given)
+        key = read_key(given)
         return key is not None and key[0] == domain and bool(compare(key, expected))
 
     return Condition(field, matches_value)

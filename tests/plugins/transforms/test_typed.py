@@ -204,6 +204,14 @@ def test_numbers_that_are_hashed_are_not_inferred_as_floats() -> None:
     assert [field.type.kind for field in protected.fields] == ["text", "text", "float64"]
 
 
+def test_a_boolean_of_mysql_is_also_a_number() -> None:
+    schema, records = Schema((Field("a", parse_type("boolean"), native=("mysql", "tinyint(1)")),)), [{"a": True}]
+    for batch in (records, build_columns(schema, records)):
+        for where in ("a = 1", "a = true", "a > 0"):
+            assert list(apply_typed({"where": where, "types": {"a": "integer"}}, schema, batch).records) == [{"a": 1}]
+        assert not apply_typed({"where": "a != 1"}, schema, batch).records
+
+
 def test_json_columns_and_structs_are_flattened_and_masked() -> None:
     schema = build_schema(doc="json", home="struct<city: text, since: date>")
     day = dt.date(2024, 1, 31)
