@@ -160,6 +160,6 @@ def write_comparison(results: Results, copy_wal: float, summary: str) -> None:
 def replace_block(page: Path, name: str, text: str) -> None:
     """Replace the generated part of a page."""
     block = re.compile(rf"(?<=<!-- make bench ONLY={name} -->\n).*?(?=<!-- end -->)", re.DOTALL)
-    changed, count = block.subn(lambda _: text + "\n", page.read_text())
+    changed, count = block.subn(lambda _: text + "\n", page.read_text(), count=1)
     assert count == 1, f"{page} has no block {name}"
     page.write_text(changed)

@@ -61,7 +61,8 @@ def generate_batches(draw: st.DrawFn) -> tuple[Schema, list[dict[str, Any]]]:
         for field in fields
     }
     rows = draw(st.lists(st.tuples(*values.values()), max_size=3)) * draw(st.integers(1, 2))
-    return Schema(fields, ("a",)), [dict(zip(values, row, strict=True)) for row in rows]
+    records = [{f.name: convert_value(value, f.type) for f, value in zip(fields, row, strict=True)} for row in rows]
+    return Schema(fields, ("a",)), records
 
 
 @st.composite
