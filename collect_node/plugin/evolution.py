@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 MAX_FIELDS = 5000
 """Columns of one destination. More are a sign of objects whose keys are data."""
+_ZERO_DATE = "a zero date was stored as null"
 
 
 def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
@@ -258,6 +259,8 @@ class SchemaEvolution:
             remedy = "change the column" if column.name in self._fixed else "name another type in the sink's `types`"
             shown = repr(values[index]) if isinstance(values[index], str) else str(values[index])
             errors.setdefault(index, f"{name}: {shown[:100]} does not fit into {column.type}: {reason}; {remedy}")
+        if not column.nullable and column.name not in self._fixed and (column.name, _ZERO_DATE) in self._changed_values:
+            column = self._change_column(replace(column, nullable=True), "may now be null, in place of a zero date")
         if not column.nullable and column.name not in self._fixed and None in converted:
             for index in (index for index, value in enumerate(converted) if value is None):
                 errors.setdefault(index, f"{name}: has no value that can be stored, and its column is NOT NULL")
@@ -295,7 +298,7 @@ class SchemaEvolution:
             return stored
         with contextlib.suppress(ValueError):
             return self._on_special(column, target, value)
-        self._count_changed_values(column, "a zero date was stored as null", 1)
+        self._count_changed_values(column, _ZERO_DATE, 1)
         return None
 
     def _count_null_texts(self, column: Field, text: str, count: int) -> None:

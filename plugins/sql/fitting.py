@@ -85,7 +85,11 @@ class TableFitter(SinkPart):
         apply. Raises RecordsRefused for the records that do not fit.
         """
         fields = [await self.schemas.resolve_field(field) for field in batch.schema.fields]
-        fields = [replace(field, nullable=field.nullable or not plan.constrained) for field in fields]
+        legacy = self._context.legacy  # its values go straight into the columns that version 1.0.0 has made
+        fields = [
+            replace(field, nullable=field.nullable or not plan.constrained, inferred=field.inferred or legacy)
+            for field in fields
+        ]
         batch = replace(batch, schema=Schema(tuple(fields)))
         for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
             table, notices, fitted = await self.schemas.track_table(plan.table), list[str](), FittedBatch()

@@ -132,6 +132,8 @@ class SqlSink(Sink[SqlSinkOptions]):
         self._db: Database | None = None
         self._pending: dict[str, PendingRecords] = {}
         self._count = self._size = 0
+        self._announced = False
+        """An empty stream has its types in a staging table, which only a publish turns into the user's table."""
 
     @staticmethod
     def choose_column(options: SqlSinkOptions, field: Field) -> Field | None:
@@ -196,6 +198,7 @@ class SqlSink(Sink[SqlSinkOptions]):
             )
         if batch.schema.fields and not batch.records and batch.start == batch.end:
             await self._writer.create_empty_table(name, batch.schema)
+            self._announced = self._status == STAGED
         self._pending.setdefault(name, PendingRecords()).add_batch(batch)
         self._count += len(batch.records)
         self._size += size
@@ -235,7 +238,7 @@ class SqlSink(Sink[SqlSinkOptions]):
     async def commit_and_publish(self, to: Checkpoint, run: RunSummary) -> bool:
         """Write into the user's table itself, if the run deletes no rows and the table can stay as it is."""
         deletes = run.replaces and (self._status == STAGED or self.options.on_delete != "keep")
-        if deletes or STREAM_PLACEHOLDER in self.options.table:
+        if deletes or self._announced or STREAM_PLACEHOLDER in self.options.table:
             return False
         publisher = await self._create_publisher(run)
         if not await commit_and_publish(self._writer, publisher, self._pending, to):

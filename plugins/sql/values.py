@@ -7,6 +7,7 @@ bytes        base64 text
 """
 
 import base64
+import datetime as dt
 import math
 import struct
 from collections.abc import Callable, Sequence
@@ -74,6 +75,8 @@ def serialize_values(column: Column, values: Sequence[Any], classes: set[type]) 
         return [None if value is None else str(convert_value(value, JSON)) for value in values]
     if classes <= _PLAIN_CLASSES:
         return values
+    if classes <= {dt.date, type(None)}:
+        return [value and value.isoformat() for value in values]
     return [value if type(value) in _PLAIN_CLASSES else _serialize_value(value) for value in values]
 
 

@@ -10,7 +10,7 @@ from bson.decimal128 import Decimal128
 from pymongo import MongoClient
 from redis import Redis
 
-from collect_node.plugin import Batch, Checkpoint, Record, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Record, RecordsRefused, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.messages import decode_message
 from plugins.mongodb.sink import MongoSink
@@ -29,28 +29,36 @@ RECORDS: list[Record] = [
 ]
 
 
-async def write_records(kind: type[Any], folder: Path | None = None, **options: Any) -> None:
-    """Each record is a commit, so the second one meets a column for floats."""
+async def write_records(kind: type[Any], folder: Path | None = None, step: int = 1, **options: Any) -> None:
+    """Each record is a commit, so the second one meets a column for floats. `step` -1: the other way round."""
     sink = kind()
     roots = None if folder is None else FolderRoots(folder)
     await sink.initialize(make_context(kind.Options(**options), roots=roots))
     await sink.open(SinkContext(task="t", run="r", shard="0"))
-    for position, record in enumerate(RECORDS, 1):
-        await sink.write(Batch(stream="", records=[record], start=position - 1 or None, end=position))
-        await sink.commit(position - 1 or None, Checkpoint(position))
-    await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=2))
-    await sink.shutdown()
+    try:
+        for position, record in enumerate(RECORDS[::step], 1):
+            await sink.write(Batch(stream="", records=[record], start=position - 1 or None, end=position))
+            await sink.commit(position - 1 or None, Checkpoint(position))
+        await sink.publish(RunSummary(task="t", run="r", shards=("0",), records=2))
+    finally:
+        await sink.shutdown()
 
 
 async def test_sqlite_keeps_all_digits(tmp_path: Path) -> None:
-    await write_records(SqlSink, tmp_path, path="x.db", table="prices")
+    await write_records(SqlSink, tmp_path, -1, path="x.db", table="prices")
     with sqlite3.connect(tmp_path / "x.db") as db:
-        assert db.execute("SELECT * FROM prices").fetchall() == [(1, 0.5, None), (2, DIGITS, f"[{DIGITS}]")]
+        stored = db.execute("SELECT * FROM prices ORDER BY id").fetchall()
+    assert stored == [(1, f"{0.5:.20f}", None), (2, DIGITS, f"[{DIGITS}]")]
 
 
 async def test_sql_servers_keep_all_digits(base: ScratchDatabase) -> None:
-    await write_records(SqlSink, url=base.url, table="prices")
-    assert [row["price"] for row in base.read_table("prices")] == ["0.5", DIGITS]
+    await write_records(SqlSink, step=-1, url=base.url, table="prices")
+    assert sorted(row["price"] for row in base.read_table("prices")) == [Decimal(DIGITS), Decimal("0.5")]
+
+
+async def test_a_float_column_refuses_a_number_that_it_would_round(tmp_path: Path) -> None:
+    with pytest.raises(RecordsRefused, match="it would be rounded"):
+        await write_records(SqlSink, tmp_path, path="x.db", table="prices")
 
 
 async def test_mongodb_keeps_all_digits(mongodb: str) -> None:

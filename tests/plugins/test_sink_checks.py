@@ -27,7 +27,7 @@ def make_batch(start: int | None, end: int, *records: dict[str, Any]) -> Batch:
 
 @pytest.mark.parametrize(
     ("kind", "bad"),
-    [(JsonlSink, {"id": object()}), (CsvSink, {"id": 2, "new": 1}), (SqlSink, {"id": 2**70})],
+    [(JsonlSink, {"id": object()}), (CsvSink, {"id": 2, "new": 1}), (SqlSink, {"id": object()})],
     ids=["jsonl", "csv", "sqlite"],
 )
 async def test_a_check_refuses_what_a_write_refuses_and_keeps_nothing(

@@ -450,3 +450,55 @@ async def test_rows_of_an_unfinished_shard_are_not_swapped_in(pg: Loader) -> Non
         await pg.publish(sinks[0], "a")
         assert pg.run_sql("SELECT id FROM t") == [(0,)]
     await asyncio.gather(*(sink.shutdown() for sink in sinks))
+
+
+async def test_a_zero_date_in_a_required_column_costs_no_row(pg: Loader) -> None:
+    schema = Schema((Field("day", parse_type("date"), nullable=False),))
+    await pg.load([{"day": "2024-01-31"}], schema)
+    assert await pg.load([{"day": "0000-00-00"}], schema) == []
+    assert pg.run_sql("SELECT * FROM t") == [(None,)]
+
+
+async def test_an_empty_stream_gets_its_table_although_it_has_one_commit(db: Loader) -> None:
+    sink = await db.open_sink()
+    await sink.write(Batch("s", [], None, None, schema=SWAP_SCHEMA))
+    if not await sink.commit_and_publish(Checkpoint(), RunSummary(task="t", run=db.context.run, shards=("0",))):
+        await db.publish(sink, "0")
+    await sink.shutdown()
+    assert {*db.read_columns()} == {"id", "v"}
+
+
+async def test_sqlite_keeps_triggers_and_referring_rows_when_a_column_is_widened(tmp_path: Path) -> None:
+    db = Loader(Warehouse(tmp_path, "sqlite"))
+    await db.load([{"id": 1, 'a"b': 1}], Schema(), "upsert")
+    db.run_sql(
+        "CREATE TABLE child (t REFERENCES t ON DELETE CASCADE); INSERT INTO child VALUES (1); "
+        "CREATE VIEW w AS SELECT id FROM t; "
+        "CREATE TRIGGER g AFTER INSERT ON t BEGIN INSERT INTO child VALUES (NEW.id);END"
+    )
+    await db.load([{"id": 2, 'a"b': 0.5}], Schema(), "upsert")
+    assert db.read_columns() == {"id": "INTEGER!*", 'a"b': "REAL"}
+    assert db.run_sql("SELECT * FROM child") == db.run_sql("SELECT * FROM w") == [(1,), (2,)]
+
+
+async def test_a_new_member_of_an_enum_is_added(mariadb: str, tmp_path: Path) -> None:
+    db = Loader(Warehouse(tmp_path, "mariadb", mariadb))
+    for number, members in enumerate(["'a'", "'a','b'", "'c'"]):
+        column = Field("e", parse_type("text"), native=("mysql", f"enum({members})"))
+        schema = Schema((Field("id", parse_type("int32")), column))
+        assert await db.load([{"id": number, "e": members[-2]}], schema, "upsert") == []
+    assert db.run_sql("SELECT e FROM t") == [("a",), ("b",), ("c",)]
+
+
+@pytest.mark.parametrize("mode", ["upsert", "replace", "append"])
+async def test_shards_that_change_a_table_at_once_lose_nothing(db: Loader, mode: str) -> None:
+    rows = [{"id": n, "n": value, f"own{n}": n} for n, value in enumerate([1, 0.5, 2, 0.25])]
+    context: dict[str, Any] = {"mode": mode, "key": ("id",) * (mode == "upsert"), "replaces": mode == "replace"}
+    sinks = [await db.open_sink(str(n), **context) for n in range(len(rows))]
+    for sink, row in zip(sinks, rows, strict=True):
+        await sink.write(Batch("s", [row], None, 1))
+    assert await asyncio.gather(*map(commit_sink, sinks)) == [[]] * len(rows)
+    await db.publish(sinks[0], *"0123")
+    await asyncio.gather(*(sink.shutdown() for sink in sinks))
+    stored = db.run_sql("SELECT id, n, coalesce(own0, own1, own2, own3) AS own FROM t")
+    assert stored == [tuple(row.values()) for row in rows]
