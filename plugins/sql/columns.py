@@ -43,7 +43,7 @@ class SchemaManager:
         self.context = context
         self.may_alter = may_alter
         self.schema: str | None = context.options.schema
-        self._tables: dict[str, TableSchema] = {}
+        self._tables: dict[str, TableSchema | None] = {}
         self._versions: dict[str, str] = {}
         self._rules: dict[str, WriteRules] = {}
         self._declarations: dict[str, str | None] = {}
@@ -70,6 +70,10 @@ class SchemaManager:
     async def drop_table(self, name: str) -> None:
         await self._db.execute(f"DROP TABLE IF EXISTS {self.quote_table(name)}")
         self.forget_table(name)
+
+    def assume_missing(self, name: str) -> None:
+        """Stop asking the database for a table that only a publish will create, until `forget_table`."""
+        self._tables[name] = None
 
     def forget_table(self, name: str) -> None:
         for cache in (self._tables, self._versions, self._rules):

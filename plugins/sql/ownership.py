@@ -118,7 +118,8 @@ class TableOwnership(SinkPart):
         """Store that the task writes these fields, and that it creates those that have no column yet."""
         written = self.get_claimed_columns(name, TableClaim.WROTE)
         table = await self.schemas.describe_table(name)
-        if table is not None and written.issuperset(map(self.db.fold_case, fields)):
+        created = self.get_claimed_columns(name, TableClaim.CREATED)
+        if (written if table else written & created).issuperset(map(self.db.fold_case, fields)):
             return
         self.schemas.check_column_names(name, fields)
         missing = {*map(self.db.fold_case, fields)} - {*index_columns(self.db, table)}

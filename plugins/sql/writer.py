@@ -316,6 +316,8 @@ class ShardWriter(SinkPart):
         """Change the destination to hold a batch, and return its converted values."""
         destination, records = await self.open_destination(name), batch.records
         known = await (self.schemas.describe_table if self.staged else self.schemas.track_table)(name)
+        if self.staged and known is None:
+            self.schemas.assume_missing(name)
         given = records.table.column_names if isinstance(records, Columns) else set[str]().union(*records)
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
         computed = {*map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated)}
