@@ -6,6 +6,7 @@ So a block must first match the grammar of RFC 4180, in which the two agree. Arr
 
 import functools
 from collections.abc import Collection, Sequence
+from operator import itemgetter
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -16,6 +17,9 @@ from collect_node.plugin.arrow import cast_column, replace_with_nulls
 from plugins.files.reading.casts import Cast
 from plugins.files.reading.columns import build_column
 from plugins.files.reading.lines import BOM
+
+MIN_BYTES_PER_QUOTE = 100
+"""With more quotes, a regular expression checks a block faster than splitting it does."""
 
 
 def cut_regular_records(block: bytes, delimiter: str, quote: str) -> bytes:
@@ -31,7 +35,27 @@ def cut_regular_records(block: bytes, delimiter: str, quote: str) -> bytes:
     return block[:end] if end and _matches_grammar(block[:end], delimiter, quote) else b""
 
 
+def _has_few_regular_quotes(block: bytes, delimiter: bytes, quote: bytes) -> bool:
+    """Check the grammar three times as fast if there are few quotes. False may also mean "unknown"."""
+    if b"\0" in block or b"\n\n" in block or block.startswith((b"\n", b"\r")):
+        return False
+    if b"\r" in block and (b"\n\r" in block or b"\r" in block.replace(b"\r\n", b"")):
+        return False
+    if not quote or quote not in block:
+        return True
+    limit = len(block) // MIN_BYTES_PER_QUOTE
+    parts = block.split(quote, limit)
+    if len(parts) > limit or len(parts) % 2 == 0:
+        return False
+    outside = parts[::2]  # an empty part lies between doubled quotes
+    before = bytes(map(itemgetter(-1), filter(None, outside[:-1])))
+    after = bytes(map(itemgetter(0), filter(None, outside[1:])))
+    return not (before + after).translate(None, delimiter + b"\r\n")
+
+
 def _matches_grammar(block: bytes, delimiter: str, quote: str) -> bool:
+    if _has_few_regular_quotes(block, delimiter.encode(), quote.encode()):
+        return True
     offsets = pa.array([0, len(block)], pa.int32()).buffers()[1]
     text = pa.Array.from_buffers(pa.binary(), 1, [None, offsets, pa.py_buffer(block)])
     return bool(pc.match_substring_regex(text, _build_grammar(delimiter, quote))[0].as_py())
@@ -58,7 +82,7 @@ def parse_texts(block: bytes, encoding: str, names: Sequence[str], delimiter: st
             return None
         return pyarrow.csv.read_csv(
             pa.BufferReader(block),
-            pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=len(block) + 1),
+            pyarrow.csv.ReadOptions(column_names=list(names), use_threads=False, block_size=len(block) + 1),
             pyarrow.csv.ParseOptions(delimiter=delimiter, quote_char=quote or False, newlines_in_values=True),
             pyarrow.csv.ConvertOptions(check_utf8=False, column_types=dict.fromkeys(names, pa.string())),
         )

@@ -15,6 +15,7 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from collect_node.plugin import Range, Since
+from plugins.files.formats import csv_columns
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.reading import blocks, lines
@@ -78,6 +79,7 @@ def use_tiny_blocks() -> Iterator[None]:
         patch.setattr(blocks, "TABLE_BLOCK_BYTES", 256)
         for name in ("MIN_TABLE_BYTES", "MIN_IMPORT_BYTES", "MIN_TABLE_RECORDS"):
             patch.setattr(blocks, name, 1)
+        patch.setattr(csv_columns, "MIN_BYTES_PER_QUOTE", 20)
         patch.setattr(lines.read_bytes, "__defaults__", (None, 100))
         yield
 
@@ -166,3 +168,13 @@ async def test_the_columns_have_the_values_that_python_reads(records: list[dict[
     assert from_csv.rows == list(csv.DictReader(io.StringIO(text.decode(), newline="")))
     assert from_json.rows == list(map(json.loads, json_lines))
     assert from_csv.columnar_rows == from_json.columnar_rows == len(records)
+
+
+@settings(generated, max_examples=1000)
+@given(st.lists(st.sampled_from(["a" * 30, ",", '"', '""', '","', "\n", "\r\n", "\r", " "]), max_size=12).map("".join))
+def test_arrow_reads_a_regular_block_as_python_does(text: str) -> None:
+    block = csv_columns.cut_regular_records(text.encode(), ",", '"')
+    for width in (1, 2, 3):
+        if (table := csv_columns.parse_texts(block, "utf-8", "abc"[:width], ",", '"')) is not None:
+            expected = list(csv.reader(io.StringIO(block.decode(), newline="\n"), strict=True))
+            assert [list(row.values()) for row in table.to_pylist()] == expected
