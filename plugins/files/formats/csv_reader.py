@@ -213,13 +213,7 @@ class CsvReader(BlockReader):
         if any(map(_UNDECODED.search, columns)):
             problem = f"{self._name}: the header is not {self._encoding} text; set the option encoding"
             raise Permanent(problem, code="encoding")
-        if duplicates := sorted(name for name, count in collections.Counter(columns).items() if count > 1):
-            raise Permanent(
-                f"{self._name}: the header names {', '.join(duplicates[:10])} twice; "
-                'set header = "skip" and list all columns in order in the option columns',
-                code="source-damaged",
-            )
-        return header, columns
+        return header, _number_repeated_names(columns)
 
     def _peek_rows(self) -> list[list[str]]:
         """Peek at the first rows without consuming them."""
@@ -401,6 +395,18 @@ class CsvReader(BlockReader):
     def _add_rejected_row(self, raw: Any, reason: str, code: str, chunk: ReadResult) -> None:
         unit = "byte" if self._input_file.is_plain else "record"
         chunk.rejected.append(Rejected(raw, f"{self._name}, up to {unit} {self.position}: {reason}", code))
+
+
+def _number_repeated_names(names: Sequence[str]) -> list[str]:
+    """Make the names of a header unique, as DuckDB does: x, x, x become x, x_1, x_2."""
+    taken, counts, columns = set(names), collections.Counter[str](), dict[str, None]()
+    for name in names:
+        column = name
+        while column in columns or (column != name and column in taken):
+            counts[name] += 1
+            column = f"{name}_{counts[name]}"
+        columns[column] = None
+    return list(columns)
 
 
 def _replace_undecoded_bytes(text: str) -> str:

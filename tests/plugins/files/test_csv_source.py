@@ -220,8 +220,7 @@ async def test_errors_name_the_problem(tmp_path: Path, changes: Any, mode: Any, 
 
 
 async def test_a_header_with_a_name_twice_is_read_with_other_names(tmp_path: Path) -> None:
-    with pytest.raises(Permanent, match='names a twice; set header = "skip"'):
-        await read_csv(tmp_path, b"a,b,a\n1,2,3\n")
+    assert await read_csv(tmp_path, b"a,a,a_1,a\n1,2,3,4\n") == ([{"a": "1", "a_2": "2", "a_1": "3", "a_3": "4"}], [])
     records, rejected = await read_csv(tmp_path, b"a,b,a\n1,2,3\n4,5,6\n", header="skip", columns=["a", "b", "c"])
     assert records == [{"a": "1", "b": "2", "c": "3"}, {"a": "4", "b": "5", "c": "6"}]
     assert not rejected
