@@ -138,6 +138,7 @@ class DocumentEncoder:
             for field in schema.fields
             if field.name not in types and _needs_conversion(field, records, legacy=legacy)
         }
+        self._null_texts = {field.name: field.null_texts for field in schema.fields if field.null_texts}
         self.changed: Counter[tuple[str, str]] = Counter()
 
     def encode_record(self, record: Record) -> bytes:
@@ -153,6 +154,10 @@ class DocumentEncoder:
         declared = self._declared.get(name)
         if declared is None or value is None:
             return value if type(value) in _PLAIN_CLASSES else self._encode_value(name, value)
+        if value in self._null_texts.get(name, ()):
+            if value:  # an empty field is how CSV writes null
+                self.changed[name, f"the text {value} was stored as null"] += 1
+            return None
         try:
             typed = convert_value(value, declared)
         except ValueError:  # a document can hold the value as it is

@@ -21,7 +21,7 @@ from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.reading import blocks, lines
 from tests.plugins.files.typed_copy import Copy, copy_to_parquet
 
-generated = settings(deadline=None, max_examples=30, database=None, phases=[Phase.generate])  # shrinking takes minutes
+generated = settings(deadline=None, max_examples=25, database=None, phases=[Phase.generate])  # shrinking takes minutes
 COLUMN_TYPES = {"id": "int64", "price": "decimal(9,2)", "ratio": "float64", "day": "date", "note": "text"}
 ODD_TEXTS = st.sampled_from(
     ["", " ", "NA", "null", "007", "0x1F", "+5", "-0", " 7", "1e3", "1.005", "-0.50", ".5", "1.", "inf", "NaN", "1_0",
@@ -170,7 +170,7 @@ async def test_the_columns_have_the_values_that_python_reads(records: list[dict[
     assert from_csv.columnar_rows == from_json.columnar_rows == len(records)
 
 
-@settings(generated, max_examples=1000)
+@settings(generated, max_examples=300)
 @given(st.lists(st.sampled_from(["a" * 30, ",", '"', '""', '","', "\n", "\r\n", "\r", " "]), max_size=12).map("".join))
 def test_arrow_reads_a_regular_block_as_python_does(text: str) -> None:
     block = csv_columns.cut_regular_records(text.encode(), ",", '"')

@@ -10,6 +10,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import bson
 import duckdb
 import pytest
 from msgspec.structs import replace
@@ -21,6 +22,7 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.json import JsonSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.reading.inference import NULL_TEXTS, infer_text_type
+from plugins.mongodb.types import DocumentEncoder
 from tests.plugins.files.typed_copy import Copy, copy_to_parquet
 from tests.plugins.sample_data import DATA, make_request, needs_data
 
@@ -85,6 +87,15 @@ async def test_markers_become_null_except_in_text_columns(tmp_path: Path, repeat
     expected = [[1, "1.50", "DE"], [None, "NA", "NA"], [None, "", ""]]
     assert [list(row.values()) for row in copy.rows] == expected * repeats
     assert copy.changed == {"n: the text NA was stored as null": repeats}
+
+
+async def test_markers_become_null_in_documents(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_text("n,land\n1,DE\nNA,NA\n,\n")
+    [batch] = await collect_batches(tmp_path)
+    encoder = DocumentEncoder(batch.schema, batch.records, {}, legacy=False)
+    documents = [bson.decode(encoder.encode_record(record)) for record in batch.records]
+    assert documents == [{"n": 1, "land": "DE"}, {"n": None, "land": "NA"}, {"n": None, "land": ""}]
+    assert encoder.changed == {("n", "the text NA was stored as null"): 1}
 
 
 async def test_options_override_the_inference(tmp_path: Path) -> None:
