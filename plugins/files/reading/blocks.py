@@ -20,6 +20,8 @@ MIN_TABLE_BYTES = 1 << 13
 """Fewer bytes are read faster as rows."""
 MIN_IMPORT_BYTES = 1 << 18
 """Fewer bytes are not worth importing pyarrow, which takes 0.2 seconds and 40 MB."""
+MAX_ROWS = 4000
+"""Records of a batch on the row path. With many different fields, a sink needs memory for each field of each."""
 MIN_TABLE_RECORDS = 100
 """Smaller batches are read faster as rows."""
 
@@ -33,7 +35,7 @@ class BlockReader(SegmentReader):
         chunk = ReadResult()
         if not self._read_tables(max_records, size, chunk):
             self._mean_record_bytes = TABLE_BLOCK_BYTES / 16  # an estimate from earlier chunks would move the end
-            chunk = self._read_rows(max_records, min(size, TABLE_BLOCK_BYTES))
+            chunk = self._read_rows(min(max_records, MAX_ROWS), min(size, TABLE_BLOCK_BYTES))
             self._convert_integers(chunk.records)
         return chunk
 

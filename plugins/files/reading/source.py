@@ -13,6 +13,7 @@ next incremental run reads it again and keeps the rows above the cursor.
 
 import asyncio
 import bisect
+import collections
 import contextlib
 import functools
 import itertools
@@ -44,7 +45,7 @@ from collect_node.plugin import (
     ordering,
     types,
 )
-from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
+from collect_node.plugin.evolution import MAX_FIELDS
 from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import infer_type
@@ -534,21 +535,22 @@ class FileSource(Source[FileOptionsT]):
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
         """Infer the types from a sample that is spread over the segments, and from all their partition folders."""
-        sampled, declared, columns = _spread_evenly(segments), dict[str, Field](), dict[str, list[Any]]()
+        sampled, declared = _spread_evenly(segments), dict[str, Field]()
+        columns = collections.defaultdict[str, list[Any]](list)
         for segment in sampled:
             with contextlib.suppress(Permanent):  # the shard of that file reports it
                 for schema, records in self._read_samples(segment, len(sampled)):
                     declared |= {field.name: field for field in schema.fields if not field.inferred}
-                    if len(set(itertools.chain(columns, *records))) > MAX_FIELDS:
-                        return Schema()
-                    sample = transpose_records(records)
-                    for name in sample | schema.index_fields():
-                        columns.setdefault(name, []).extend(sample.get(name, ()))
+                    for name, value in itertools.chain.from_iterable(map(dict.items, records)):
+                        columns[name].append(value)
+                    columns |= {field.name: [] for field in schema.fields if field.name not in columns}
+        if len(columns) > MAX_FIELDS:
+            return Schema()
         in_files = set(columns)
         for segment in segments if self.options.hive_partitioning else ():
             for name, value in self._parse_partition_values(segment.input_file, self._column_flags).items():
                 if name not in in_files:
-                    columns.setdefault(name, []).append(value)
+                    columns[name].append(value)
         return Schema(
             tuple(
                 declared.get(name) or self._infer_field(name, values, is_partition=name not in in_files)
