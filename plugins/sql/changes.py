@@ -72,10 +72,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
 
     async def discover(self) -> list[Stream]:
         table = await self._describe_table(await self._open_connection())
-        fields = {column.name: column.kind for column in table.columns.values()}
-        return [
-            Stream(name=table.name, fields=fields, key=table.primary_key, schema=_build_change_schema(table.schema))
-        ]
+        return [Stream(name=table.name, key=table.primary_key, schema=_build_change_schema(table.schema))]
 
     async def describe_stream(self, name: str) -> Stream:  # noqa: ARG002 -- there is one table
         return (await self.discover())[0]
@@ -84,7 +81,6 @@ class MysqlChanges(Source[MysqlChangesOptions]):
         """Yield the existing rows if nothing was collected before, then the changes until there are no more."""
         db = await self._open_connection()
         table, position = await self._describe_table(db), context.resume
-        fields = {column.name: column.kind for column in table.columns.values()}
         async for records, log_position in self._read_changes(db, table, context):
             end = msgspec.to_builtins(log_position)
             if end != position:
@@ -94,7 +90,6 @@ class MysqlChanges(Source[MysqlChangesOptions]):
                     start=position,
                     end=end,
                     bytes=estimate_bytes(records),
-                    fields={**fields, CHANGED_AT: "timestamp"},
                     schema=_build_change_schema(table.legacy_schema if self.context.legacy else table.schema),
                 )
                 position = end

@@ -51,7 +51,9 @@ async def _infer_fields(db: Database, relation: Relation) -> list[Field]:
     for index, column in enumerate(columns):
         values = [row[index] for row in rows if row[index] is not None]
         if values and (actual := _choose_type(column.value_type, values)) != column.value_type:
-            fields.append(replace(column.field, type=actual))
+            # A sink takes text in a BLOB column for base64, so a copy gets a column without a type.
+            native = column.native and (column.native[0], "") if column.value_type.kind == "binary" else column.native
+            fields.append(replace(column.field, type=actual, native=native))
     return fields
 
 

@@ -141,11 +141,8 @@ class SqlSource(Source[SqlSourceOptions]):
         streams = []
         for name, records in (await db.list_tables(schema)).items():
             if table := await db.describe_table(schema, name):
-                fields = {column.name: column.kind or "any" for column in table.columns.values()}
-                types = Schema(
-                    tuple(column.field for column in table.columns.values()), relation.find_primary_key(table)
-                )
-                streams.append(Stream(name=name, fields=fields, key=table.key, records=records, schema=types))
+                fields, key = tuple(column.field for column in table.columns.values()), relation.find_primary_key(table)
+                streams.append(Stream(name=name, key=key, records=records, schema=Schema(fields, key)))
         return streams
 
     async def list_streams(self) -> list[str]:
@@ -232,9 +229,6 @@ class SqlSource(Source[SqlSourceOptions]):
         schema = table.legacy_schema if self.context.legacy else table.schema
         async with contextlib.aclosing(read_batches(db, table, context, stream, schema)) as batches:
             async for batch in batches:
-                batch.fields = {
-                    name: column.kind for name, column in table.columns.items() if column.kind or not batch.records
-                }
                 yield batch
 
     async def _choose_values(self, table: Relation, probed: Schema, *, typed: bool = False) -> Relation:

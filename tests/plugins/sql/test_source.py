@@ -100,45 +100,45 @@ def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> N
 
 
 MYSQL_TYPES = {
-    "id bigint unsigned PRIMARY KEY": ("18446744073709551615", 18446744073709551615, "integer"),
+    "id bigint unsigned PRIMARY KEY": ("18446744073709551615", 18446744073709551615, "uint64"),
     "price decimal(10,2)": ("12.50", 12.5, "decimal(10,2)"),
     "exact decimal(30,20)": ("0.12345678901234567890", "0.12345678901234567890", "decimal(30,20)"),
     "whole decimal(18,0)": ("123456789012345678", 123456789012345678, "decimal(18,0)"),
-    "real4 float": ("1.2345678", 1.2345678, "number"),
-    "real8 double": ("0.1", 0.1, "number"),
+    "real4 float": ("1.2345678", 1.2345678, "float32"),
+    "real8 double": ("0.1", 0.1, "float64"),
     "local_at datetime(6)": ("'2024-01-05 10:00:00.123456'", "2024-01-05T10:00:00.123456", "datetime"),
-    "never datetime": ("'0000-00-00'", "0000-00-00T00:00:00", "datetime"),
-    "at timestamp(3) NULL": ("'2024-01-05 10:00:00.120'", "2024-01-05T10:00:00.12Z", "timestamp"),
+    "never datetime": ("'0000-00-00'", "0000-00-00T00:00:00", "datetime(s)"),
+    "at timestamp(3) NULL": ("'2024-01-05 10:00:00.120'", "2024-01-05T10:00:00.12Z", "timestamp(ms)"),
     "day date": ("'2024-01-05'", "2024-01-05", "date"),
-    "took time(1)": ("'-25:06:17.5'", "-25:06:17.5", "time"),
-    "y year": ("2024", 2024, "integer"),
-    "flag boolean": ("TRUE", True, "integer"),
-    "bits bit(9)": ("300", 300, "integer"),
+    "took time(1)": ("'-25:06:17.5'", "-25:06:17.5", "time(ms)"),
+    "y year": ("2024", 2024, "int16"),
+    "flag boolean": ("TRUE", True, "boolean"),
+    "bits bit(9)": ("300", 300, "uint64"),
     "raw blob": ("x'00ff'", "AP8=", "binary"),
-    "name varchar(9) CHARACTER SET latin1": ("'é'", "é", "text"),
+    "name varchar(9) CHARACTER SET latin1": ("'é'", "é", "text(9)"),
     "letter enum('a','b')": ("'b'", "b", "text"),
     "data json": ("""'{"a": [1, null, "é"]}'""", JsonText('{"a": [1, null, "é"]}'), "json"),
-    "empty int": ("NULL", None, "integer"),
+    "empty int": ("NULL", None, "int32"),
 }
 POSTGRESQL_TYPES = {
-    "id uuid PRIMARY KEY": (f"'{(uuid := '01234567-89ab-cdef-0123-456789abcdef')}'", uuid, "text"),
+    "id uuid PRIMARY KEY": (f"'{(uuid := '01234567-89ab-cdef-0123-456789abcdef')}'", uuid, "uuid"),
     "price numeric(10,2)": ("12.50", 12.5, "decimal(10,2)"),
     "exact numeric": ("0.12345678901234567890", "0.12345678901234567890", "decimal"),
-    "real4 real": ("1.1", 1.1, "number"),
-    "real8 double precision": ("'-infinity'", "-inf", "number"),
+    "real4 real": ("1.1", 1.1, "float32"),
+    "real8 double precision": ("'-infinity'", "-inf", "float64"),
     "local_at timestamp": ("'2024-01-05 10:00:00.123456'", "2024-01-05T10:00:00.123456", "datetime"),
     "at timestamptz": ("'2024-01-05 10:00:00.12+05:30'", "2024-01-05T04:30:00.12Z", "timestamp"),
     "never timestamptz": ("'infinity'", "infinity", "timestamp"),
     "day date": ("'2024-01-05'", "2024-01-05", "date"),
-    "took interval": ("'1 day 2 hours'", "P1DT2H", "text"),
+    "took interval": ("'1 day 2 hours'", "P1DT2H", "interval"),
     "flag boolean": ("true", True, "boolean"),
     "raw bytea": (r"'\x00ff'", "AP8=", "binary"),
-    "name char(3)": ("'é'", "é  ", "text"),
+    "name char(3)": ("'é'", "é  ", "text(3)"),
     "data jsonb": ("""'{"a": [1, null, "é"]}'""", JsonText('{"a": [1, null, "é"]}'), "json"),
-    "numbers int[]": ("'{1,NULL,3}'", [1, None, 3], "json"),
-    "times timestamptz[]": ("'{2024-01-05 10:00+00}'", ["2024-01-05T10:00:00Z"], "json"),
+    "numbers int[]": ("'{1,NULL,3}'", [1, None, 3], "list<int32>"),
+    "times timestamptz[]": ("'{2024-01-05 10:00+00}'", ["2024-01-05T10:00:00Z"], "list<timestamp>"),
     "address inet": ("'10.0.0.1/8'", "10.0.0.1/8", "text"),
-    "empty int": ("NULL", None, "integer"),
+    "empty int": ("NULL", None, "int32"),
 }
 
 
@@ -162,7 +162,9 @@ async def test_values_lose_nothing(
     [stream] = await source.discover()
     await source.shutdown()
     assert (stream.name, stream.key) == ("t", ("id",))
-    assert stream.fields == dict(zip(names, (kind for _, _, kind in types.values()), strict=True))
+    assert [(field.name, str(field.type)) for field in stream.schema.fields] == [
+        *zip(names, (kind for _, _, kind in types.values()), strict=True)
+    ]
 
 
 @pytest.mark.parametrize("name", ['we"`ird; --', "select", "Mixed Case", "100 %s ? $1 :x", "ü.b"])
