@@ -15,20 +15,25 @@ import msgspec
 import pyarrow as pa
 
 from collect_node.plugin import Field, types
+from collect_node.plugin.arrow import to_arrow_type
 from collect_node.plugin.exact_json import from_json, has_long_numbers
 from plugins.files.reading.casts import Cast
 from plugins.files.reading.columns import build_column
 
 _CHECKED_CLASSES = {types.INT64: int | None, types.TEXT: str | None, types.BOOLEAN: bool | None, types.NULL: None}
 """The decoder itself checks the values of these types."""
-_ARROW_TYPES = {types.INT64: pa.int64(), types.TEXT: pa.string(), types.BOOLEAN: pa.bool_(), types.NULL: pa.null()}
 
 
 def parse_records(block: bytes, fields: tuple[Field, ...], casts: Mapping[str, Cast]) -> pa.Table | None:
     """Parse records that have exactly these fields. Returns None if one does not, or if a value has another type."""
+    others = {field.type if field.inferred else None for field in fields if not _is_checked(field)}
+    is_plain = not others or (others == {types.FLOAT64} and not has_long_numbers(block))
     with contextlib.suppress(ValueError, OverflowError, RecursionError, pa.ArrowException):
-        rows = _build_decoder(fields).decode_lines(block)
-        values = list(chain.from_iterable(map(msgspec.structs.astuple, rows)))
+        rows = map(msgspec.structs.astuple, _build_decoder(fields, is_plain=is_plain).decode_lines(block))
+        if is_plain:  # one pass over the rows is faster than one for each column
+            row_type = pa.struct([(field.name, to_arrow_type(field.type)) for field in fields])
+            return pa.Table.from_struct_array(pa.array(list(rows), row_type))
+        values = list(chain.from_iterable(rows))
         columns = [
             _build_array(values[index :: len(fields)], field, casts.get(field.name))
             for index, field in enumerate(fields)
@@ -39,9 +44,10 @@ def parse_records(block: bytes, fields: tuple[Field, ...], casts: Mapping[str, C
 
 
 @functools.lru_cache(maxsize=16)
-def _build_decoder(fields: Sequence[Field]) -> msgspec.json.Decoder[Any]:
-    """Raises ValueError for names that a struct cannot have, such as with a quote."""
-    classes: list[Any] = [_CHECKED_CLASSES[field.type] if _is_checked(field) else msgspec.Raw for field in fields]
+def _build_decoder(fields: Sequence[Field], *, is_plain: bool) -> msgspec.json.Decoder[Any]:
+    """`is_plain`: the fields that are not checked are short floats. Raises ValueError for a name with a quote."""
+    other = float | int | None if is_plain else msgspec.Raw
+    classes: list[Any] = [_CHECKED_CLASSES[field.type] if _is_checked(field) else other for field in fields]
     names = {f"c{index}": field.name for index, field in enumerate(fields)}
     row = msgspec.defstruct("Row", zip(names, classes, strict=True), rename=names, gc=False, forbid_unknown_fields=True)
     return msgspec.json.Decoder(row)
@@ -53,7 +59,7 @@ def _is_checked(field: Field) -> bool:
 
 def _build_array(values: list[Any], field: Field, cast: Cast | None) -> pa.Array | None:
     if _is_checked(field):
-        return pa.array(values, _ARROW_TYPES[field.type])
+        return pa.array(values, to_arrow_type(field.type))
     text = b"[%b]" % b",".join(values)  # so only these fields are searched for long numbers
     values = from_json(text) if has_long_numbers(text) else msgspec.json.decode(text)
     if cast is not None:
