@@ -41,7 +41,7 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     integer, decimal(10,2), number, text, date, time, datetime (without a time zone), timestamp (with one), json or
     binary; "" if each value has its own type, as in SQLite. `type`: its native type. `is_large`: values may be large.
     `max_length`: the longest text, or the highest integer. `to_json`: converts a value of the driver to a JSON value;
-    None: it is one already. `is_array`: an array of PostgreSQL, whose kind is json.
+    None: it is one already.
     """
 
     name: str
@@ -52,7 +52,6 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
     is_large: bool = False
     max_length: int | None = None
     nullable: bool = True
-    is_array: bool = False
     to_json: Callable[[Any], Any] | None = None
     key_type: str = ""
     """What the dialect's `build_sort_key` has to know about the type."""
@@ -280,10 +279,6 @@ class Database(abc.ABC):
     def is_reusable(self) -> bool:
         """Whether the connection is open and idle, so that another task may use it."""
         return False
-
-    @property
-    def in_transaction(self) -> bool:
-        return self._in_block
 
     def quote_name(self, *names: str) -> str:
         """Build a quoted identifier, such as "schema"."table"."""

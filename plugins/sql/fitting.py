@@ -5,6 +5,7 @@ commit checks that no other shard has changed the table since. The user learns o
 """
 
 import dataclasses
+import math
 import re
 from collections import Counter
 from collections.abc import Sequence
@@ -13,8 +14,19 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectError, Field, Permanent, Retryable, Schema, Type, parse_type, types
-from collect_node.plugin.evolution import SchemaEvolution
+from collect_node.plugin import (
+    Batch,
+    CollectError,
+    Columns,
+    Field,
+    Permanent,
+    Retryable,
+    Schema,
+    Type,
+    parse_type,
+    types,
+)
+from collect_node.plugin.evolution import SchemaEvolution, transpose_records
 from plugins.sql.columns import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.sql.database import TableSchema
 from plugins.sql.ownership import TableOwnership
@@ -95,10 +107,11 @@ class TableFitter(SinkPart):
             table, notices, fitted = await self.schemas.track_table(plan.table), list[str](), FittedBatch()
             stored = await self._list_stored_fields(plan, table)
             evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
-            if not columnar or (cast := evolution.cast_table(batch)) is None:
-                fitted.values = evolution.convert_batch(batch)
-            else:
+            cast = evolution.cast_table(batch) if columnar else None
+            if cast is not None and self.db.takes_tables:
                 fitted.table = cast
+            else:
+                fitted.values = self._list_plain_values(cast, evolution, batch) or evolution.convert_batch(batch)
             columns = await self._list_changes(plan, table, evolution.schema.fields, batch.schema, partial=partial)
             columns = [await self._avoid_rounding(plan, column, notices) for column in columns]
             lacks_index = table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key)
@@ -108,6 +121,18 @@ class TableFitter(SinkPart):
                 for notice in notices:
                     self._context.report_schema_change(notice)
         raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
+
+    def _list_plain_values(self, cast: "pa.Table | None", evolution: SchemaEvolution, batch: Batch) -> ColumnValues:
+        """Return the values of Arrow columns that have their types. Empty if a value needs a closer look."""
+        if cast is None or any(self.db.is_verbatim(evolution.get_column(one.name), one) for one in batch.schema.fields):
+            return {}
+        values = transpose_records(Columns(cast))
+        for name, column in values.items():
+            kind = evolution.get_column(name).type.kind
+            has_odd_times = kind in ("date", *types.TIMED_KINDS) and str in map(type, column)
+            if has_odd_times or (kind in types.FLOAT_KINDS and not all(map(math.isfinite, filter(None, column)))):
+                return {}
+        return values
 
     async def _list_stored_fields(self, plan: TablePlan, table: TableSchema | None) -> list[Field]:
         """Return the columns that records fill. A missing staging table will have those of the user's table."""
@@ -136,7 +161,8 @@ class TableFitter(SinkPart):
         key = [declared.get(name, Field(name, types.TEXT)) for name in plan.key]
 
         def is_verbatim(column: Field, field: Field | None, values: list[Any]) -> bool:
-            if self._context.legacy and column.name in fixed and {*map(type, values)} <= {str, type(None)}:
+            is_chosen = column.name in fixed or column.name in self._overrides
+            if self._context.legacy and is_chosen and {*map(type, values)} <= {str, type(None)}:
                 return True  # version 1.0.0 let the database read text in all its formats
             return db.is_verbatim(column, field) or (self._context.legacy and not db.typed)
 

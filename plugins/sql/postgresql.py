@@ -390,7 +390,10 @@ class Postgresql(ServerDatabase):
         waiting = None
         for _ in range(SWAP_POLLS):
             await self.execute("SELECT pg_stat_clear_snapshot()")
-            snapshots = {tuple(row) for row in await self.fetch_rows(_SNAPSHOTS)}
+            rows = await self.fetch_rows(_SNAPSHOTS)
+            if any(is_old for _, is_old in rows):
+                break
+            snapshots = {transaction for transaction, _ in rows}
             if not (waiting := snapshots if waiting is None else waiting & snapshots):
                 return True
             await asyncio.sleep(SWAP_WAIT / SWAP_POLLS)
@@ -549,7 +552,6 @@ class Postgresql(ServerDatabase):
             kind=kind,
             type=compared or self.quote_name(pg_type.schema, pg_type.name),
             is_large=is_large,
-            is_array=pg_type.kind == "array",
             max_length=_MAX_INTEGERS.get(pg_type.name),
             key_type=self.quote_name(pg_type.schema, pg_type.name.removesuffix("[]"))
             + "[]" * pg_type.name.endswith("[]"),
@@ -603,10 +605,11 @@ WITH RECURSIVE resolved(type, modifier, place, depth, suffix) AS (
 SELECT DISTINCT ON (place) format_type(type, modifier) || suffix FROM resolved ORDER BY place, depth DESC"""
 """The declarations for some types and modifiers, with each domain replaced by its base type."""
 _SNAPSHOTS = f"""
-SELECT virtualxid FROM pg_stat_activity JOIN pg_locks USING (pid)
+SELECT virtualxid, xact_start < clock_timestamp() - interval '5 s' FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE locktype = 'virtualxid' AND granted AND backend_xmin IS NOT NULL AND datname = current_database()
   AND usesysid IS NOT NULL AND pid <> pg_backend_pid() AND application_name NOT LIKE '{APPLICATION_NAME}%'"""
-"""The transactions of other programs that hold a snapshot. All users see these columns."""
+"""The transactions of other programs that hold a snapshot, and whether each is too old to wait for. All users see the
+snapshots, but the age needs pg_read_all_stats."""
 _IS_SWAPPABLE = f"""
 SELECT 1 FROM pg_class AS t, pg_type AS r
 WHERE t.oid = to_regclass({PLACEHOLDER}::text) AND r.oid = reltype AND pg_get_userbyid(relowner) = current_user

@@ -198,15 +198,35 @@ class RowTransfer:
                 continue
             if first or not self._ownership.has_claim(name, TableClaim.PUBLISHED):
                 await self._check_table_empty(name)
-            if change := self._redefined.get(name):
-                await delete_rows(self._db, self._schemas.quote_table(name), keys, EVERY_ROW)
-                deferred = change._replace(key=()) if change.key and self._db.swaps_tables and not key else change
-                if deferred.columns or deferred.key or await self._list_key_fields(name):
-                    await self._schemas.alter_table(name, await self._describe_existing_table(name), deferred)
-            merge_keys[name] = () if change else await self._delete_replaced_rows(name, keys, shards)
+            redefined = name in self._redefined and await self._try_redefine_table(name, keys, upserts=bool(key))
+            merge_keys[name] = () if redefined else await self._delete_replaced_rows(name, keys, shards)
         for name in references:
             if name in self._staged:
                 await self._insert_staged_rows(name, shards, merge_keys[name])
+
+    async def _try_redefine_table(self, name: str, keys: Sequence[ForeignKey], *, upserts: bool) -> bool:
+        """Empty a table and give it its new types. Returns False if that is not possible, but the old ones will do."""
+        change, table = self._redefined[name], await self._describe_existing_table(name)
+        if change.key and self._db.swaps_tables and not upserts:
+            change = change._replace(key=())  # see `add_missing_keys`
+        try:
+            async with self._db.savepoint():
+                await delete_rows(self._db, self._schemas.quote_table(name), keys, EVERY_ROW)
+                if change.columns or change.key or table.primary_key:
+                    await self._schemas.alter_table(name, table, change)
+        except Permanent as error:
+            pairs = [(table.columns[new.name].field, new) for new in change.columns]
+            holds = all(
+                types.widen_type(old.type, new.type) == old.type and old.nullable >= new.nullable for old, new in pairs
+            )
+            keeps_key = change.key is None or not table.primary_key
+            if error.code not in ("refused", "schema-changed") or not (holds and keeps_key):
+                raise
+            self._schemas.context.report_schema_change(
+                f"table {name} keeps its wider types, because a view or another table depends on it"
+            )
+            return False
+        return True
 
     async def sweep_missing_rows(self, names: Sequence[str], *, task: str, run: str, on_delete: OnDelete) -> None:
         """Delete or mark the rows that earlier runs wrote and this run has not seen."""

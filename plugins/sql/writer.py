@@ -341,7 +341,7 @@ class ShardWriter(SinkPart):
             inherits=self.staged and not (self.starts_over and destination.standalone),
             extra=(*extra, *([Field(SHARD_COLUMN, TEXT)] if self.staged else [])),
         )
-        fitted = await self._fitter.fit_batch(plan, batch, columnar=columnar and self.db.takes_tables, partial=partial)
+        fitted = await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
         if self.staged and not destination.prepared:
             await self._choose_staging_check(name)
         self._changed_values += fitted.changed
@@ -591,11 +591,10 @@ def _split_write_by_fields(write: TableWrite, optional: Sequence[str]) -> list[T
 
 def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:
     """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
-    first = write.values[key[0]]
+    identities = write.values[key[0]] if len(key) == 1 else [*zip(*(write.values[field] for field in key), strict=True)]
     with contextlib.suppress(TypeError, ArithmeticError):
-        if all(map(operator.lt, first, first[1:])):  # as most sources give them
+        if all(map(operator.lt, identities, identities[1:])):  # as most sources give them
             return write
-    identities = zip(*(write.values[field] for field in key), strict=True)
     last = {identity: index for index, identity in enumerate(identities)}
     try:
         return write.select_rows([last[identity] for identity in sorted(last)])

@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 import json
+import os
 import uuid
 from collections.abc import Sequence
 from decimal import Decimal
@@ -369,12 +370,20 @@ async def test_a_column_that_the_user_has_changed_is_left_alone(pg: Loader) -> N
     assert pg.read_columns()["n"] == "numeric(3,1)"
 
 
-@pytest.mark.parametrize("has_pgpq", [True, False], ids=["binary", "csv"])
-def test_columns_and_rows_give_the_same_table(pg: Loader, monkeypatch: pytest.MonkeyPatch, has_pgpq: bool) -> None:
-    if not has_pgpq:
+@pytest.mark.parametrize("server", ["postgresql", "postgresql without pgpq", "mariadb", "sqlite"])
+def test_columns_and_rows_give_the_same_table(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, server: str
+) -> None:
+    db = Loader(open_warehouse(request, tmp_path, server.split(maxsplit=1)[0]))
+    if "pgpq" in server:
         monkeypatch.setattr(postgresql_copy, "_has_pgpq", lambda: False)
 
-    @settings(max_examples=12, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+    @settings(
+        max_examples=int(os.environ.get("SQL_CASES", "8")),
+        deadline=None,
+        database=None,
+        suppress_health_check=list(HealthCheck),
+    )
     @given(
         st.lists(FLAT_TYPES | FLAT_TYPES | TYPES, min_size=1, max_size=4),
         st.sampled_from(["replace", "upsert"]),
@@ -386,10 +395,10 @@ def test_columns_and_rows_give_the_same_table(pg: Loader, monkeypatch: pytest.Mo
         rows = data.draw(st.lists(st.fixed_dictionaries({"id": st.integers(0, 30), **values}), min_size=1, max_size=6))
         results = []
         for records in (rows, to_columns(rows, schema)):
-            pg.table = f"t{pg.runs}"
-            letters = asyncio.run(pg.load(records, schema, mode))
-            exists = pg.run_sql(f"SELECT to_regclass('{pg.table}') IS NOT NULL") == [(True,)]
-            stored = pg.run_sql(f"SELECT t::text FROM {pg.table} AS t") if exists else []
+            db.table = f"t{db.runs}"
+            asyncio.run(db.load([], schema, mode))
+            letters = asyncio.run(db.load(records, schema, mode))
+            stored = db.run_sql(f"SELECT {'t::text' if db.server == 'postgresql' else '*'} FROM {db.table} AS t")
             results.append((sorted(letter["id"] for letter in letters), stored))
         assert results[0] == results[1]
 
@@ -502,3 +511,16 @@ async def test_shards_that_change_a_table_at_once_lose_nothing(db: Loader, mode:
     await asyncio.gather(*(sink.shutdown() for sink in sinks))
     stored = db.run_sql("SELECT id, n, coalesce(own0, own1, own2, own3) AS own FROM t")
     assert stored == [tuple(row.values()) for row in rows]
+
+
+async def test_a_new_start_under_a_view_fails_only_if_the_old_types_do_not_fit(pg: Loader) -> None:
+    await pg.load([{"id": 1}], build_schema(id="int64"))
+    pg.run_sql("CREATE VIEW w AS SELECT id FROM t")
+    pg.generation += 1
+    await pg.load([{"id": 2}], build_schema(("id",), id="int32"))
+    assert pg.read_columns() == {"id": "bigint!*"}
+    assert "keeps its wider types" in pg.told[0]
+    pg.generation += 1
+    with pytest.raises(Permanent, match="drop the view"):
+        await pg.load([{"id": "x"}], build_schema(("id",), id="text"))
+    assert pg.run_sql("SELECT * FROM w") == [(2,)]
