@@ -3,13 +3,14 @@
 from typing import Any
 
 from collect_node.plugin import ShardPlan
+from node.core.history import TaskGroupHistory
 from node.core.protocol.jobs import Job
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
 from node.services.alerts.symptoms import find_symptoms
 from state.facts import SinkSettings, StreamPlan, make_publish_key, make_shard_key
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
-from tests.node.core.scheduling.test_pruning import INCREMENTAL, submit_scheduled
+from tests.node.core.scheduling.test_pruning import INCREMENTAL, get_stored_facts, submit_scheduled
 from tests.node.core.scheduling.test_run_takeover import fail_over
 from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
 
@@ -67,6 +68,9 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
     assert pruned.get_reader(task).facts.summaries
     assert read_cursors(pruned, task) == {"a": 19, "b": 3}
     assert [*collect_stream_states(pruned.get_reader(task).facts)["b"].source_state.values()] == [1, 2, 3]
+    at = pruned.get_reader(task).id
+    restored = TaskGroupHistory(at.slot, at.batch, get_stored_facts(pruned, task)).build_task().facts
+    assert collect_stream_states(restored) == collect_stream_states(whole.get_reader(task).facts)
     shown = describe_with_streams(pruned.get_reader(task))
     assert (shown.last_run, shown.last_error) == ("partial", "stream b failed: no room")
     symptoms = find_symptoms(pruned.get_reader(task).live_task, {}, now_ms=pruned.wall, linger=0)
