@@ -72,8 +72,13 @@ class SchemaManager:
         self.forget_table(name)
 
     def assume_missing(self, name: str) -> None:
-        """Stop asking the database for a table that only a publish will create, until `forget_table`."""
+        """Stop asking the database for a table that is yet to be created, until `forget_table`."""
         self._tables[name] = None
+
+    def forget_if_missing(self, name: str) -> None:
+        """End `assume_missing`, because another shard may create the table."""
+        if self._tables.get(name) is None:
+            self.forget_table(name)
 
     def forget_table(self, name: str) -> None:
         for cache in (self._tables, self._versions, self._rules):

@@ -105,6 +105,8 @@ class TableFitter(SinkPart):
         batch = replace(batch, schema=Schema(tuple(fields)))
         for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
             table, notices, fitted = await self.schemas.track_table(plan.table), list[str](), FittedBatch()
+            if table is None:
+                self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
             evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
             cast = evolution.cast_table(batch) if columnar else None

@@ -22,7 +22,7 @@ MAX_CONNECTIONS = 8
 """Connections that the sinks of one worker use at once for one database. Also the most that a pool keeps idle."""
 IDLE_TIMEOUT = 30.0
 """Seconds after which an unused connection is closed, even though a sink is still open."""
-LINGER = 1.0
+LINGER = 0.75
 """Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds."""
 MAX_LIFETIME = 300.0
 """Seconds after which a connection is not used again, so that a changed DNS record or a revoked user takes effect."""

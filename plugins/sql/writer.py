@@ -316,7 +316,7 @@ class ShardWriter(SinkPart):
         """Change the destination to hold a batch, and return its converted values."""
         destination, records = await self.open_destination(name), batch.records
         known = await (self.schemas.describe_table if self.staged else self.schemas.track_table)(name)
-        if self.staged and known is None:
+        if known is None:
             self.schemas.assume_missing(name)
         given = records.table.column_names if isinstance(records, Columns) else set[str]().union(*records)
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
@@ -341,7 +341,10 @@ class ShardWriter(SinkPart):
             inherits=self.staged and not (self.starts_over and destination.standalone),
             extra=(*extra, *([Field(SHARD_COLUMN, TEXT)] if self.staged else [])),
         )
-        fitted = await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
+        try:
+            fitted = await self._fitter.fit_batch(plan, batch, columnar=columnar, partial=partial)
+        finally:
+            self.schemas.forget_if_missing(destination.table)
         if self.staged and not destination.prepared:
             await self._choose_staging_check(name)
         self._changed_values += fitted.changed
