@@ -391,6 +391,11 @@ class Sink(Plugin[OptionsT]):
         """Name the places where the sink's own state, such as a stored position, still contains an erased value."""
         return []
 
+    @staticmethod
+    def is_case_sensitive(options: OptionsT) -> bool:
+        """Tell whether streams whose names differ only in case get different places. If not, one gets a suffix."""
+        return False
+
     async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
         """Return the name of the place that the sink writes to, and those of the places that its records refer to.
 

@@ -111,7 +111,7 @@ class RunPlanner:
         job, chosen = self._plugins.job, []
         names = await source.list_streams()
         unmatched = find_unmatched_patterns(self._plugins, names)
-        labels = assign_stream_labels(names, job.stream_states)
+        labels = assign_stream_labels(self._plugins, names)
         for name in names:
             state = job.stream_states.get(name)
             stream = replace(_recall_stream(name, state), label=labels[name], status="skipped")
@@ -380,15 +380,17 @@ def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
     return replace(state.plan, cursor=state.cursor, error="", warnings=[], source_state={}, schema="")
 
 
-def assign_stream_labels(names: Sequence[str], states: Mapping[str, StreamState]) -> dict[str, str]:
+def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str, str]:
     """Return a label for each stream whose name differs from another only in case, and "" for all others.
 
     Many databases and file systems ignore case, so such streams would overwrite each other. A stream keeps its label.
     """
-    labels = {name: state.plan.label for name, state in states.items()}
+    labels = {name: state.plan.label for name, state in plugins.job.stream_states.items()}
     taken = {name.casefold() for name in labels}
     for name in sorted(set(names) - labels.keys(), reverse=True):  # the name in lower case comes first
-        labels[name] = f"{name}_{streams.hash_stream_name(name)}" if name.casefold() in taken else ""
+        sinks = map(plugins.prepare_sink, range(len(plugins.spec.sink)))
+        collides = name.casefold() in taken and not all(sink.is_case_sensitive(given.options) for sink, given in sinks)
+        labels[name] = f"{name}_{streams.hash_stream_name(name)}" if collides else ""
         taken.add(name.casefold())
     return labels
 

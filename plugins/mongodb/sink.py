@@ -136,6 +136,10 @@ class MongoSink(Sink[MongoSinkOptions]):
             await publish_run(target, run)
             await verify.record_published_count(target, run)
 
+    @staticmethod
+    def is_case_sensitive(options: MongoSinkOptions) -> bool:
+        return "{stream}" not in options.url  # the names of databases are not
+
     async def read_history(self, task: str) -> SinkHistory:
         with translate_mongo_errors(self.options):
             return await verify.read_history(await self._mongo.get_collection(), task)

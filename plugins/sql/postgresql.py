@@ -744,6 +744,7 @@ def _add_catalog_details(column: Column, modifier: int, not_null: bool, dimensio
 DIALECT = Dialect(
     schemes=("postgresql", "postgres"),
     port=5432,
+    case_sensitive=True,
     create_database=Postgresql,
     choose_column=postgresql_types.choose_column,
 )

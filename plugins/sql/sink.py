@@ -253,6 +253,10 @@ class SqlSink(Sink[SqlSinkOptions]):
     async def publish(self, run: RunSummary) -> None:
         await (await self._create_publisher(run)).publish()
 
+    @staticmethod
+    def is_case_sensitive(options: SqlSinkOptions) -> bool:
+        return options.parsed_url.dialect.case_sensitive
+
     async def find_references(self, task: str) -> tuple[str, Sequence[str]]:
         await self._ensure_connected(task)
         exists = await self._schemas.describe_table(self.options.table) is not None

@@ -68,6 +68,8 @@ class Dialect(msgspec.Struct, frozen=True, kw_only=True):
     """The default port of the server. 0: the database is a file, and its URL has the form `scheme:root:path`."""
     is_default_for_path: bool = False
     """Whether the option `path`, which has no scheme, names a file of this dialect."""
+    case_sensitive: bool = False
+    """Whether two tables may have names that differ only in case."""
     reserved_prefixes: tuple[str, ...] = ()
     """Prefixes of table names that the database keeps for itself, in lower case."""
     choose_column: Callable[[Field], Field] | None = None
