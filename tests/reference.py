@@ -1,7 +1,8 @@
 """`make docs`: writes node.example.toml and the generated parts of docs/ from the code that they describe.
 
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
-"commands", "node flags", "settings", "plugins", or a kind and a name of a plugin, such as "sink csv".
+"commands", "node flags", "settings", "plugins", "types read", "types written", or a kind and a name of a plugin,
+such as "sink csv".
 """
 
 import functools
@@ -19,9 +20,11 @@ from node.cli.app import build_app
 from node.cli.node_flags import build_parser
 from node.config.config import read_example_config
 from node.services import SERVICES
+from plugins.mongodb import types as mongodb_types
 from plugins.option_decoding import build_schema
 from plugins.reference import OptionDoc, describe_tables
 from plugins.registry import PluginInfo, Registry
+from plugins.sql import mysql_types, postgresql_types, sqlite_types
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted((ROOT / "docs").rglob("*.md"))
@@ -51,11 +54,31 @@ def render_part(name: str) -> str:
         case ["settings"]:
             rows = [(f"`{setting.key}`", setting.about) for kind in SERVICES for setting in kind.settings]
             return _render_table(("key", "meaning"), sorted(rows))
+        case ["types", direction]:
+            return _render_type_tables(reading=direction == "read")
         case ["plugins"]:
             return _render_plugin_list()
         case [role, plugin]:
             return _render_plugin(role, plugin)
     raise ValueError(f"no part of the reference is called {name!r}")
+
+
+def _render_type_tables(*, reading: bool) -> str:
+    """One row for each kind: the native types that are read as it, or the native type that it is written as."""
+    systems = {"PostgreSQL": postgresql_types, "MySQL, MariaDB": mysql_types, "SQLite": sqlite_types}
+    tables = {name: module.FROM_NATIVE if reading else module.TO_NATIVE for name, module in systems.items()}
+    tables["MongoDB"] = mongodb_types.FROM_NATIVE if reading else mongodb_types.TO_NATIVE
+
+    def list_natives(table: dict[str, str], kind: str) -> list[str]:
+        if reading:
+            return [native for native, own in table.items() if own.partition("(")[0] == kind]
+        return [table[kind]]
+
+    rows = [
+        (f"`{kind}`", *(", ".join(list_natives(table, kind)) for table in tables.values()))
+        for kind in postgresql_types.TO_NATIVE
+    ]
+    return _render_table(("type", *tables), [row for row in rows if any(row[1:])])
 
 
 # ---- schemas

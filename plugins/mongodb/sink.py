@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import bson
 import msgspec
+from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
@@ -45,6 +46,7 @@ from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_sa
 if TYPE_CHECKING:
     from pymongo.asynchronous.client_session import AsyncClientSession
 
+_RAW_OPTIONS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
 DOLLAR = ord("$")
 MAX_DOCUMENT_BYTES = 16_000_000
 """Bytes of a document. MongoDB's limit of 16 MiB includes what the sink adds."""
@@ -111,7 +113,8 @@ class MongoSink(Sink[MongoSinkOptions]):
         from pymongo import ReplaceOne
 
         writes: list[Any] = [
-            ReplaceOne(self._build_key_filter(data), RawBSONDocument(data), upsert=True) for data in documents
+            ReplaceOne(self._build_key_filter(data), RawBSONDocument(data, _RAW_OPTIONS), upsert=True)
+            for data in documents
         ]
         self._buffer.add(batch.end, writes, sum(map(len, documents)))
 
@@ -230,7 +233,7 @@ class MongoSink(Sink[MongoSinkOptions]):
 
     def _build_key_filter(self, data: bytes) -> dict[str, Any]:
         """Match the key with `$eq`: an object in a record is a value, never an operator."""
-        document = RawBSONDocument(data)
+        document = RawBSONDocument(data, _RAW_OPTIONS)
         return {field: {"$eq": document[field]} for field in self._context.key}
 
     async def _commit_batch(self, expected: Position, step: BufferedBatch) -> None:

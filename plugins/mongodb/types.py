@@ -25,7 +25,6 @@ from bson.objectid import ObjectId
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
 from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
 from collect_node.plugin.options import formerly
-from collect_node.plugin.types import NESTED_KINDS
 from collect_node.plugin.values import convert_value, infer_type, to_json_value
 from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, to_extended_json
 
@@ -33,17 +32,19 @@ NATIVE = ("mongodb", "bson")
 """Marks a field whose values already have their types, so that the sink must not parse its texts."""
 OBJECT_ID = "objectid"
 BsonTypeName = Annotated[str, formerly(objectid="id")]
-TO_TYPE = {
+FROM_NATIVE = {
     "bool": "boolean",
-    "int, long": "int64",
+    **dict.fromkeys(("int", "long"), "int64"),
     "double": "float64",
-    "decimal": "decimal(p,s)",
-    "string, objectId": "text",
-    "binData": "binary, or uuid for subtype 4",
+    "decimal": "decimal",
+    **dict.fromkeys(("string", "objectId"), "text"),
+    "binData": "binary",
+    "binData 4": "uuid",
     "date": "timestamp",
-    "object, array, all others": "json",
+    **dict.fromkeys(("object", "array", "all others"), "json"),
 }
-FROM_TYPE = {
+"""What `infer_schema` gives for each BSON type, as docs/types.md shows it."""
+TO_NATIVE = {
     "boolean": "bool",
     **dict.fromkeys(("int8", "int16", "int32", "uint8", "uint16"), "int"),
     **dict.fromkeys(("int64", "uint32"), "long"),
@@ -125,7 +126,7 @@ def choose_bson_field(field: Field, named: str | None) -> Field:
         return Field(field.name, Type("text"), native=("mongodb", "objectId"))
     stored = parse_type(named) if named else field.type
     kind = "json" if field.native == NATIVE and not named else stored.kind
-    return Field(field.name, stored, native=("mongodb", FROM_TYPE[kind]))
+    return Field(field.name, stored, native=("mongodb", TO_NATIVE[kind]))
 
 
 class DocumentEncoder:
@@ -134,11 +135,10 @@ class DocumentEncoder:
     def __init__(self, schema: Schema, records: Sequence[Record], types: Mapping[str, str], *, legacy: bool) -> None:
         self._types = types
         self._declared = {
-            field.name: field.type
+            field.name: field
             for field in schema.fields
             if field.name not in types and _needs_conversion(field, records, legacy=legacy)
         }
-        self._null_texts = {field.name: field.null_texts for field in schema.fields if field.null_texts}
         self.changed: Counter[tuple[str, str]] = Counter()
 
     def encode_record(self, record: Record) -> bytes:
@@ -151,15 +151,15 @@ class DocumentEncoder:
             raise ValueError(str(error)) from None
 
     def _encode_field(self, name: str, value: Any) -> Any:
-        declared = self._declared.get(name)
-        if declared is None or value is None:
+        field = self._declared.get(name)
+        if field is None or value is None:
             return value if type(value) in _PLAIN_CLASSES else self._encode_value(name, value)
-        if value in self._null_texts.get(name, ()):
+        if value in field.null_texts:
             if value:  # an empty field is how CSV writes null
                 self.changed[name, f"the text {value} was stored as null"] += 1
             return None
         try:
-            typed = convert_value(value, declared)
+            typed = convert_value(value, declared := field.type)
         except ValueError:  # a document can hold the value as it is
             return self._encode_value(name, value)
         if isinstance(typed, str) and declared.kind in ("date", "datetime", "timestamp"):
@@ -211,15 +211,13 @@ _INTEGER_CLASSES: dict[str, Callable[[Any], Any]] = {"int64": Int64, "uint32": I
 
 
 def _needs_conversion(field: Field, records: Sequence[Record], *, legacy: bool) -> bool:
-    """Check whether the values of a field may be in JSON form. An inferred type counts only if they are all texts."""
+    """Check whether the values of a field may be in JSON form. A guessed type counts only if they are all texts."""
     if legacy:
         return field.type.kind in _LEGACY_KINDS
     if field.native == NATIVE or field.type.kind in ("text", "json", "null"):
         return False
-    if field.inferred:
-        return field.type.kind not in NESTED_KINDS and all(
-            isinstance(row.get(field.name) or "", str) for row in records
-        )
+    if field.inferred and field.native is None:
+        return all(isinstance(record.get(field.name), str | None) for record in records)
     return True
 
 
