@@ -317,7 +317,8 @@ class JobPlugins:
         )
 
     def _should_replace(self, index: int) -> bool:
-        return self.job.replaces and self.spec.sink[index].get("mode") != "append"
+        """A sink that appends keeps the earlier runs of a full task, but not the rows from before a full refresh."""
+        return self.job.replaces and (self.job.mode != "full" or self.spec.sink[index].get("mode") != "append")
 
     def _choose_default_mode(self, index: int) -> str:
         """A full refresh of an incremental task replaces too, but later runs will append to its rows."""

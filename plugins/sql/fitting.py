@@ -126,7 +126,8 @@ class TableFitter(SinkPart):
 
     def _list_plain_values(self, cast: "pa.Table | None", evolution: SchemaEvolution, batch: Batch) -> ColumnValues:
         """Return the values of Arrow columns that have their types. Empty if a value needs a closer look."""
-        if cast is None or any(self.db.is_verbatim(evolution.get_column(one.name), one) for one in batch.schema.fields):
+        fields = batch.schema.fields
+        if cast is None or any(self.db.is_verbatim(evolution.get_column(field.name), field) for field in fields):
             return {}
         values = transpose_records(Columns(cast))
         for name, column in values.items():

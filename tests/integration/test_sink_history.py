@@ -80,8 +80,11 @@ class CopyTask:
 
     async def start(self, **more: Any) -> None:
         source = {"plugin": "sql", "path": f"{self.name}.db", "table": "orders"}
+        sink = self.destination.sink
+        if more.get("mode") == "incremental" and not sink.keys() & {"key", "mode"}:
+            sink = {**sink, "mode": "append"}  # by default it would upsert with the key of the source
         async with self.make_client() as client:
-            await client.submit_task({"name": self.name, "source": source, "sink": self.destination.sink, **more})
+            await client.submit_task({"name": self.name, "source": source, "sink": sink, **more})
 
     async def wait(self) -> Task:
         async with self.make_client() as client:
