@@ -449,6 +449,7 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
         rng=random.Random(),
         client_id=lambda: chance.randbits(52),
         sharded=lambda name: (source := registry.find_source(name)) is None or source.sharded,
+        resumes=lambda name: (source := registry.find_source(name)) is not None and source.resumes_last_run,
         load_archived=storage.batches.take_intact_facts,
         founded=founded,
     )

@@ -270,6 +270,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     sink_generation: the newest generation in a sink that has stopped the stream.
     source_state: values that later runs pass to the source. schema: the inferred types, as JSON text to save memory.
     after: the streams that run first, because its records refer to theirs in a sink.
+    serial: by default it does not run together with other streams, because each starts a program that calls one API.
     """
 
     name: str
@@ -291,6 +292,7 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     warnings: list[str] = []
     schema: str = ""
     after: list[str] = []
+    serial: bool = False
 
 
 class StreamState(Fact, frozen=True, array_like=True):

@@ -118,7 +118,8 @@ class Source(Plugin[OptionsT]):
         deterministic: False: a second read may give different batches, for example if they are timed. After a crash
             the shard then continues at the position of its sinks, without reading the last commit again.
         resumes_last_run: Each run continues at the position where the last one ended; see `Since`. The task uses mode
-            "incremental" without an [incremental] table. The source must not be `sharded`.
+            "incremental" without an [incremental] table. It must plan one shard for each stream. If it `has_streams`,
+            they run one at a time by default, and `has_field` gets an empty field and tells which of them can continue.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
         limits_own_rate: The source awaits `context.budget.take()` before each request. Otherwise the node applies the
             task's rate limit, to records.

@@ -337,7 +337,7 @@ def format_streams(streams: Sequence[StreamStatus]) -> str:
 
 def _build_stream_row(stream: StreamStatus) -> dict[str, Any]:
     ran = stream.state not in ("pending", "skipped", "missing")
-    cursor = stream.cursor_field if stream.cursor is None else f"{stream.cursor_field} = {stream.cursor}"
+    cursor = stream.cursor_field and stream.cursor_field + ("" if stream.cursor is None else f" = {stream.cursor}")
     return {
         "stream": stream.name or None,
         "state": stream.state,

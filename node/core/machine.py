@@ -72,6 +72,7 @@ class Core:
         rng: random.Random,
         client_id: Callable[[], int],
         sharded: Callable[[str], bool],
+        resumes: Callable[[str], bool] = lambda _: False,
         load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _batch: (),
         founded: bool = False,
     ) -> None:
@@ -106,7 +107,11 @@ class Core:
             permits=RunPermits(config.leases.ttl),
         )
         self.steward = Steward(
-            self.scheduler, sharded=sharded, executor=self.executor, slot_leases=self.leases.slot_leases
+            self.scheduler,
+            sharded=sharded,
+            resumes=resumes,
+            executor=self.executor,
+            slot_leases=self.leases.slot_leases,
         )
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []

@@ -313,19 +313,21 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     job, spec, state = plugins.job, plugins.spec, plugins.job.stream_states.get(name)
     described = await source.describe_stream(name)
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
-    has_cursor = bool(field) and await source.has_field(described, field)
+    has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
     stream = streams.choose_stream_settings(spec, name, described, plugins.registry, has_cursor=has_cursor)
     reset = max((at for pattern, at in job.stream_resets.items() if streams.matches_stream(pattern, name)), default=0)
     identity = _hash_stream_rules(plugins, name)
     stream = replace(stream, label=label, task_generation=job.generation, identity=identity, reset=reset)
-    stream = _choose_generation(plugins, stream, state)
+    stream = _choose_generation(plugins, replace(stream, serial=source.resumes_last_run), state)
     narrowed = streams.narrow_spec(spec, stream, plugins.registry)
     warnings = [*stream.warnings, *[f"written as {label!r}, because another name differs only in case"] * bool(label)]
-    if narrowed.incremental is None:
+    if stream.mode != "incremental":
         return replace(stream, warnings=warnings)
+    cursor = state.cursor if state and state.plan.generation == stream.generation else None
+    if narrowed.incremental is None:
+        return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
     if narrowed.incremental.lag and not has_keys_in_all_sinks(narrowed):
         warnings.append("lag does not apply, because it has no key")
-    cursor = state.cursor if state and state.plan.generation == stream.generation else None
     return replace(stream, cursor=cursor, since=compute_lower_bound(narrowed, cursor), warnings=warnings)
 
 
@@ -342,7 +344,7 @@ def _choose_generation(plugins: JobPlugins, stream: StreamPlan, state: StreamSta
         keeps_history = before.mode != "full" or any(sink.mode in ("append", "upsert") for sink in before.sinks)
         if state.published and keeps_history:
             stream = _keep_published_settings(plugins, stream, before)
-        if (stream.cursor_field, stream.sinks) == (before.cursor_field, before.sinks):
+        if (stream.mode, stream.cursor_field, stream.sinks) == (before.mode, before.cursor_field, before.sinks):
             return replace(stream, generation=before.generation, refreshes=pending)
     refreshes = pending or stream.reset > before.reset or (refreshes and before.task_generation != job.generation)
     newest = max(before.generation, before.sink_generation if refreshes else 0)
@@ -356,6 +358,8 @@ def _keep_published_settings(plugins: JobPlugins, stream: StreamPlan, before: St
         change = f"its key has changed from {', '.join(old_key)} to {', '.join(new_key) or 'none'}"
     elif before.cursor_field and not stream.cursor_field:
         change = f"it no longer has its cursor field {before.cursor_field!r}"
+    elif (before.mode, stream.mode) == ("incremental", "full"):
+        change = "it no longer has a cursor"
     else:
         warnings = stream.warnings if stream.sinks == before.sinks else before.warnings
         return replace(

@@ -46,7 +46,9 @@ def describe_destinations(spec: TaskSpec, folders: Mapping[str, str], registry: 
     The paths of an isolated task stay relative: a tenant must not learn the folders of the host.
     """
     sinks = streams.narrow_spec(spec, None, registry).sink
-    if not spec.combine_streams and streams.has_several_streams(spec, registry.get_source(spec.source["plugin"])):
+    source = registry.get_source(spec.source["plugin"])
+    as_one = spec.combine_streams or streams.get_stream_label(spec.source, source)
+    if not as_one and streams.has_several_streams(spec, source):
         sinks = [streams.add_subfolder(table, registry.get_sink(table["plugin"])) for table in sinks]
     return [_describe_destination(sink, {} if spec.isolated else folders) for sink in sinks]
 

@@ -20,17 +20,19 @@ def check_streams(
         reason = "all streams are collected as one" if several else "the source has a single stream"
         remedy = "use [incremental], [[transform]] and the key and mode of [sink] instead"
         problems.add("/streams", f"has no effect, because {reason}", remedy=remedy)
-    sinks = []
+    sinks, label = [], streams.get_stream_label(spec.source, source)
     for index, table in enumerate(spec.sink):
         if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
             sinks.append(sink := plugins.registry.get_sink(table["plugin"]))
-            if separate and (remedy := streams.explain_shared_sink(table, sink)):
+            if separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
                 problems.add(pointer, "would mix the records of several streams", remedy=remedy)
-            elif not separate and not streams.get_stream_label(spec.source, source):
+            elif not separate and not label:
                 _check_unnamed_stream(table, sink, pointer, problems, combined=several)
     for name, rule in spec.streams.items() if separate else ():
         pointer = f"/streams/{escape_pointer(name)}"
         _check_read_mode(spec, rule, pointer, problems)
+        if rule.cursor and source.resumes_last_run:
+            problems.add(f"{pointer}/cursor", "has no effect, because the source chooses it", remedy="remove it")
         _check_write_mode(rule, sinks, pointer, problems)
         usage = PluginUsage(spec.mode, streams.choose_cursor_field(spec, rule))
         for index, table in enumerate(rule.transform):

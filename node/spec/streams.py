@@ -23,6 +23,8 @@ from state.facts import SinkSettings, StreamPlan
 PLACEHOLDER = "{stream}"
 MAX_PATH_NAME_BYTES = 200
 """Bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
+_POSITION = "\0"
+"""Stands for the cursor field of a stream whose cursor is a position."""
 _PATH_OPTION = re.compile(r"(.*_)?(path|url|file|folder|dir|directory|prefix)")
 _UNSAFE_IN_PATH = re.compile(r"[^\w-]")
 _UNSAFE_IN_URL = re.compile(r"[^\w-]", re.ASCII)
@@ -63,7 +65,15 @@ def choose_cursor_field(spec: TaskSpec, rule: StreamSpec) -> str:
     return rule.cursor or (spec.incremental.field if spec.incremental else "")
 
 
+def uses_position(spec: TaskSpec, rule: StreamSpec, registry: PluginRegistry) -> bool:
+    """Check whether the task wants a stream to continue at the position where its last run ended."""
+    resumes = registry.get_source(spec.source["plugin"]).resumes_last_run
+    return resumes and spec.mode == "incremental" and rule.mode not in ("full", "replace")
+
+
 def describe_missing_field(field: str) -> str:
+    if field == _POSITION:
+        return 'copied in full, because the source declares no cursor; if it has one, set mode = "incremental" for it'
     return f"copied in full, because it has no field {field!r}"
 
 
@@ -101,8 +111,8 @@ def choose_stream_settings(
 
     """
     rule, warnings = merge_stream_rules(spec, name), []
-    field = choose_cursor_field(spec, rule)
-    if name and field and not has_cursor:
+    field = _POSITION if name and uses_position(spec, rule, registry) else choose_cursor_field(spec, rule)
+    if name and field and not has_cursor and (field, rule.mode) != (_POSITION, "incremental"):
         if spec.streams.get(name, StreamSpec()).cursor or rule.mode == "incremental":
             raise Permanent(
                 f'it has no field {field!r}; set another cursor in [streams], or mode = "full"', code="field"
@@ -134,7 +144,7 @@ def choose_stream_settings(
         for mode, key, (_, table) in zip(modes, keys, tables, strict=True)
     ]
     mode = "full" if name and not field else spec.mode
-    return StreamPlan(name, mode=mode, cursor_field=field, sinks=sinks, warnings=warnings)
+    return StreamPlan(name, mode=mode, cursor_field=field.strip(_POSITION), sinks=sinks, warnings=warnings)
 
 
 _Step = tuple[type[Transform], Any]
@@ -195,11 +205,16 @@ def _choose_sink_mode(sink: type[Sink], table: PluginTable, rule: StreamSpec, *,
 
 def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegistry) -> TaskSpec:
     """Return the spec of a task that collects only this stream. Without a plan, only fill in `{stream}`."""
+    label = get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
     if stream is None or not stream.name:
-        label = get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
         sinks = [fill_stream_name(table, label) if label else table for table in spec.sink]
         return replace(spec, sink=_apply_sink_settings(sinks, stream.sinks if stream else ()))
-    sinks = [locate_stream_sink(table, stream, registry.get_sink(table["plugin"])) for table in spec.sink]
+    sinks = [
+        fill_stream_name(table, label)
+        if label
+        else locate_stream_sink(table, stream, registry.get_sink(table["plugin"]))
+        for table in spec.sink
+    ]
     section = spec.incremental
     if section is None or section.field != stream.cursor_field:  # `start` and `lag` are values of the task's field
         section = IncrementalSpec(field=stream.cursor_field) if stream.cursor_field else None
@@ -225,7 +240,10 @@ def _apply_sink_settings(tables: list[PluginTable], settings: Sequence[SinkSetti
 
 def get_stream_label(source: PluginTable, plugin: type[Source]) -> str:
     """Return the name of the only stream of a source; "" if its options do not give one."""
-    return next((str(source[option]) for option in plugin.stream_options if source.get(option)), "")
+    label = next((source[option] for option in plugin.stream_options if source.get(option)), "")
+    if isinstance(label, list):
+        return label[0] if len(label) == 1 and not is_stream_pattern(label[0]) else ""
+    return str(label)
 
 
 def locate_stream_sink(table: PluginTable, stream: StreamPlan, plugin: type[Sink]) -> PluginTable:

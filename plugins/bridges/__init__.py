@@ -5,6 +5,8 @@ A task only names a program. Its command is set in `[exec]` of node.toml, so no 
     process  runs a program, and ends it with its shard
     source   turns the records and states that a program prints into batches
     sink     hands the records of each commit to a program
+    json_schema
+             maps JSON Schemas to types, and back
     lines, singer, airbyte
              the three protocols
 """

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 from collect_node.plugin import Permanent, Record, Rejected, Retryable, Stream
 from collect_node.plugin.options import InvalidOption, about
+from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.process import Invocation, ProgramProcess
 from plugins.bridges.source import (
     CatalogOptions,
@@ -15,7 +16,6 @@ from plugins.bridges.source import (
     RecordMessage,
     StateMessage,
     handle_stray_line,
-    parse_field_kinds,
     parse_message,
 )
 
@@ -52,13 +52,22 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         return entries
 
     def parse_catalog_stream(self, entry: Record) -> Stream:
-        key = tuple(".".join(path) for path in entry.get("source_defined_primary_key") or ())
-        return Stream(name=entry["name"], fields=parse_field_kinds(entry.get("json_schema", {})), key=key)
+        paths = entry.get("source_defined_primary_key") or ()
+        key = (
+            [path[0] for path in paths] if all(len(path) == 1 for path in paths) else ()
+        )  # a nested field is no column
+        schema = parse_json_schema(entry.get("json_schema"), key, legacy=self.context.legacy)
+        return Stream(name=entry["name"], schema=schema)
+
+    def has_cursor(self, entry: Record) -> bool:
+        return _choose_sync_mode(entry) == "incremental"
+
+    def reads_log(self, entry: Record) -> bool:
+        return any(field.name.startswith("_ab_cdc_") for field in self.parse_catalog_stream(entry).schema.fields)
 
     async def build_invocation(self, state: Any) -> Invocation:
-        entries = self.match_streams(await self.load_catalog(), "streams", self.options.streams or ["*"])
-        self.fields = {stream.name: stream.fields for stream in map(self.parse_catalog_stream, entries)}
-        self._full_refresh = {entry["name"] for entry in entries if _choose_sync_mode(entry) == "full_refresh"}
+        entries = (await self.load_selection())[1].values()
+        self._full_refresh = {entry["name"] for entry in entries if not self.has_cursor(entry)}
         self._incomplete: list[str] = []
         self._states: dict[str, Record] = state or {}
         files: Record = {"catalog": {"streams": list(map(_configure_stream, entries))}}
@@ -86,12 +95,14 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
             return handle_stray_line(message, process)
         match message:
             case {"type": "RECORD", "record": {"stream": str(stream), "data": dict(record)}}:
-                return RecordMessage(stream, record)
+                return RecordMessage(stream, record) if self.request.stream in ("", stream) else None
             case {"type": "RECORD"}:
                 return RecordMessage("", Rejected(str(message), "a RECORD message without a stream or data"))
             case {"type": "STATE", "state": dict(state)}:
                 name = (state.get("stream") or {}).get("stream_descriptor", {}).get("name", "")
-                if name not in self._full_refresh:
+                if self.request.stream and state.get("type") == "GLOBAL":
+                    raise self.build_shared_state_error("has one state for all streams")
+                if (name or self.request.stream) not in self._full_refresh:
                     self._states[name] = {key: value for key, value in state.items() if key != "sourceStats"}
                     return StateMessage(self._states)
             case {"type": "TRACE", "trace": {"stream_status": {"status": "INCOMPLETE"} as status}}:
@@ -99,7 +110,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         _handle_log_or_trace(message, process)
         return None
 
-    def check_output_complete(self) -> None:
+    async def check_output_complete(self) -> None:
         if self._incomplete:
             raise Retryable(
                 f"{self.options.program} could not read all of the stream {self._incomplete[0]!r}; see the node's log, "

@@ -2,34 +2,27 @@
 
 from collections import defaultdict
 from collections.abc import Iterator
-from decimal import Decimal
 from typing import Annotated, Any, Literal
 
 import msgspec
 
 from collect_node.plugin import Batch, Permanent, PluginContext, Record, RecordError, Rejected, Stream
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node.plugin.types import Type
+from plugins.bridges.json_schema import build_property, parse_json_schema
 from plugins.bridges.process import Invocation, ProgramProcess
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import (
+    COMBINE_REMEDY,
     CatalogOptions,
     CatalogSource,
     RecordMessage,
     StateMessage,
     handle_stray_line,
-    parse_field_kinds,
     parse_message,
 )
 
 _CONFIG = ("--config", "config.json")
-_SCHEMA_TYPE_BY_CLASS = {
-    bool: "boolean",
-    int: "integer",
-    float: "number",
-    Decimal: "number",
-    list: "array",
-    dict: "object",
-}
 
 
 class TapOptions(CatalogOptions, kw_only=True):
@@ -65,34 +58,71 @@ class TapSource(CatalogSource[TapOptions]):
     def parse_catalog_stream(self, entry: Record) -> Stream:
         key = _get_stream_metadata(entry).get("table-key-properties") or entry.get("key_properties") or ()
         name = entry.get("tap_stream_id") or entry["stream"]
-        return Stream(name=name, fields=parse_field_kinds(entry.get("schema", {})), key=tuple(key))
+        return Stream(name=name, schema=parse_json_schema(entry.get("schema"), key, legacy=self.context.legacy))
+
+    def has_cursor(self, entry: Record) -> bool:
+        return str(_get_stream_metadata(entry).get("replication-method")).upper() == "INCREMENTAL"
+
+    def reads_log(self, entry: Record) -> bool:
+        return str(_get_stream_metadata(entry).get("replication-method")).upper() == "LOG_BASED"
+
+    async def load_catalog(self) -> list[Record]:
+        if self.options.catalog == "none":
+            raise self.build_shared_state_error("has no catalog")
+        return await super().load_catalog()
+
+    async def describe_stream(self, name: str) -> Stream:
+        return Stream(name=name) if self.options.catalog == "none" else await super().describe_stream(name)
 
     async def warm_up(self) -> None:
         if self.options.catalog != "none":
             await super().warm_up()
 
     async def build_invocation(self, state: Any) -> Invocation:
-        self._got_message = False
+        self._got_message = self._got_stream = False
+        self._is_wanted: dict[str, bool] = {}
+        """By the names that the tap may use for its streams. Empty if all are wanted."""
         arguments, files = [*_CONFIG], {"config.json": self.options.config}
         if self.options.catalog != "none":
             arguments += [self.options.catalog, "catalog.json"]
-            files["catalog.json"] = {"streams": self._select_streams(await self.load_catalog())}
+            catalog, _ = await self.load_selection()
+            files["catalog.json"] = {"streams": self._narrow_catalog(catalog) if self.request.stream else catalog}
         if state is not None:
             arguments += ["--state", "state.json"]
             files["state.json"] = state
         return Invocation(arguments, files)
 
-    def _select_streams(self, entries: list[Record]) -> list[Record]:
-        for entry in entries:
+    def select_entries(self, catalog: list[Record]) -> dict[str, Record]:
+        for entry in catalog:
             _get_stream_metadata(entry)["selected"] = False
-        for entry in self.match_streams(entries, "streams", self.options.streams or ["*"]):
+        for entry in super().select_entries(catalog).values():
             _select_stream(entry)
         for pattern, metadata in self.options.metadata.items():
-            for entry in self.match_streams(entries, "metadata", [pattern]):
+            for entry in self.match_streams(catalog, "metadata", [pattern]).values():
                 _get_stream_metadata(entry).update(metadata)
                 for name in metadata.keys() & {"replication-method", "replication-key"}:
                     entry[name.replace("-", "_")] = metadata[name]  # Meltano's SDK looks here
-        return entries
+        named = self.match_streams(catalog, "streams", ["*"])
+        return {name: entry for name, entry in named.items() if _get_stream_metadata(entry)["selected"]}
+
+    def _narrow_catalog(self, catalog: list[Record]) -> list[Record]:
+        """Select only the requested stream and its parents, without which some taps skip it."""
+        named, name = self.match_streams(catalog, "streams", ["*"]), self.request.stream
+        for other, entry in sorted(named.items(), key=lambda item: item[0] == name):
+            _get_stream_metadata(entry)["selected"] = entry.setdefault("schema", {})["selected"] = False
+            aliases = (other, entry.get("stream"), entry.get("stream_alias"))
+            self._is_wanted |= {alias: other == name for alias in aliases if alias}
+        while name in named:
+            _select_stream(entry := named.pop(name))
+            name = _get_stream_metadata(entry).get("parent-tap-stream-id", "")
+        return catalog
+
+    def _accepts_stream(self, stream: str) -> bool:
+        if self._is_wanted and stream not in self._is_wanted:
+            raise self.build_shared_state_error(f"prints the stream {stream!r}, which is not in its catalog")
+        wanted = self._is_wanted.get(stream, True)
+        self._got_stream |= wanted
+        return wanted
 
     def interpret_message(
         self, message: Record | Rejected, process: ProgramProcess
@@ -103,24 +133,31 @@ class TapSource(CatalogSource[TapOptions]):
         message["type"] = str(message.get("type")).upper()
         match message:
             case {"type": "RECORD", "stream": str(stream), "record": dict(record)}:
-                return RecordMessage(stream, record)
+                return RecordMessage(stream, record) if self._accepts_stream(stream) else None
             case {"type": "RECORD"}:
                 return RecordMessage("", Rejected(str(message), "a RECORD message without a stream or a record"))
             case {"type": "STATE", "value": value}:
                 return StateMessage(value)
-            case {"type": "SCHEMA", "stream": str(stream), "schema": dict(schema)}:
-                self.fields[stream] = parse_field_kinds(schema)
+            case {"type": "SCHEMA", "stream": str(stream), "schema": dict(schema)} if self._accepts_stream(stream):
+                name = self.request.stream or stream
+                key = self.schemas[name].key if name in self.schemas else message.get("key_properties")
+                self.schemas[name] = parse_json_schema(schema, key, legacy=self.context.legacy)
             case {"type": "BATCH"}:
                 raise Permanent(
                     f"{process.name} sends files, not records; remove batch_config from config", code="program"
                 )
         return None
 
-    def check_output_complete(self) -> None:
+    async def check_output_complete(self) -> None:
         if not self._got_message and self.options.catalog == "--catalog":
             raise Permanent(
                 f'{self.options.program} has printed no Singer message; an old tap needs catalog = "--properties"',
                 code="program",
+            )
+        if self.request.stream and not self._got_stream and not (self.request.since and self.request.since.value):
+            await self.context.alert(
+                f"{self.options.program} has printed neither a schema nor a record of {self.request.stream!r}. If it "
+                f"reads this stream only together with another, {COMBINE_REMEDY}"
             )
 
 
@@ -149,7 +186,9 @@ class TargetOptions(ProgramSinkOptions, kw_only=True):
     ] = ""
     properties: Annotated[
         dict[str, dict[str, Any]],
-        about("The JSON Schema of fields, in place of the inferred one.", {"price": {"type": ["number", "null"]}}),
+        about(
+            "The JSON Schema of fields, in place of the one from the source.", {"price": {"type": ["number", "null"]}}
+        ),
     ] = msgspec.field(default_factory=dict)
 
 
@@ -162,7 +201,7 @@ class TargetSink(ProgramSink[TargetOptions]):
         await super().initialize(context)
         self._types: defaultdict[str, defaultdict[str, set[type]]] = defaultdict(lambda: defaultdict(set))
         """Stream -> field -> the types of its values so far."""
-        self._kinds: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        self._declared: defaultdict[str, dict[str, Type]] = defaultdict(dict)
         """Stream -> field -> the type that the source reported."""
 
     async def write(self, batch: Batch) -> None:
@@ -173,26 +212,16 @@ class TargetSink(ProgramSink[TargetOptions]):
             types = self._types[stream]
             for name, value in record.items():
                 types[name].add(type(value))
-        self._kinds[stream].update(batch.fields)
+        self._declared[stream].update((field.name, field.type) for field in batch.schema.fields)
         self.spool_messages([{"type": "RECORD", "stream": stream, "record": record} for record in batch.records])
 
     def list_preamble(self) -> Iterator[Record]:
         for stream, fields in self._types.items():
-            inferred = {name: _infer_schema(types, self._kinds[stream].get(name, "")) for name, types in fields.items()}
-            schema = {"type": "object", "properties": inferred | self.options.properties}
+            declared, legacy = self._declared[stream], self.context.legacy
+            names = [*fields] if legacy else [*declared, *fields]
+            properties = {name: build_property(declared.get(name), fields[name], legacy=legacy) for name in names}
+            schema = {"type": "object", "properties": properties | self.options.properties}
             yield {"type": "SCHEMA", "stream": stream, "schema": schema, "key_properties": self.shard.key}
 
     def build_invocation(self, config: bytes) -> Invocation:
         return Invocation(_CONFIG, {"config.json": config})
-
-
-def _infer_schema(types: set[type], kind: str) -> Record:
-    """Infer the JSON Schema of a field with values of these types. `kind`: its type according to the source."""
-    names = {_SCHEMA_TYPE_BY_CLASS.get(value_type, "string") for value_type in types - {type(None)}}
-    names = names or {kind if kind in ("boolean", "integer", "number") else "string"}
-    if "integer" in names and ("number" in names or kind == "number"):
-        names = names - {"integer"} | {"number"}
-    schema: Record = {"type": [*sorted(names), "null"]}
-    if kind == "timestamp" and names == {"string"}:
-        schema["format"] = "date-time"
-    return schema

@@ -4,6 +4,9 @@ A state is part of the position, so a sink stores it only together with all reco
 program starts from the stored state. It then repeats the records that came after that state. The position holds their
 count and digest. If both match, the repeated records are skipped. If they differ, the program starts once more and
 nothing is skipped. So no record is lost, and a program that repeats itself exactly gives each record once.
+
+A program with a catalog is started once for each stream, with a state of its own. Only a task that combines its streams
+starts it once for all.
 """
 
 import abc
@@ -12,7 +15,7 @@ import codecs
 import contextlib
 import fnmatch
 import hashlib
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -20,11 +23,14 @@ import msgspec
 from collect_node.plugin import (
     Batch,
     CollectContext,
+    CollectRequest,
     Effect,
     Permanent,
     PluginContext,
     Record,
     Rejected,
+    Schema,
+    ShardPlan,
     Source,
     Stream,
 )
@@ -40,8 +46,12 @@ WARM_LEAD_SECONDS = 10.0
 """The run starts within this many seconds after `warm_up`."""
 _SORTED = msgspec.json.Encoder(order="deterministic")
 """Some taps print the fields in a different order at each start."""
-_KINDS = {"integer": "integer", "number": "number", "boolean": "boolean", "object": "json", "array": "json"}
-_FORMATS = {"date-time": "timestamp", "date": "date"}
+RUN_CATALOG_SECONDS = 86_400.0
+"""How long the streams of a run find the catalog that its plan has discovered. After that they discover it again."""
+COMBINE_REMEDY = (
+    "set combine_streams = true to start the program once for all streams, which then share the key and the mode "
+    "of the sink"
+)
 OptionsT = TypeVar("OptionsT", bound=ProgramOptions)
 
 
@@ -130,7 +140,7 @@ class _Batcher:
 class ProgramSource(Source[OptionsT]):
     """The base class of all source bridges.
 
-    `fields`: stream -> field -> type, as far as the program has reported them.
+    `schemas`: by stream, as far as the program has reported them.
     """
 
     modes = frozenset({"full", "incremental"})
@@ -141,7 +151,8 @@ class ProgramSource(Source[OptionsT]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self.fields: dict[str, dict[str, str]] = {}
+        self.schemas: dict[str, Schema] = {}
+        self.request = CollectRequest(task="", run="")
 
     @abc.abstractmethod
     async def build_invocation(self, state: Any) -> Invocation:
@@ -153,17 +164,21 @@ class ProgramSource(Source[OptionsT]):
     ) -> RecordMessage | StateMessage | None:
         """Return the record or state that a line of its output holds, if any."""
 
-    def check_output_complete(self) -> None:
+    async def check_output_complete(self) -> None:
         """Raise a CollectError if the program has ended without an error, but its output was not complete."""
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        checkpoint = _load_checkpoint(context)
+        checkpoint, self.request = _load_checkpoint(context), context.request
+        self._is_typed, is_empty = context.accepts_columns, True
         while not checkpoint.done:
             batcher = _Batcher(context, checkpoint)
             async with contextlib.aclosing(self._run_program(checkpoint.state, batcher)) as batches:
                 async for batch in batches:
-                    batch.stream = batch.stream or next(iter(self.fields), "records")
-                    batch.fields = self.fields.get(batch.stream, {})
+                    batch.stream = self.request.stream or batch.stream or next(iter(self.schemas), "records")
+                    schema, is_empty = self.schemas.get(batch.stream, Schema()), is_empty and not batch.records
+                    if is_empty and self.request.stream and ProgramCheckpoint(*batch.end).done:
+                        yield Batch(batch.stream, [], batch.start, batch.start, schema=schema)
+                    batch.schema = schema if batch.records else Schema()
                     yield batch
             if not (batcher.skip or batcher.differs):
                 return
@@ -174,15 +189,21 @@ class ProgramSource(Source[OptionsT]):
         invocation = await self.build_invocation(from_json(state))
         async with ProgramProcess(self.context, invocation) as process:
             async for lines in process.read_lines():
-                for batch in batcher.split_batches(
-                    self.interpret_message(parse_message(line), process) for line in lines if line.strip()
-                ):
+                parsed = (parse_message(line, self._convert_constant) for line in lines if line.strip())
+                for batch in batcher.split_batches(self.interpret_message(message, process) for message in parsed):
                     yield batch
                 if batcher.differs:
                     return
-        self.check_output_complete()
+        await self.check_output_complete()
         if not batcher.skip:
             yield batcher.close_batch(done=True)
+
+    def _convert_constant(self, name: str) -> str | None:
+        """Return the JSON form of NaN or Infinity. Only a typed sink can store it as a number."""
+        if not self._is_typed:
+            form = "null" if self.context.legacy else "text"
+            self.context.count_changed_values(self.options.program, f"NaN or infinity was stored as {form}", 1)
+        return None if self.context.legacy else str(float(name))
 
 
 class CatalogOptions(ProgramOptions, kw_only=True):
@@ -201,6 +222,10 @@ CatalogOptionsT = TypeVar("CatalogOptionsT", bound=CatalogOptions)
 class CatalogSource(ProgramSource[CatalogOptionsT]):
     """A program with a catalog of streams."""
 
+    stream_options = stream_filters = ("streams",)
+    _catalog: list[Record] | None = None
+    """The catalog that the plan of a run has discovered."""
+
     @abc.abstractmethod
     def build_discovery_invocation(self) -> Invocation: ...
 
@@ -211,8 +236,74 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
     @abc.abstractmethod
     def parse_catalog_stream(self, entry: Record) -> Stream: ...
 
+    @abc.abstractmethod
+    def has_cursor(self, entry: Record) -> bool:
+        """Check whether the program can continue this stream from a state."""
+
+    @abc.abstractmethod
+    def reads_log(self, entry: Record) -> bool:
+        """Check whether the stream comes from a database's log, in which all streams have one position."""
+
+    def select_entries(self, catalog: list[Record]) -> dict[str, Record]:
+        """Return the entries that the options select, by name."""
+        return self.match_streams(catalog, "streams", self.options.streams or ["*"])
+
     async def discover(self) -> list[Stream]:
         return [self.parse_catalog_stream(entry) for entry in await self.load_catalog()]
+
+    @staticmethod
+    def has_streams(options: CatalogOptionsT) -> bool:  # noqa: ARG004 -- the contract's
+        return True
+
+    async def list_streams(self) -> list[str]:
+        self._catalog = await self.load_catalog()
+        self._selected = self.select_entries(self._catalog)
+        self._is_catalog_shared = False
+        if name := next((name for name, entry in self._selected.items() if self.reads_log(entry)), ""):
+            raise self.build_shared_state_error(f"reads {name!r} from the log of a database")
+        return list(self._selected)
+
+    def build_shared_state_error(self, reason: str) -> Permanent:
+        message = f"{self.options.program} {reason}, so it cannot run once for each stream; {COMBINE_REMEDY}"
+        return Permanent(message, code="options")
+
+    async def describe_stream(self, name: str) -> Stream:
+        if name:
+            return self.parse_catalog_stream(self._selected[name])
+        entries = self.select_entries(await self.load_catalog()).values()
+        keys = {self.parse_catalog_stream(entry).schema.key for entry in entries}
+        return Stream(name=name, schema=Schema(key=keys.pop() if len(keys) == 1 else ()))
+
+    async def has_field(self, stream: Stream, field: str) -> bool:  # noqa: ARG002 -- the program chooses the field
+        return self.has_cursor(self._selected[stream.name])
+
+    async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        if self._catalog and not self._is_catalog_shared:
+            self._is_catalog_shared, value = True, to_json([request.run, self._catalog])
+            await self.context.cache.put("catalog", {self._build_run_key(request): value}, ttl=RUN_CATALOG_SECONDS)
+        return [ShardPlan(key="0")]
+
+    def _build_run_key(self, request: CollectRequest) -> str:
+        return request.task + self._build_cache_key(self.build_discovery_invocation())
+
+    async def load_selection(self) -> tuple[list[Record], dict[str, Record]]:
+        """Return the catalog, and the entries that this start of the program must collect."""
+        request, key = self.request, self._build_run_key(self.request)
+        shared = await self.context.cache.get("catalog", [key]) if request.stream else {}
+        run, catalog = from_json(shared[key]) if shared else (None, [])
+        catalog = catalog if run == request.run else await self.load_catalog()
+        selected = self.select_entries(catalog)
+        if request.stream and request.stream not in selected:
+            raise Permanent(f"{self.options.program} no longer has this stream", code="source-missing")
+        selected = {request.stream: selected[request.stream]} if request.stream else selected
+        self.schemas = {name: self.parse_catalog_stream(entry).schema for name, entry in selected.items()}
+        is_first_increment = request.mode == "incremental" and request.since is None
+        if is_first_increment and len({schema.key for schema in self.schemas.values()}) > 1:
+            await self.context.alert(
+                "the streams have different primary keys, but with combine_streams the sink upserts only by its own "
+                "key; use one task for each key, or let the sink append"
+            )
+        return catalog, selected
 
     async def warm_up(self) -> None:
         """Discover the catalog. The run's second start of the program cannot happen early, because it reads records."""
@@ -243,7 +334,7 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
             await self.context.cache.put("catalog", {self._build_cache_key(invocation): to_json(entries)}, ttl=ttl)
         return entries
 
-    def match_streams(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> list[Record]:
+    def match_streams(self, entries: Sequence[Record], option: str, patterns: Iterable[str]) -> dict[str, Record]:
         """Return the entries whose names match. Raises Permanent if a pattern of this option matches none."""
         named = {self.parse_catalog_stream(entry).name: entry for entry in entries}
         chosen: set[str] = set()
@@ -254,7 +345,7 @@ class CatalogSource(ProgramSource[CatalogOptionsT]):
                     code="source-missing",
                 )
             chosen.update(names)
-        return [entry for name, entry in named.items() if name in chosen]
+        return {name: entry for name, entry in named.items() if name in chosen}
 
 
 def _load_checkpoint(context: CollectContext) -> ProgramCheckpoint:
@@ -268,12 +359,12 @@ def _load_checkpoint(context: CollectContext) -> ProgramCheckpoint:
             return ProgramCheckpoint(state=to_json(user_state).decode())
 
 
-def parse_message(line: bytes) -> Record | Rejected:
-    """Parse the JSON object in a line. Python programs print NaN and Infinity, which become null."""
+def parse_message(line: bytes, convert_constant: Callable[[str], Any] = str) -> Record | Rejected:
+    """Parse the JSON object in a line. `convert_constant` gets the NaN and Infinity that Python programs print."""
     message = messages.decode_message(line, "json")
     if isinstance(message, Rejected):
         with contextlib.suppress(ValueError, RecursionError):
-            if isinstance(lenient := decode_json(line.removeprefix(codecs.BOM_UTF8)), dict):
+            if isinstance(lenient := decode_json(line.removeprefix(codecs.BOM_UTF8), convert_constant), dict):
                 return lenient
     return message
 
@@ -284,16 +375,3 @@ def handle_stray_line(line: Rejected, process: ProgramProcess) -> RecordMessage 
         return RecordMessage("", line)
     process.handle_log_line(line.raw)
     return None
-
-
-def parse_field_kinds(schema: Mapping[str, Any]) -> dict[str, str]:
-    """Map field to type, for the fields of a JSON Schema that have one type besides null."""
-    field_kinds = {}
-    for name, field in (schema.get("properties") or {}).items():
-        named = field.get("type", []) if isinstance(field, dict) else []
-        match [type_name for type_name in (named if isinstance(named, list) else [named]) if type_name != "null"]:
-            case ["string"]:
-                field_kinds[name] = _FORMATS.get(field.get("format"), "text")
-            case [str(type_name)] if type_name in _KINDS:
-                field_kinds[name] = _KINDS[type_name]
-    return field_kinds

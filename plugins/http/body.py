@@ -12,6 +12,7 @@ import json
 import re
 import zlib
 from codecs import BOM_UTF8 as BOM
+from collections.abc import Callable
 from typing import Any, Literal
 from xml.etree import ElementTree as ET
 
@@ -74,14 +75,14 @@ def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
     return "xml" if body.lstrip(BOM + b" \t\r\n")[:1] == b"<" else "json"
 
 
-def decode_json(data: bytes) -> Any:
-    """Decode JSON without losing digits: a decimal that no float holds stays text. NaN and Infinity become null."""
+def decode_json(data: bytes, parse_constant: Callable[[str], Any] = lambda _: None) -> Any:
+    """Decode JSON without losing digits: a decimal that no float holds stays text. By default NaN becomes null."""
     try:
         return _exact_decoder.decode(data) if has_long_numbers(data) else msgspec.json.decode(data)
     except msgspec.DecodeError:
         if not re.search(rb"\b(NaN|Infinity)\b", data):
             raise
-        return json.loads(data, parse_constant=lambda _: None, parse_float=_parse_float)
+        return json.loads(data, parse_constant=parse_constant, parse_float=_parse_float)
 
 
 def _parse_float(text: str) -> float | str:

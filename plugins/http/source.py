@@ -23,13 +23,17 @@ from collect_node.plugin import (
     PluginContext,
     Position,
     Record,
+    Schema,
     ShardPlan,
     Source,
     Stream,
 )
+from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.ordering import NUMBER, split_range, to_sort_key, unwrap_cursor
+from collect_node.plugin.types import Field
+from collect_node.plugin.values import infer_type
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
 from plugins.http.levels import NestedEndpoints, omit_keys
@@ -40,7 +44,6 @@ from plugins.http.template import TemplateValues, find_placeholders, render_temp
 from plugins.selection import slice_range
 
 DONE: PageState = {"done": True}
-_TYPE_NAMES: dict[type, str] = {str: "text", bool: "boolean", list: "list", dict: "object"}
 
 
 class TimeWindow(NamedTuple):
@@ -86,11 +89,11 @@ class HttpSource(Source[HttpOptions]):
 
     async def discover(self) -> list[Stream]:
         records = await self._sample_records()
-        values = {name: value for record in records for name, value in record.items() if value is not None}
-        fields = {name: _TYPE_NAMES.get(type(value), "number") for name, value in values.items()}
+        columns = transpose_records(records)
+        fields = tuple(Field(name, infer_type(values), inferred=True) for name, values in columns.items())
         name = self.options.stream or URL(self.options.url).path.rstrip("/").rpartition("/")[2]
         ids = {to_text(record["id"]) for record in records if record.get("id") is not None}
-        return [Stream(name=name, fields=fields, key=("id",) if 0 < len(ids) == len(records) else ())]
+        return [Stream(name=name, schema=Schema(fields, ("id",) if 0 < len(ids) == len(records) else ()))]
 
     async def _sample_records(self) -> list[Record]:
         """Return the first records of the source. Requests that name a time ask for the last 24 hours."""

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Stream
+from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Schema, Stream
 from collect_node.plugin.options import about
 from plugins.messages import decode_message
 from plugins.redis.connection import Client, RedisBaseSource, RedisOptions, build_decoder, decode_fields
@@ -39,7 +39,7 @@ class RedisSource(RedisBaseSource[RedisKeysOptions]):
 
     async def discover(self) -> list[Stream]:
         async with self._connection as redis:
-            return [Stream(name=self.options.keys, key=("_key",), records=await redis.dbsize())]
+            return [Stream(name=self.options.keys, schema=Schema(key=("_key",)), records=await redis.dbsize())]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield a batch for each page. It may have no records: Redis applies the pattern after it fetches a page."""

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectContext, Dropped, Stream
+from collect_node.plugin import Batch, CollectContext, Dropped, Schema, Stream
 from collect_node.plugin.options import Idle, about, formerly
 from plugins.messages import to_idle_seconds
 from plugins.redis.connection import (
@@ -54,7 +54,7 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
     async def discover(self) -> list[Stream]:
         async with self._connection as redis:
             _, count = await self._read_stream_info(redis)
-            return [Stream(name=self.options.key, key=("_id",), records=count)]
+            return [Stream(name=self.options.key, schema=Schema(key=("_id",)), records=count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield entries until the stream has been idle for a while."""

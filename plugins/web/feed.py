@@ -20,6 +20,7 @@ from yarl import URL
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginOptions, Record, Retryable, Source
 from collect_node.plugin.options import MaybeSecret, about, check_headers, require_package
+from collect_node.plugin.types import build_schema
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
@@ -33,7 +34,7 @@ MAX_ENTRIES = 20_000
 """Entries of a feed. Each takes 9 bytes of the position, and no fact may be larger than 1 MiB."""
 _CLOSING_TAG = re.compile(rb"</(\w+:)?(rss|feed|rdf)\s*>", re.IGNORECASE)
 _REFERENCES = re.compile(rb"(?:&#(?:\d{5,20}|x[\da-f]{4,20});)+", re.IGNORECASE)
-_TIME_FIELDS = {"published": "timestamp", "updated": "timestamp"}
+_SCHEMA = build_schema(published="timestamp", updated="timestamp")
 
 
 class FeedOptions(PluginOptions, kw_only=True):
@@ -74,7 +75,7 @@ class FeedSource(Source[FeedOptions]):
         new = [record for entry_hash, record in entries.items() if entry_hash not in seen]
         departed = [entry_hash for entry_hash in seen if entry_hash not in entries]
         end = [" ".join([*entries, *departed[: max(REMEMBERED_ENTRIES, len(seen) - len(entries))]])]
-        yield Batch(self.options.stream, new, None, end, len(response.body), fields=_TIME_FIELDS)
+        yield Batch(self.options.stream, new, None, end, len(response.body), schema=_SCHEMA)
 
     async def _fetch_feed(self) -> HttpResponse:
         options = self.options

@@ -26,6 +26,8 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.context import Program
 from collect_node.plugin.testing import FolderRoots, MemoryMetrics, make_context
+from collect_node.plugin.types import build_schema
+from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
@@ -62,13 +64,13 @@ def bridge(tmp_path: Path) -> Bridge:
     return Bridge(tmp_path)
 
 
-def shard(resume: Any = None, since: Any = None) -> CollectContext:
-    request = CollectRequest(task="t", run="r", since=since and Since("", since))
+def shard(resume: Any = None, since: Any = None, stream: str = "") -> CollectContext:
+    request = CollectRequest(task="t", run="r", since=since and Since("", since), stream=stream)
     return CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume, batch_records=1)
 
 
-async def read_batches(source: Any, resume: Any = None, since: Any = None) -> list[Batch]:
-    return [batch async for batch in source.collect(shard(resume, since))]
+async def read_batches(source: Any, resume: Any = None, since: Any = None, stream: str = "") -> list[Batch]:
+    return [batch async for batch in source.collect(shard(resume, since, stream))]
 
 
 def list_ids(batches: list[Batch]) -> list[int]:
@@ -96,7 +98,7 @@ async def test_a_failure_has_the_programs_words_and_no_half_record(bridge: Bridg
     lines = ['{"id": NaN}', "no JSON", '{"id": 2']
     source = await bridge.make_plugin(ExecSource, config={"print": lines, "log": log, "status": 3})
     batches = source.collect(shard())
-    assert (await anext(batches)).records == [{"id": None}]
+    assert (await anext(batches)).records == [{"id": "nan"}]
     assert (await anext(batches)).rejected[0].raw == "no JSON"
     with pytest.raises(Retryable, match="it ended with exit status 3: CRITICAL no access"):
         await anext(batches)
@@ -217,7 +219,7 @@ async def test_a_tap_gets_its_catalog_and_state_but_no_other_secret(
         TapSource, config=config, streams=["o*"], metadata={"orders": method}, catalog_ttl=60
     )
     first, *_, last = await read_batches(tap)
-    assert (first.stream, first.records, first.fields["at"]) == ("orders", [{"id": 1}], "timestamp")
+    assert (first.stream, first.records, str(first.schema.fields[1].type)) == ("orders", [{"id": 1}], "timestamp")
     await read_batches(tap, since=last.end)
     assert bridge.given["state"] == {"orders": 1}
     chosen = [entry["metadata"][0]["metadata"] for entry in bridge.given["catalog"]["streams"]]
@@ -260,7 +262,7 @@ async def test_a_target_gets_a_schema_and_a_part_for_each_commit(bridge: Bridge)
     await sink.open(SinkContext(task="t", run="r", shard="0", key=["id"]))
     records: list[dict[str, Any]] = [{"id": 1, "price": 2}, {"id": 2, "price": 2.5, "count": None}]
     for end in (1, 2):
-        await sink.write(Batch("orders", records, None, end, fields={"count": "integer"}))
+        await sink.write(Batch("orders", records, None, end, schema=build_schema(count="integer", day="date")))
         await sink.commit(None, Checkpoint(end))
     await sink.write(Batch("orders", records, 2, 3))
     await sink.shutdown()
@@ -269,8 +271,9 @@ async def test_a_target_gets_a_schema_and_a_part_for_each_commit(bridge: Bridge)
     types = {name: field["type"][0] for name, field in head["schema"]["properties"].items()}
     assert (head["key_properties"], types) == (
         ["id"],
-        {"id": "integer", "price": "number", "count": "integer"},
+        {"id": "integer", "price": "number", "count": "integer", "day": "string"},
     )
+    assert head["schema"]["properties"]["day"]["format"] == "date"
     assert rest == [{"type": "RECORD", "stream": "orders", "record": record} for record in records]
 
 
@@ -310,3 +313,70 @@ async def test_a_run_takes_the_catalog_that_was_read_just_before(
     ):
         await step(tap)
         assert bridge.metrics.counts["it:starts"] == starts
+
+
+@pytest.mark.parametrize(
+    ("part", "expected", "legacy"),
+    [
+        ({"type": ["null", "integer"]}, "int64", "int64"),
+        ({"type": "number", "airbyte_type": "integer"}, "int64", "float64"),
+        ({"type": "number", "multipleOf": 0.01}, "decimal(38,2)", "float64"),
+        ({"type": "number", "multipleOf": 1e-38}, "decimal", "float64"),
+        ({"type": ["string", "number"], "format": "singer.decimal"}, "decimal", None),
+        ({"type": "string", "format": "date-time", "airbyte_type": "timestamp_without_timezone"}, "datetime", "timestamp"),
+        ({"type": "string", "format": "time", "airbyte_type": "time_with_timezone"}, "text", "text"),
+        ({"type": "string", "contentEncoding": "base64"}, "binary", "text"),
+        ({"type": "integer", "format": "date-time"}, "int64", "int64"),
+        ({"type": ["integer", "number"]}, "float64", None),
+        ({"type": ["integer", "string"]}, "json", None),
+        ({"anyOf": [{"type": "string", "format": "uuid"}, {"type": "null"}]}, "uuid", None),
+        ({"anyOf": [{"type": "string", "format": "date-time"}, {"type": ["string", "null"]}]}, "text", None),
+        ({"type": "array", "items": {"type": "integer"}}, "json", "json"),
+        ({}, None, None),
+        (True, None, None),
+    ],
+)
+def test_a_json_schema_gives_types(part: Any, expected: str | None, legacy: str | None) -> None:
+    for is_legacy, name in ((False, expected), (True, legacy)):
+        fields = parse_json_schema({"properties": {"a": part}}, (), legacy=is_legacy).fields
+        assert [str(field.type) for field in fields] == [name] * bool(name)
+
+
+async def test_a_legacy_task_keeps_null_for_nan_but_counts_it(bridge: Bridge) -> None:
+    changed: list[Any] = []
+    bridge.context = msgspec.structs.replace(
+        bridge.context, legacy=True, count_changed_values=lambda *change: changed.append(change)
+    )
+    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, config={"print": ['{"id": NaN}']}))) == [None]  # type: ignore[comparison-overlap]
+    assert changed == [("it", "NaN or infinity was stored as null", 1)]
+
+
+async def test_one_stream_of_a_tap_selects_its_parent_and_keeps_only_its_own_records(bridge: Bridge) -> None:
+    parent = [{"breadcrumb": [], "metadata": {"parent-tap-stream-id": "orders"}}]
+    catalog = {"streams": [*CATALOG["streams"], {"tap_stream_id": "db-items", "stream": "items", "metadata": parent}]}
+    lines = [{"type": "RECORD", "stream": name, "record": {"id": at}} for at, name in enumerate(("orders", "items"))]
+    tap = await bridge.make_plugin(TapSource, config={"catalog": catalog, "print": lines})
+    batches = await read_batches(tap, stream="db-items")
+    assert (list_ids(batches), {batch.stream for batch in batches}) == ([1], {"db-items"})
+    chosen = [entry["metadata"][0]["metadata"]["selected"] for entry in bridge.given["catalog"]["streams"]]
+    assert chosen == [True, False, True]
+    with pytest.raises(Permanent, match=r"'items', which is not in its catalog.*combine_streams"):
+        await read_batches(await bridge.make_plugin(TapSource, config={"catalog": CATALOG, "print": lines}), stream="orders")
+
+
+async def test_streams_that_share_a_state_are_not_run_apart(bridge: Bridge) -> None:
+    def configure(*columns: str) -> dict[str, Any]:
+        streams = [{"name": "a", "json_schema": {"properties": {name: {"type": "string"} for name in columns}}}]
+        state = {"type": "STATE", "state": {"type": "GLOBAL"}}
+        return {"catalog": {"type": "CATALOG", "catalog": {"streams": streams}}, "print": [state]}
+
+    log_based = {"users": {"replication-method": "LOG_BASED"}}
+    for source in (
+        await bridge.make_plugin(TapSource, config={"catalog": CATALOG}, metadata=log_based),
+        await bridge.make_plugin(TapSource, catalog="none"),
+        await bridge.make_plugin(AirbyteSource, config=configure("_ab_cdc_deleted_at")),
+    ):
+        with pytest.raises(Permanent, match="set combine_streams = true"):
+            await source.list_streams()
+    with pytest.raises(Permanent, match="one state for all streams"):
+        await read_batches(await bridge.make_plugin(AirbyteSource, config=configure()), stream="a")

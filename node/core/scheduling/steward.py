@@ -48,20 +48,21 @@ LIVE_TASK_COST = 20
 
 
 class Steward:
-    """`sharded(name)`: whether this source plugin splits its runs into shards."""
+    """`sharded(name)`: whether this source plugin splits its runs into shards. `resumes(name)`: `resumes_last_run`."""
 
     def __init__(
         self,
         scheduler: SchedulerState,
         *,
         sharded: Callable[[str], bool],
+        resumes: Callable[[str], bool],
         executor: Executor,
         slot_leases: SlotLeases,
     ) -> None:
         self.scheduler = scheduler
         self.leasing = Leasing(scheduler, executor, slot_leases)
         self.results = ResultRecorder(scheduler)
-        self._sharded, self._slot_leases = sharded, slot_leases
+        self._sharded, self._resumes, self._slot_leases = sharded, resumes, slot_leases
         self._dirty_slots: set[int] = set()
         self._dirty_batches: set[tuple[int, str]] = set()
         self._dirty_tasks: set[TaskKey] = set()
@@ -453,7 +454,8 @@ class Steward:
     def _start_run(self, task: LiveTask, request: RunRequest) -> LiveRun:
         """Start a run, or take over a run that an earlier steward started."""
         token = self.scheduler.ensure_claim(task.id.slot)
-        sharded = self._sharded(str(task.effective.spec.source["plugin"]))
+        source, combined = str(task.effective.spec.source["plugin"]), task.effective.spec.combine_streams
+        sharded = self._sharded(source) and not (self._resumes(source) and (combined or task.is_legacy))
         run = create_run(task, request, token, self.scheduler.wall_ms, sharded=sharded)
         task.run = run
         self.scheduler.unrecorded[task.id] = task

@@ -57,10 +57,12 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
 
 
 def _merge_states(older: StreamState, newer: StreamState) -> StreamState:
+    cursors = older.cursor, newer.cursor
+    last_position = older.cursor if newer.cursor is None else newer.cursor  # positions have no order
     published = max(older.published, newer.published)
     return replace(
         newer,
-        cursor=ordering.pick_higher(older.cursor, newer.cursor),
+        cursor=ordering.pick_higher(*cursors) if newer.plan.cursor_field else last_position,
         source_state=older.source_state | newer.source_state,
         published=published,
         published_with_records=max(older.published_with_records, newer.published_with_records),

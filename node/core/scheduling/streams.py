@@ -45,6 +45,8 @@ class RunStreams:
             else:
                 self._readers[stream].append(shard)
         self.concurrency = max(MIN_CONCURRENCY, max(map(len, self._readers.values()), default=0))
+        if any(plan.serial for plan in plans):
+            self.concurrency = 1
         self._reading = dict.fromkeys(self._readers)
         self._ready = deque[LiveShard]()
         self._publishing: list[LiveShard] = []
@@ -145,6 +147,8 @@ class RunStreams:
     def compute_cursor(self, name: str) -> Any:
         """Return the cursor that the stream has once this run is published."""
         plan = self.plans[name]
+        if plan.since is not None and not plan.cursor_field:
+            return self._readers[name][0].position
         highest = (shard.max_cursor for shard in self._readers[name])
         return None if plan.since is None else advance_cursor(plan.cursor, highest)
 

@@ -296,7 +296,10 @@ class LiveTask:
         if run is None or not self.effective.limits.rate:
             return None
         running = sum(shard is not run.step for shard in run.list_leased_shards())
-        return compute_rate_share(self.effective.limits, run.shards.open_count, running)
+        limits, shards = self.effective.limits, run.shards.open_count
+        if run.stream_runs is not None:
+            shards = min(shards, compute_concurrency(limits, run.stream_runs.concurrency))
+        return compute_rate_share(limits, shards, running)
 
     def update_shard_rates(self) -> dict[NodeId, list[tuple[JobKey, float]]]:
         """Update the shards whose share of the rate has changed enough. Returns the new rates of the jobs, by node."""

@@ -475,8 +475,9 @@ async def test_the_source_is_checked_and_described_with_its_first_page(api: Fake
     source = await api.make_source(params={"page": "{page}", "since": "{since:%Y-%m-%d}"})
     await source.check_connection()
     (stream,) = await source.discover()
-    assert (stream.name, stream.key) == ("items", ("id",))
-    assert stream.fields == {"id": "number", "ok": "boolean", "at": "text", "tags": "list", "in": "object"}
+    assert (stream.name, stream.schema.key) == ("items", ("id",))
+    types = {field.name: str(field.type) for field in stream.schema.fields}
+    assert types == {"id": "int64", "ok": "boolean", "at": "text", "tags": "json", "in": "json"}
     assert [request.query["since"] for request in api.requests] == ["2023-11-13"] * 2
     api.handler = respond_with(lambda: web.Response(status=401, text="who are you?"))
     with pytest.raises(Permanent, match="who are you"):

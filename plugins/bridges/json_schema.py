@@ -1,0 +1,109 @@
+"""Maps the JSON Schemas of Singer and Airbyte to types, and types to JSON Schemas."""
+
+from decimal import Decimal
+from typing import Any
+
+from collect_node.plugin import Record, Schema
+from collect_node.plugin.types import DECIMAL, FLOAT64, INT64, JSON, TEXT, Field, Type, parse_type
+from collect_node.plugin.values import MAX_INFERRED_DIGITS
+
+TYPE_BY_KEYWORD = {
+    ("airbyte_type", "integer"): "int64",
+    ("airbyte_type", "big_integer"): "decimal",
+    ("airbyte_type", "big_number"): "decimal",
+    ("airbyte_type", "timestamp_without_timezone"): "datetime",
+    ("airbyte_type", "timestamp_with_timezone"): "timestamp",
+    ("airbyte_type", "time_without_timezone"): "time",
+    ("airbyte_type", "time_with_timezone"): "text",
+    ("format", "singer.decimal"): "decimal",
+    ("format", "date-time"): "timestamp",
+    ("format", "date"): "date",
+    ("format", "time"): "time",
+    ("format", "uuid"): "uuid",
+    ("contentEncoding", "base64"): "binary",
+    ("type", "string"): "text",
+    ("type", "integer"): "int64",
+    ("type", "number"): "float64",
+    ("type", "boolean"): "boolean",
+    ("type", "object"): "json",
+    ("type", "array"): "json",
+}
+"""The first match decides. A number with `multipleOf` is a decimal, and a union of different types is json."""
+KEYWORDS_BY_KIND = {
+    "boolean": {"type": "boolean"},
+    **{f"{sign}int{bits}": {"type": "integer"} for sign in ("", "u") for bits in (8, 16, 32, 64)},
+    **{kind: {"type": "number"} for kind in ("float32", "float64")},
+    "decimal": {"type": "number", "format": "singer.decimal"},
+    **{kind: {"format": "date-time"} for kind in ("datetime", "timestamp")},
+    **{kind: {"format": kind} for kind in ("date", "time", "uuid")},
+    "binary": {"contentEncoding": "base64"},
+    **{kind: {"type": "object"} for kind in ("json", "struct")},
+    **{kind: {"type": "array"} for kind in ("list", "map")},
+}
+"""What a Singer target is told. The default `type` is string; the other keywords describe strings."""
+MAX_SCALE = 18
+"""Digits after the point. Taps give a column without a fixed scale a tiny `multipleOf`, such as 1e-38."""
+
+_NAME_BY_CLASS = {bool: "boolean", int: "integer", float: "number", Decimal: "number", list: "array", dict: "object"}
+_LEGACY_KEYWORDS = ({"type": "boolean"}, {"type": "integer"}, {"type": "number"}, {"format": "date-time"})
+
+
+def parse_json_schema(schema: Any, key: Any, *, legacy: bool) -> Schema:
+    """Return the fields that have a type. Programs often break their schemas, so no field is NOT NULL.
+
+    Numbers count as inferred: a fraction in an integer field then widens its column, and is not a dead letter.
+    """
+    properties = schema.get("properties") if isinstance(schema, dict) else None
+    parse = _parse_legacy_property if legacy else _parse_property
+    fields = [
+        Field(name, found, inferred=not legacy and found.kind in ("int64", "float64", "decimal"))
+        for name, part in (properties.items() if isinstance(properties, dict) else ())
+        if isinstance(part, dict) and (found := parse(part))
+    ]
+    return Schema(tuple(fields), () if legacy else (key,) if isinstance(key, str) else tuple(key or ()))
+
+
+def _list_type_names(part: Record) -> list[Any]:
+    named = part.get("type")
+    return [name for name in (named if isinstance(named, list) else [named]) if name not in ("null", None)]
+
+
+def _parse_property(part: Record) -> Type | None:
+    options = [option for option in part.get("anyOf") or part.get("oneOf") or () if isinstance(option, dict)]
+    found = {*map(_parse_property, options), *(_parse_variant({**part, "type": at}) for at in _list_type_names(part))}
+    found.discard(None)
+    if len(found) < 2:
+        return next(iter(found), None)
+    if all(option and option.kind in ("int64", "float64", "decimal") for option in found):
+        return FLOAT64 if found == {INT64, FLOAT64} else DECIMAL
+    return TEXT if all(_list_type_names(option) in ([], ["string"]) for option in (part, *options)) else JSON
+
+
+def _parse_variant(part: Record) -> Type | None:
+    """Parse a schema with a single `type`. A format such as date says nothing about a number or an object."""
+    for (keyword, value), name in TYPE_BY_KEYWORD.items():
+        applies = part["type"] == "string" or (part["type"] in ("integer", "number") and name in ("int64", "decimal"))
+        if part.get(keyword) == value and (applies or keyword == "type"):
+            step = part.get("multipleOf")
+            if name not in ("float64", "decimal") or type(step) not in (int, float, Decimal):
+                return parse_type(name)
+            scale = max(0, -int(Decimal(str(step)).normalize().as_tuple().exponent))
+            return Type("decimal", MAX_INFERRED_DIGITS, scale) if scale <= MAX_SCALE else DECIMAL
+    return None
+
+
+def _parse_legacy_property(part: Record) -> Type | None:
+    """Version 1.0.0 knew no unions, and only the formats date and date-time."""
+    names, is_dated = _list_type_names(part), part.get("format") in ("date", "date-time")
+    return _parse_variant({"type": names[0], "format": is_dated and part["format"]}) if len(names) == 1 else None
+
+
+def build_property(declared: Type | None, classes: set[type], *, legacy: bool) -> Record:
+    """Build the JSON Schema of a field. It allows the `classes` of its values, because targets check each record."""
+    keywords = KEYWORDS_BY_KIND.get(declared.kind if declared else "", {})
+    keywords = {} if legacy and keywords not in _LEGACY_KEYWORDS else keywords
+    wanted = keywords.get("type", "string")
+    names = {_NAME_BY_CLASS.get(value_class, "string") for value_class in classes - {type(None)}} or {wanted}
+    if "integer" in names and "number" in {*names, wanted}:
+        names = names - {"integer"} | {"number"}
+    return {**(keywords if names == {"string"} else {}), "type": [*sorted(names), "null"]}
