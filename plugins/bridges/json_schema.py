@@ -5,7 +5,6 @@ from typing import Any
 
 from collect_node.plugin import Record, Schema
 from collect_node.plugin.types import DECIMAL, FLOAT64, INT64, JSON, TEXT, Field, Type, parse_type
-from collect_node.plugin.values import MAX_INFERRED_DIGITS
 
 TYPE_BY_KEYWORD = {
     ("airbyte_type", "integer"): "int64",
@@ -41,6 +40,8 @@ KEYWORDS_BY_KIND = {
     **{kind: {"type": "array"} for kind in ("list", "map")},
 }
 """What a Singer target is told. The default `type` is string; the other keywords describe strings."""
+INT64_DIGITS = 19
+"""Digits before the point of a decimal. They leave room for more after it: most readers take 38 in all."""
 MAX_SCALE = 18
 """Digits after the point. Taps give a column without a fixed scale a tiny `multipleOf`, such as 1e-38."""
 
@@ -56,11 +57,12 @@ def parse_json_schema(schema: Any, key: Any, *, legacy: bool) -> Schema:
     properties = schema.get("properties") if isinstance(schema, dict) else None
     parse = _parse_legacy_property if legacy else _parse_property
     fields = [
-        Field(name, found, inferred=not legacy and found.kind in ("int64", "float64", "decimal"))
+        Field(name, parsed, inferred=not legacy and parsed.kind in ("int64", "float64", "decimal"))
         for name, part in (properties.items() if isinstance(properties, dict) else ())
-        if isinstance(part, dict) and (found := parse(part))
+        if isinstance(part, dict) and (parsed := parse(part))
     ]
-    return Schema(tuple(fields), () if legacy else (key,) if isinstance(key, str) else tuple(key or ()))
+    key = [key] if isinstance(key, str) else key or ()
+    return Schema(tuple(fields), () if legacy else tuple(key))
 
 
 def _list_type_names(part: Record) -> list[Any]:
@@ -70,12 +72,15 @@ def _list_type_names(part: Record) -> list[Any]:
 
 def _parse_property(part: Record) -> Type | None:
     options = [option for option in part.get("anyOf") or part.get("oneOf") or () if isinstance(option, dict)]
-    found = {*map(_parse_property, options), *(_parse_variant({**part, "type": at}) for at in _list_type_names(part))}
-    found.discard(None)
-    if len(found) < 2:
-        return next(iter(found), None)
-    if all(option and option.kind in ("int64", "float64", "decimal") for option in found):
-        return FLOAT64 if found == {INT64, FLOAT64} else DECIMAL
+    variants = {
+        *map(_parse_property, options),
+        *(_parse_variant({**part, "type": at}) for at in _list_type_names(part)),
+    }
+    variants.discard(None)
+    if len(variants) < 2:
+        return next(iter(variants), None)
+    if all(option and option.kind in ("int64", "float64", "decimal") for option in variants):
+        return FLOAT64 if variants == {INT64, FLOAT64} else DECIMAL
     return TEXT if all(_list_type_names(option) in ([], ["string"]) for option in (part, *options)) else JSON
 
 
@@ -88,7 +93,7 @@ def _parse_variant(part: Record) -> Type | None:
             if name not in ("float64", "decimal") or type(step) not in (int, float, Decimal):
                 return parse_type(name)
             scale = max(0, -int(Decimal(str(step)).normalize().as_tuple().exponent))
-            return Type("decimal", MAX_INFERRED_DIGITS, scale) if scale <= MAX_SCALE else DECIMAL
+            return Type("decimal", INT64_DIGITS + scale, scale) if scale <= MAX_SCALE else DECIMAL
     return None
 
 

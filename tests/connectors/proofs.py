@@ -122,7 +122,9 @@ async def test_tap_mysql_loses_nothing_when_killed(tmp_path: Path, mariadb: str,
     }
     async with make_mesh(tmp_path, "tap-mysql") as mesh:
         mode = "full" if method == "FULL_TABLE" else "incremental"
-        await submit_task(mesh.nodes[0], {**TASK, "mode": mode, "source": source, "combine_streams": method == "LOG_BASED"})
+        await submit_task(
+            mesh.nodes[0], {**TASK, "mode": mode, "source": source, "combine_streams": method == "LOG_BASED"}
+        )
         assert (task := await wait_for_end(mesh.nodes[0], "t")).state == "succeeded", task
         for first in range(2, COUNT, 700):
             numbers = f"seq_{first}_to_{min(first + 699, COUNT)}"

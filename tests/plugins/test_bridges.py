@@ -27,8 +27,8 @@ from collect_node.plugin import (
 from collect_node.plugin.context import Program
 from collect_node.plugin.testing import FolderRoots, MemoryMetrics, make_context
 from collect_node.plugin.types import build_schema
-from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.airbyte import AirbyteSource
+from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
 from plugins.option_decoding import OptionErrors, decode_options
@@ -320,10 +320,14 @@ async def test_a_run_takes_the_catalog_that_was_read_just_before(
     [
         ({"type": ["null", "integer"]}, "int64", "int64"),
         ({"type": "number", "airbyte_type": "integer"}, "int64", "float64"),
-        ({"type": "number", "multipleOf": 0.01}, "decimal(38,2)", "float64"),
+        ({"type": "number", "multipleOf": 0.01}, "decimal(21,2)", "float64"),
         ({"type": "number", "multipleOf": 1e-38}, "decimal", "float64"),
         ({"type": ["string", "number"], "format": "singer.decimal"}, "decimal", None),
-        ({"type": "string", "format": "date-time", "airbyte_type": "timestamp_without_timezone"}, "datetime", "timestamp"),
+        (
+            {"type": "string", "format": "date-time", "airbyte_type": "timestamp_without_timezone"},
+            "datetime",
+            "timestamp",
+        ),
         ({"type": "string", "format": "time", "airbyte_type": "time_with_timezone"}, "text", "text"),
         ({"type": "string", "contentEncoding": "base64"}, "binary", "text"),
         ({"type": "integer", "format": "date-time"}, "int64", "int64"),
@@ -347,7 +351,9 @@ async def test_a_legacy_task_keeps_null_for_nan_but_counts_it(bridge: Bridge) ->
     bridge.context = msgspec.structs.replace(
         bridge.context, legacy=True, count_changed_values=lambda *change: changed.append(change)
     )
-    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, config={"print": ['{"id": NaN}']}))) == [None]  # type: ignore[comparison-overlap]
+    assert list_ids(await read_batches(await bridge.make_plugin(ExecSource, config={"print": ['{"id": NaN}']}))) == [
+        None
+    ]
     assert changed == [("it", "NaN or infinity was stored as null", 1)]
 
 
@@ -361,7 +367,9 @@ async def test_one_stream_of_a_tap_selects_its_parent_and_keeps_only_its_own_rec
     chosen = [entry["metadata"][0]["metadata"]["selected"] for entry in bridge.given["catalog"]["streams"]]
     assert chosen == [True, False, True]
     with pytest.raises(Permanent, match=r"'items', which is not in its catalog.*combine_streams"):
-        await read_batches(await bridge.make_plugin(TapSource, config={"catalog": CATALOG, "print": lines}), stream="orders")
+        await read_batches(
+            await bridge.make_plugin(TapSource, config={"catalog": CATALOG, "print": lines}), stream="orders"
+        )
 
 
 async def test_streams_that_share_a_state_are_not_run_apart(bridge: Bridge) -> None:

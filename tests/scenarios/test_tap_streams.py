@@ -111,11 +111,12 @@ async def test_each_stream_has_its_own_types_key_and_state(tmp_path: Path) -> No
     ]
 
     def read_lake(stream: str, columns: str = "*") -> list[Any]:
-        return duckdb.sql(f"SELECT {columns} FROM '{mesh.root}/lake/{stream}/*.parquet' ORDER BY ALL").fetchall()
+        return duckdb.execute(f"SELECT {columns} FROM '{mesh.root}/lake/{stream}/*.parquet' ORDER BY ALL").fetchall()
 
     del orders[201]
     typed = [
-        (at["id"], Decimal(str(at["total"])), dt.date.fromisoformat(at["day"]), at["weight"], at["ratio"]) for at in orders
+        (at["id"], Decimal(str(at["total"])), dt.date.fromisoformat(at["day"]), at["weight"], at["ratio"])
+        for at in orders
     ]
     stored = select(mesh, "SELECT id, total, day, weight, ratio FROM orders ORDER BY id")
     assert [(row[0], Decimal(str(row[1])), dt.date.fromisoformat(row[2]), *row[3:]) for row in stored] == typed
