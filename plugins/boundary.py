@@ -6,17 +6,24 @@ rows again. Otherwise that would store duplicates, so the plan of a run notes th
 noted rows, and the next run collects only the others.
 
 If there are too many rows to note their keys, only their number is noted. The next run warns if that number has grown.
+
+With `lag`, the boundary widens from one value to the *overlap*: all values up to `lag` below the upper bound. A row of
+the overlap is noted by its key together with its cursor value, so each new version of it is collected. If there are too
+many, the next run compares a checksum, because a row that leaves the overlap would hide a late one in a count.
 """
 
 import base64
 import hashlib
+import zlib
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from collect_node.plugin import Position, Since, ordering
+from collect_node.plugin import Permanent, Position, Since, ordering
+from collect_node.plugin.values import to_json_value
 
 MAX_KEYS = 100_000
 """The most keys that a plan reads for one cursor value."""
@@ -42,7 +49,8 @@ class BoundaryState(msgspec.Struct, array_like=True):
 
     `value`: the upper bound of the run. `ties`: the keys of the rows with that value. `null_cursor`: the keys of the
     rows without a usable value. Both are None if they are unknown or too many. `tie_count`, `null_cursor_count`: the
-    number of these rows; version 1.0.0 did not save them.
+    number of these rows; version 1.0.0 did not save them. `low`: where the overlap begins; the ties are then all its
+    rows. `checksum`: that of the ties of an overlap.
     """
 
     value: Any = None
@@ -50,17 +58,37 @@ class BoundaryState(msgspec.Struct, array_like=True):
     null_cursor: Keys | None = None
     tie_count: int | None = None
     null_cursor_count: int | None = None
+    low: Any = None
+    checksum: int | None = None
 
 
 class KeyGroup(msgspec.Struct, omit_defaults=True):
     """Rows to collect by their keys, if they still have the cursor value `value`, or still have none if it is None.
 
-    `keys`: None stands for all rows with that value. `without`: keys to leave out.
+    `keys`: None stands for all rows with that value. `without`: keys to leave out. `low`: the group is an overlap,
+    with all values from this one to `value`. `above_cursor`: only its rows above the cursor, or only the others.
     """
 
     value: Any
     keys: Keys | None
     without: Keys = ""
+    low: Any = None
+    above_cursor: bool | None = None
+
+    @property
+    def first_value(self) -> Any:
+        return self.value if self.low is None else self.low
+
+    def build_value_filter(self, since: Since) -> Callable[[Any], bool]:
+        """Return a test for the cursor values of the group, however they are spelled."""
+        at_least = ordering.build_cursor_filter(self.first_value, inclusive=True)
+        too_high = ordering.build_cursor_filter(self.value)
+        is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
+        return lambda value: at_least(value) and not too_high(value) and self.above_cursor in (None, is_new(value))
+
+    def identify_row(self, key: Position, value: Any) -> Position:
+        """Return what `keys` holds for a row with this key and cursor value."""
+        return key if self.low is None else [key, ordering.to_canonical(to_json_value(value))]
 
     def build_key_filter(self) -> Callable[[Position], bool]:
         """Return a function that tells whether a key belongs to the group."""
@@ -74,9 +102,11 @@ class KeyList(msgspec.Struct):
 
     keys: list[Position] = []
     count: int = 0
+    checksum: int = 0
 
     def add(self, key: Position) -> None:
         self.count += 1
+        self.checksum += zlib.crc32(msgspec.json.encode(key))
         if self.count <= MAX_KEYS:
             self.keys.append(key)
 
@@ -85,32 +115,68 @@ class KeyList(msgspec.Struct):
         return _compact_keys(self.keys) if self.count <= MAX_KEYS else None
 
 
-class BoundaryRows(NamedTuple):
-    """The rows that have the value of the cursor, the value of the upper bound, and no usable value."""
+class BoundaryRows:
+    """The rows at the cursor, at the upper bound, and without a usable value. `last_state`: that of the previous run.
 
-    at_cursor: KeyList
-    at_bound: KeyList
-    null_cursor: KeyList
+    Overlaps may share rows, so one scan must find both. Otherwise a row could be noted without being collected.
+    """
+
+    def __init__(self, since: Since, bound: Any, last_state: BoundaryState) -> None:
+        if since.lag and ordering.is_text_cursor(bound):
+            problem = f"lag needs times or numbers, but {since.field!r} holds text such as {bound!r}"
+            raise Permanent(f"{problem}; choose another field, or remove lag", code="field")
+        self.cursor_group = KeyGroup(since.value, None)
+        if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
+            self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)
+        self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
+        self.at_cursor, self.at_bound, self.null_cursor = KeyList(), KeyList(), KeyList()
+        ends = [(self.cursor_group, self.at_cursor)] * (since.value is not None)
+        ends += [(self.bound_group, self.at_bound)] * (bound is not None)
+        self.groups = [group for group, _ in ends]
+        self.has_overlap = any(group.low is not None for group in self.groups)
+        self._tests = [(group.build_value_filter(since), group, keys) for group, keys in ends]
+
+    def add_row(self, key: Position, value: Any) -> None:
+        """Note a row with a usable value, if it is at the boundary."""
+        for has_value, group, keys in self._tests:
+            if has_value(value):
+                keys.add(group.identify_row(key, value))
 
 
 class BoundaryPlan(NamedTuple):
-    """What a run does at its boundary. `unidentified`: the number of new rows that cannot be told from old ones."""
+    """What a run does at its boundary. `unidentified`: the number of new rows that cannot be told from old ones.
+
+    `overflowed`: the last overlap had too many rows to note, and has changed since.
+    """
 
     state: BoundaryState
     groups: list[KeyGroup]
     unidentified: int = 0
+    overflowed: bool = False
 
     @property
     def covers_bound(self) -> bool:
-        """Whether a group has the rows at the upper bound, so that the other shards must leave them out."""
+        """Whether a group has the rows at `end`, so that the other shards must leave them out."""
         return self.state.ties is not None
 
+    @property
+    def end(self) -> Any:
+        """The value at which the other shards end."""
+        return self.state.low if self.covers_bound and self.state.low is not None else self.state.value
+
     def describe_loss(self, source: str, field: str) -> str:
+        """Return the text of the alert, or "" if no row can be missing."""
+        if self.overflowed:
+            return (
+                f"{source}: late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} "
+                "within lag of the cursor, which is too many to remember, and these rows have changed. Shorten lag or "
+                "give every sink a key, then run the task with --full-refresh"
+            )
         return (
             f"{source}: {self.unidentified} new rows may be missing from the copy. They have the same {field!r} as "
             "rows that were already collected, and their keys are not unique or too many to remember. Give every "
             "sink a key, or use a more precise cursor field"
-        )
+        ) * bool(self.unidentified)
 
 
 def find_future_limit(now: float) -> str:
@@ -118,45 +184,41 @@ def find_future_limit(now: float) -> str:
     return f"{datetime.fromtimestamp(now, UTC) + MAX_AHEAD:%Y-%m-%d}"
 
 
-def build_equality_test(value: Any) -> Callable[[Any], bool]:
-    """Return a test for the values that are equal to a cursor value, however they are spelled."""
-    at_least, above = ordering.build_cursor_filter(value, inclusive=True), ordering.build_cursor_filter(value)
-    return lambda other: at_least(other) and not above(other)
-
-
-def plan_boundary(since: Since, bound: Any, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
-    """Decide which rows a run collects by key. `bound`: its upper bound. `last_state`: that of the previous run."""
-    state = BoundaryState(
-        bound,
-        rows.at_bound.compact_keys(),
-        rows.null_cursor.compact_keys(),
-        rows.at_bound.count,
-        rows.null_cursor.count,
+def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
+    """Decide which rows a run collects by key. `last_state`: that of the previous run."""
+    bound, low = rows.bound_group.value, rows.bound_group.low
+    keys, counts = (
+        (rows.at_bound.compact_keys(), rows.null_cursor.compact_keys()),
+        (rows.at_bound.count, rows.null_cursor.count),
     )
-    groups, unidentified = [], 0
-    cursor, previous = ordering.to_sort_key(since.value), ordering.to_sort_key(last_state.value)
-    if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
-        groups.append(KeyGroup(bound, state.ties))
+    state = BoundaryState(bound, *keys, *counts, low, None if low is None else rows.at_bound.checksum)
+    groups, unidentified, overflowed = list[KeyGroup](), 0, False
+    cursor, previous = ordering.to_sort_key(rows.cursor_group.value), ordering.to_sort_key(last_state.value)
     if not since.inclusive and cursor and previous and previous[0] == cursor[0] and previous <= cursor:
         collected, count = (last_state.ties, last_state.tie_count) if previous == cursor else ([], 0)
         unidentified += _count_unidentified_rows(rows.at_cursor, collected, count)
+        overflowed = collected is None and last_state.checksum not in (None, rows.at_cursor.checksum)
         if collected is not None:
-            saved_keys = state.ties if ordering.to_sort_key(bound) == cursor else None
-            groups += _group_new_rows(since.value, rows.at_cursor, collected, saved_keys)
+            saved_keys = state.ties if ordering.to_sort_key(bound) == cursor and not rows.has_overlap else None
+            groups += _group_new_rows(rows.cursor_group, rows.at_cursor, collected, saved_keys)
+    if rows.has_overlap and groups and groups[0].keys is None:  # it may collect rows that this plan has not seen
+        state.ties = None
+    if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
+        groups.insert(0, KeyGroup(bound, state.ties, low=low, above_cursor=None if low is None else True))
     if state.null_cursor:
         collected = last_state.null_cursor or []
         unidentified += _count_unidentified_rows(rows.null_cursor, collected, last_state.null_cursor_count)
-        groups += _group_new_rows(None, rows.null_cursor, collected, state.null_cursor)
-    return BoundaryPlan(state, groups, unidentified)
+        groups += _group_new_rows(KeyGroup(None, None), rows.null_cursor, collected, state.null_cursor)
+    return BoundaryPlan(state, groups, unidentified, overflowed)
 
 
-def _group_new_rows(value: Any, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:
-    """Return the group of the rows that were not collected yet, if any. `all_keys`: the keys of all `rows`."""
+def _group_new_rows(group: KeyGroup, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:
+    """Narrow the group to the rows that were not collected yet, if any. `all_keys`: the keys of all `rows`."""
     is_collected = _build_membership_test(collected)
     new = _compact_keys([key for key in rows.keys if not is_collected(key)]) if rows.count <= MAX_KEYS else None
     if new is None:
-        return [KeyGroup(value, all_keys, without=collected)]
-    return [KeyGroup(value, new)] if new else []
+        return [replace(group, keys=all_keys, without=collected)]
+    return [replace(group, keys=new)] if new else []
 
 
 def _count_unidentified_rows(rows: KeyList, collected: Keys | None, count: int | None) -> int:

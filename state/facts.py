@@ -203,6 +203,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     checked: the steward had the sinks checked against the earlier runs, which version 1.0.0 did not.
     sink_generation: set if that check stopped the run: the newest generation in the sink.
     crashes: how often the task has hung or crashed a worker of its own since its last progress.
+    load_ms: see `PluginContext.load_time`.
     """
 
     token: Token
@@ -224,6 +225,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     checked: bool = False
     sink_generation: BoundedInt | None = None
     crashes: BoundedInt = 0
+    load_ms: Millis = 0
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):

@@ -121,6 +121,7 @@ class Source(Plugin[OptionsT]):
             "incremental" without an [incremental] table. It must plan one shard for each stream. If it `has_streams`,
             they run one at a time by default, and `has_field` gets an empty field and tells which of them can continue.
         tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
+        deduplicates_overlap: The source honours `Since.lag`, so a task may set `lag` although a sink has no key.
         limits_own_rate: The source awaits `context.budget.take()` before each request. Otherwise the node applies the
             task's rate limit, to records.
         counted_positions: The numbers in positions count bytes, records or pages, so `collect erase` does not mistake
@@ -144,6 +145,7 @@ class Source(Plugin[OptionsT]):
     deterministic: ClassVar[bool] = True
     resumes_last_run: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
+    deduplicates_overlap: ClassVar[bool] = False
     limits_own_rate: ClassVar[bool] = False
     counted_positions: ClassVar[bool] = False
     default_batch_records: ClassVar[int] = 2000

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -177,6 +178,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         network: These rules, for other connections.
         programs: The programs that the plugin may start, by name.
         known_fields: For transforms: stream -> the fields that published runs have reported as `new_fields`.
+        run: For transforms: the id of the run. A retry has the id of the run that it continues.
+        load_time: For transforms: when that run began, in UTC. It rises from run to run, even if a clock is set back.
         isolated: The task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
         secrets: The secrets in `options`. A plugin whose server may repeat them must keep them out of its records.
         max_download: The most bytes that the plugin may copy from one response into a temporary file.
@@ -207,6 +210,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     cache: Cache = NO_CACHE
     programs: Mapping[str, Program] = {}
     known_fields: Mapping[str, Sequence[str]] = {}
+    run: str = ""
+    load_time: datetime | None = None
     isolated: bool = False
     secrets: SecretHosts = {}
     max_download: int = MAX_DOWNLOAD

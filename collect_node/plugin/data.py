@@ -166,6 +166,7 @@ class Since(msgspec.Struct, frozen=True):
         value: Collect the records above this value; None: all. If `field` is "", the position where the last run ended.
         inclusive: Also collect the records that equal `value`.
         keyed: Every sink recognises records by a key, so collecting a record again does no harm.
+        lag: Set unless `keyed`: also collect the records up to this far below `value` that no run has collected yet.
 
     """
 
@@ -173,6 +174,7 @@ class Since(msgspec.Struct, frozen=True):
     value: Any = None
     inclusive: bool = False
     keyed: bool = False
+    lag: float = 0
 
 
 class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):

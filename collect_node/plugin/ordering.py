@@ -395,6 +395,7 @@ def move_back(value: Any, amount: float) -> Any:
         return value
     if isinstance(key[1], LongNumber):
         return to_canonical(Context(MAX_PREC).subtract(key[1].digits, _to_decimal(amount)))
+    amount = int(amount) if amount == int(amount) else amount  # a float would round a large integer
     return from_sort_key((key[0], key[1] - (round(amount * 1e9) if key[0] == INSTANT else amount)))
 
 

@@ -76,7 +76,7 @@ class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, 
         Seconds | None,
         about(
             "How far each run goes back before the last value, to find records that arrived late. "
-            "Every sink needs a `key`.",
+            "Every sink needs a `key`, unless the source is `sql` or `mongodb`.",
             "1m",
         ),
     ] = None

@@ -289,7 +289,7 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
         stream = _keep_published_settings(plugins, stream, state.plan)
     narrowed, since = plugins.derive_plugins(replace(job, stream=stream)), job.since
     if since is not None and narrowed.spec.incremental is not None:
-        if narrowed.spec.incremental.lag and not has_keys_in_all_sinks(narrowed.spec):
+        if narrowed.spec.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.spec)):
             raise Permanent(f"lag needs a key, and {stream.warnings[0]}; set key in [sink], or remove lag", code="key")
         if not since.inclusive:  # the steward does not know the key
             since = Since(since.field, *compute_lower_bound(narrowed.spec, since.value))
@@ -326,7 +326,7 @@ async def choose_stream(plugins: JobPlugins, source: Source, name: str, label: s
     cursor = state.cursor if state and state.plan.generation == stream.generation else None
     if narrowed.incremental is None:
         return replace(stream, cursor=cursor, since=(cursor, False), warnings=warnings)
-    if narrowed.incremental.lag and not has_keys_in_all_sinks(narrowed):
+    if narrowed.incremental.lag and not (source.deduplicates_overlap or has_keys_in_all_sinks(narrowed)):
         warnings.append("lag does not apply, because it has no key")
     return replace(stream, cursor=cursor, since=compute_lower_bound(narrowed, cursor), warnings=warnings)
 

@@ -5,6 +5,7 @@ import shlex
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -192,7 +193,10 @@ class JobPlugins:
         plugin_class = self._host.registry.get_transform(str(table["plugin"]))
         transform = plugin_class()
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
-        await transform.initialize(msgspec.structs.replace(context, known_fields=self.job.known))
+        job, began = self.job, datetime.fromtimestamp(self.job.load_ms / 1000 or self._host.clock(), UTC)
+        await transform.initialize(
+            msgspec.structs.replace(context, known_fields=job.known, run=job.sink_run, load_time=began)
+        )
         return transform
 
     def set_rate(self, rate: float) -> None:
@@ -238,7 +242,8 @@ class JobPlugins:
         return True
 
     def build_request(self) -> CollectRequest:
-        job, keyed = self.job, has_keys_in_all_sinks(self.spec)
+        job, keyed, section = self.job, has_keys_in_all_sinks(self.spec), self.spec.incremental
+        lag = 0 if keyed or section is None else float(section.lag or 0)
         sinks = [self._host.registry.get_sink(str(table["plugin"])) for table in self.spec.sink]
         return CollectRequest(
             task=job.key.task,
@@ -246,7 +251,7 @@ class JobPlugins:
             mode=job.mode,
             range=job.range,
             ranges=job.ranges,
-            since=None if job.since is None else msgspec.structs.replace(job.since, keyed=keyed),
+            since=None if job.since is None else msgspec.structs.replace(job.since, keyed=keyed, lag=lag),
             hints=job.hints,
             source_state=job.notes,
             replaced_positions=job.replaced,

@@ -261,7 +261,8 @@ class SpecChecker:
                     value=table["path"],
                     remedy="write into another folder",
                 )
-        _check_lag(spec, plugins.registry, problems, source_keys=knows_keys(source or Source))
+        if source is None or not source.deduplicates_overlap:
+            _check_lag(spec, plugins.registry, problems, source_keys=knows_keys(source or Source))
         if source is not None and not problems.has_error_at("/source"):
             check_streams(spec, source, plugins, problems, placed=placed, single=single)
 

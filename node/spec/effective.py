@@ -91,6 +91,7 @@ def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
         and b'"secret"' not in text
         and b'"program"' not in text
         and b"{stream}" not in text
+        and b"{load_time}" not in text
         and b'"on_partition"' not in text  # the default is left out of the spec
     )
     sinks = tuple(str(sink.get("plugin")) for sink in spec.sink)

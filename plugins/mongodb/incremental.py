@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Batch, Record, Rejected, Since, ordering
-from plugins.boundary import BoundaryRows, KeyGroup, KeyList, build_equality_test
+from plugins.boundary import BoundaryRows, KeyGroup
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.queries import MongoFilter, match_range_superset
 from plugins.mongodb.values import decode_documents
@@ -41,7 +41,7 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
             return match_range_superset(since.field, since.value)
         if self.group.value is None:
             return match_range_superset(since.field, self.max_time)
-        return match_range_superset(since.field, self.group.value, self.group.value)
+        return match_range_superset(since.field, self.group.first_value, self.group.value)
 
 
 class WindowFilter:
@@ -55,7 +55,7 @@ class WindowFilter:
 
     def filter_batch(self, batch: Batch) -> None:
         if self._window.group is not None:
-            self._keep_group_documents(batch, self._window.group.value)
+            self._keep_group_documents(batch, self._window.group)
             return
         kept, future, values = list[Record](), list[Record](), list[Any]()
         for record in batch.records:
@@ -74,16 +74,16 @@ class WindowFilter:
             reason = f"the time in {self._since.field!r} lies in the future; give every sink a key to collect it"
             batch.rejected = [*batch.rejected, *(Rejected(record, reason, "no-cursor") for record in future)]
 
-    def _keep_group_documents(self, batch: Batch, value: Any) -> None:
+    def _keep_group_documents(self, batch: Batch, group: KeyGroup) -> None:
         assert self._has_key is not None
-        has_value, field = self._is_future if value is None else build_equality_test(value), self._since.field
+        has_value = self._is_future if group.value is None else group.build_value_filter(self._since)
         batch.records = [
             record
-            for record in batch.records
-            if self._has_key(record["_id"]) and has_value(ordering.get_field(record, field))
+            for record, value in zip(batch.records, ordering.get_column(batch.records, self._since.field), strict=True)
+            if has_value(value) and self._has_key(group.identify_row(record["_id"], value))
         ]
         batch.rejected = ()  # the other shards report them
-        batch.max_cursor = "" if value is None else None
+        batch.max_cursor = "" if group.value is None else None
 
 
 async def find_upper_bound(collection: Collection, user_filter: MongoFilter, since: Since, max_time: str) -> Any:
@@ -111,24 +111,17 @@ async def find_upper_bound(collection: Collection, user_filter: MongoFilter, sin
 
 
 async def find_boundary_documents(
-    collection: Collection, user_filter: MongoFilter, since: Since, window: CursorWindow
-) -> BoundaryRows:
-    """Find the ids of the documents at the cursor and at the upper bound, and of those far in the future."""
-    result, field = BoundaryRows(KeyList(), KeyList(), KeyList()), since.field
-    ends = [end for end in ((since.value, result.at_cursor), (window.bound, result.at_bound)) if end[0] is not None]
-    tests = [(ordering.build_cursor_filter(window.max_time, inclusive=True), result.null_cursor)]
-    tests += [(build_equality_test(value), keys) for value, keys in ends]
-    filters = [
-        match_range_superset(field, window.max_time),
-        *(match_range_superset(field, value, value) for value, _ in ends),
-    ]
-    query = {"$and": [user_filter, {"$or": filters}]}
+    collection: Collection, user_filter: MongoFilter, field: str, result: BoundaryRows, max_time: str
+) -> None:
+    """Fill `result` with the ids of the documents at the cursor, at the upper bound, and far in the future."""
+    is_future = ordering.build_cursor_filter(max_time, inclusive=True)
+    filters = [match_range_superset(field, group.first_value, group.value) for group in result.groups]
+    query = {"$and": [user_filter, {"$or": [match_range_superset(field, max_time), *filters]}]}
     async for page in _decode_batches(collection.find_raw_batches(query, {field: 1})):
-        for record in page:
-            for has_value, keys in tests:
-                if has_value(ordering.get_field(record, field)):
-                    keys.add(record["_id"])
-    return result
+        for record, value in zip(page, ordering.get_column(page, field), strict=True):
+            if is_future(value):
+                result.null_cursor.add(record["_id"])
+            result.add_row(record["_id"], value)
 
 
 async def _decode_batches(cursor: Any) -> AsyncIterator[list[Record]]:

@@ -34,7 +34,7 @@ from collect_node.plugin import (
     Stream,
 )
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
-from plugins.boundary import BoundaryState, find_future_limit, plan_boundary
+from plugins.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import CursorWindow, WindowFilter, find_boundary_documents, find_upper_bound
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
@@ -110,6 +110,7 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
 
     modes = frozenset({"full", "incremental", "range"})
     operational_options = frozenset({"password", "timeout"})
+    deduplicates_overlap = True
     stream_options = ("stream", "collection")
 
     @staticmethod
@@ -167,14 +168,15 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
         if since.keyed:
             return [window]
         last = msgspec.convert(request.source_state.get(collection.name, ()), BoundaryState)
-        documents = await find_boundary_documents(collection, self._user_filter, since, window)
-        boundary = plan_boundary(since, window.bound, documents, last)
+        documents = BoundaryRows(since, window.bound, last)
+        await find_boundary_documents(collection, self._user_filter, since.field, documents, max_time)
+        boundary = plan_boundary(since, documents, last)
         if boundary.state != last:
             self.source_state[collection.name] = msgspec.to_builtins(boundary.state)
-        if boundary.unidentified:
-            await self.context.alert(boundary.describe_loss(collection.name, since.field), critical=True)
+        if loss := boundary.describe_loss(collection.name, since.field):
+            await self.context.alert(loss, critical=True)
         ordinary = msgspec.structs.replace(
-            window, below=boundary.covers_bound, future_apart=boundary.state.null_cursor is not None
+            window, bound=boundary.end, below=boundary.covers_bound, future_apart=boundary.state.null_cursor is not None
         )
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 

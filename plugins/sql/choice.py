@@ -18,7 +18,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 
 from collect_node.plugin import CollectContext, Dropped, Permanent, Position, Record, Rejected, ordering
-from plugins.boundary import KeyGroup, build_equality_test
+from plugins.boundary import KeyGroup
 from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_or
 
 MIN_CURSOR_TIME = "0001-01-01"
@@ -76,7 +76,8 @@ class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest"
     `to`: the last position. `until`: the highest value of the field when the run was planned. `below`: the rows with
     this value are in another shard. `max_time`: times at or after this are unusable; "": no limit.
     `null_cursors_apart`: the rows without a usable value are in another shard. `group`: only these rows. `horizon`: the
-    cursor must not rise above this value, although the run collects higher ones.
+    cursor must not rise above this value, although the run collects higher ones. `recheck`: `until` is computed, so the
+    database may round it to the type of the column, and the reader compares each row with it.
     """
 
     by: Literal["key", "field", "odd"] = "key"
@@ -87,6 +88,7 @@ class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest"
     null_cursors_apart: bool = False
     group: KeyGroup | None = None
     horizon: Any = None
+    recheck: bool = False
 
 
 class FilterResult(NamedTuple):
@@ -105,6 +107,7 @@ class RowFilter:
         request, covers, until, max_time = context.request, context.shard.covers, span.until, span.max_time
         self._native, self._span, self._ranged = native, span, request.range is not None
         self._sinks_deduplicate = request.since is not None and request.since.keyed
+        self._since = request.since
         self._reports_dropped = context.shard.key.startswith(FIRST_SHARD)
         self._is_past_end = (
             _match_nothing if until is None else ordering.build_cursor_filter(until, inclusive=span.below)
@@ -131,7 +134,7 @@ class RowFilter:
 
     def filter_records(self, records: list[Record]) -> FilterResult:
         if self._span.group is not None:
-            return self._filter_group(self._span.group.value, records)
+            return self._filter_group(self._span.group, records)
         verdicts = [self.should_collect_row(record[self.field]) for record in records]
         kept = [*itertools.compress(records, verdicts)]
         null_cursor_rows = [record for record, verdict in zip(records, verdicts, strict=True) if verdict is None]
@@ -150,13 +153,13 @@ class RowFilter:
         ]
         return FilterResult(kept, rejected)
 
-    def _filter_group(self, value: Any, records: list[Record]) -> FilterResult:
+    def _filter_group(self, group: KeyGroup, records: list[Record]) -> FilterResult:
         """Keep the rows of a `boundary.KeyGroup` that still have its value."""
-        if value is None:
+        if group.value is None or self._since is None:
             null_cursor_rows = [record for record in records if self.should_collect_row(record[self.field]) is None]
             return FilterResult(null_cursor_rows, max_cursor="")
-        is_equal = build_equality_test(value)
-        return FilterResult([record for record in records if is_equal(record[self.field])])
+        has_value = group.build_value_filter(self._since)
+        return FilterResult([record for record in records if has_value(record[self.field])])
 
     def should_collect_row(self, value: Any) -> bool | None:
         """Check whether the run collects a row with this value. Returns None if the value is unusable as a cursor."""
@@ -164,7 +167,9 @@ class RowFilter:
             return None
         if self._native is not None:
             timed = self._span.max_time and self._native.kind in TIME_KINDS
-            return None if timed and not is_usable_time(value, self._span.max_time) else True
+            if timed and not is_usable_time(value, self._span.max_time):
+                return None
+            return not (self._span.recheck and self._is_past_end(value))
         if self._domain is None and ordering.to_sort_key(value) is None:
             return None
         if self._keep(value):

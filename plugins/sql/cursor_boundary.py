@@ -52,41 +52,40 @@ async def find_max_value(db: Database, relation: Relation, request: CollectReque
 
 
 async def find_boundary_rows(
-    db: Database, relation: Relation, request: CollectRequest, bound: Any, max_time: str
-) -> BoundaryRows:
-    """Find the keys of the rows at the cursor and at the upper bound, and of those without a usable value."""
+    db: Database, relation: Relation, request: CollectRequest, result: BoundaryRows, max_time: str
+) -> None:
+    """Fill `result` with the keys of the rows at the cursor, at the upper bound, and without a usable value."""
     assert request.since is not None
-    column, cursor = relation.get_column(request.since.field), request.since.value
-    if is_natively_ordered(column):
+    column, cursor, bound = relation.get_column(request.since.field), request.since.value, result.bound_group.value
 
-        async def find_keys(value: Any) -> KeyList:
-            scan = KeysetScan(db, relation, relation.order, [_where_cursor_equals(db, column, value, max_time)])
-            keys = await scan.list_positions(boundary.MAX_KEYS + 1)
-            return KeyList(keys, len(keys) if len(keys) <= boundary.MAX_KEYS else await scan.count_rows())
+    async def find_keys(group: KeyGroup) -> KeyList:
+        scan = KeysetScan(db, relation, relation.order, [_where_in_group(db, column, group, max_time)])
+        keys = await scan.list_positions(boundary.MAX_KEYS + 1)
+        return KeyList(keys, len(keys) if len(keys) <= boundary.MAX_KEYS else await scan.count_rows())
 
-        at_bound = KeyList() if bound is None else await find_keys(bound)
+    if native := is_natively_ordered(column):
+        result.null_cursor = await find_keys(KeyGroup(None, None))
+    if native and not result.has_overlap:
+        result.at_bound = KeyList() if bound is None else await find_keys(result.bound_group)
         same = cursor is None or ordering.to_sort_key(cursor) == ordering.to_sort_key(bound)
-        return BoundaryRows(at_bound if same else await find_keys(cursor), at_bound, await find_keys(None))
-    row_filter, result = _make_filter(request, max_time, bound), BoundaryRows(KeyList(), KeyList(), KeyList())
-    ends = ((cursor, result.at_cursor), (bound, result.at_bound))
-    tests = [(boundary.build_equality_test(value), keys) for value, keys in ends if value is not None]
-    async for rows in KeysetScan(db, relation.select_column(column), relation.order).read_column(column):
+        result.at_cursor = replace(result.at_bound) if same else await find_keys(result.cursor_group)
+        return
+    where = [join_or(_where_in_group(db, column, group, max_time) for group in result.groups)] if native else []
+    row_filter = _make_filter(request, max_time, bound)
+    async for rows in KeysetScan(db, relation.select_column(column), relation.order, where).read_column(column):
         for value, key in rows:
-            if row_filter.should_collect_row(value) is None:
+            if not native and row_filter.should_collect_row(value) is None:
                 result.null_cursor.add(key)
-                continue
-            for is_equal, keys in tests:
-                if is_equal(value):
-                    keys.add(key)
-    return result
+            else:
+                result.add_row(key, value)
 
 
 def narrow_to_group(
     db: Database, relation: Relation, column: Column, group: KeyGroup, max_time: str
 ) -> Sequence[SqlCondition]:
     """Return conditions that spare the database rows outside the group. The reader still has to check each row."""
-    conditions = [_where_cursor_equals(db, column, group.value, max_time)] if is_natively_ordered(column) else []
-    if isinstance(group.keys, list):
+    conditions = [_where_in_group(db, column, group, max_time)] if is_natively_ordered(column) else []
+    if isinstance(group.keys, list) and group.low is None:
         keyset = Keyset(db, [replace(key, descending=False) for key in relation.order])
         ranges = (
             keyset.where_at(first) if first == last else join_and([keyset.where_from(first), keyset.where_up_to(last)])
@@ -96,11 +95,12 @@ def narrow_to_group(
     return conditions
 
 
-def _where_cursor_equals(db: Database, column: Column, value: Any, max_time: str) -> SqlCondition:
-    """Select the rows with this cursor value. None selects the rows without a usable one."""
-    if value is None:
+def _where_in_group(db: Database, column: Column, group: KeyGroup, max_time: str) -> SqlCondition:
+    """Select the rows with the cursor values of the group."""
+    if group.value is None:
         return where_null_cursor(db, column, max_time)
-    return join_and([build_comparison(db, column, ">=", value), build_comparison(db, column, "<=", value)])
+    ends = ((">=", group.first_value), ("<=", group.value))
+    return join_and([build_comparison(db, column, operator, value) for operator, value in ends])
 
 
 def _make_filter(request: CollectRequest, max_time: str, bound: Any) -> RowFilter:

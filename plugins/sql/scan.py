@@ -53,7 +53,7 @@ class RowChunk(msgspec.Struct):
 
 
 class KeysetScan:
-    """`order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: a test of their positions."""
+    """`order`: what orders the rows. `where`: conditions that they must fulfil. `keep`: tests position and row."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class KeysetScan:
         relation: Relation,
         order: Sequence[SortKey],
         where: Sequence[SqlCondition] = (),
-        keep: Callable[[Position], bool] | None = None,
+        keep: Callable[[Position, Row], bool] | None = None,
     ) -> None:
         self._db = db
         self._relation = relation
@@ -128,8 +128,9 @@ class KeysetScan:
 
     async def _stream_pages(self) -> AsyncGenerator[RowPage, None]:
         """Read all rows in any order. No index has the order of a keyless relation, so each page would sort it."""
-        statement = f"SELECT {self._select} FROM {self._relation.source}"
-        async with self._db.transaction(read_only=True), self._db.open_cursor(statement, ()) as fetch:
+        where = join_and(self._where)
+        statement = f"SELECT {self._select} FROM {self._relation.source} WHERE {where.text}"
+        async with self._db.transaction(read_only=True), self._db.open_cursor(statement, where.values) as fetch:
             while (page := await fetch(PAGE_ROWS)).rows:
                 yield page
 
@@ -215,7 +216,7 @@ class KeysetScan:
         """Return the records of the rows that the scan keeps, and the rows that cannot be read."""
         rows = page.rows
         if self._keep is not None:
-            rows = [row for row in rows if self._keep(self._get_position(row))]
+            rows = [row for row in rows if self._keep(self._get_position(row), row)]
         if not page.has_invalid_text:
             return self._to_records(rows, page), []
         valid = [row for row in rows if not _has_invalid_text(row)]

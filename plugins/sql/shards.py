@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
-from plugins.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyList, plan_boundary
+from plugins.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
 from plugins.files.reading.source import MAX_SHARDS
 from plugins.selection import slice_range
 from plugins.sql.choice import (
@@ -33,7 +33,7 @@ from plugins.sql.choice import (
     where_null_cursor,
 )
 from plugins.sql.cursor_boundary import find_boundary_rows, narrow_to_group
-from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_and, join_or
+from plugins.sql.database import TIME_KINDS, Column, Database, Row, SqlCondition, join_and, join_or
 from plugins.sql.keyset import Keyset
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan, has_row
@@ -101,17 +101,20 @@ async def plan_incremental_shards(
     assert since is not None
     column, boundary = relation.get_column(since.field), BoundaryPlan(BoundaryState(), [])
     if not since.keyed:
-        rows = await find_boundary_rows(db, relation, request, bound.value, bound.max_time)
+        rows = BoundaryRows(since, bound.value, last_state)
+        await find_boundary_rows(db, relation, request, rows, bound.max_time)
         if relation.keyless:
-            rows = BoundaryRows(*(KeyList([*map(_build_numbering(), part.keys)], part.count) for part in rows))
-        boundary = plan_boundary(since, bound.value, rows, last_state)
+            for part in (rows.at_cursor, rows.at_bound, rows.null_cursor):
+                part.keys = [*map(_build_numbering(), part.keys)]
+        boundary = plan_boundary(since, rows, last_state)
     span = ShardSpan(
         by="odd" if bound.value is None else "key",
-        until=bound.value,
+        until=bound.value if since.keyed else boundary.end,
         below=boundary.covers_bound,
         max_time=bound.max_time,
         null_cursors_apart=boundary.state.null_cursor is not None,
         horizon=bound.horizon,
+        recheck=boundary.end != boundary.state.value,
     )
     if since.value is None or bound.value is None or _choose_order(relation, column) == "key":
         cuts = itertools.pairwise(await _find_split_points(db, relation, request))
@@ -129,11 +132,11 @@ async def plan_incremental_shards(
 
 def _build_numbering() -> Callable[[Position], Position]:
     """Return a function that tells equal rows of a keyless relation apart: it adds a running number to their digest."""
-    counts = Counter[Position]()
+    counts = Counter[str]()
 
     def number_row(digest: Position) -> Position:
-        counts[digest] += 1
-        return [digest, counts[digest]]
+        counts[str(digest)] += 1
+        return [digest, counts[str(digest)]]
 
     return number_row
 
@@ -194,13 +197,23 @@ def prepare_scan(
     row_filter = RowFilter(context, column if native else None, span)
     if (group := span.group) is not None:
         where = narrow_to_group(db, relation, column, group, span.max_time)
-        is_member, number_row = group.build_key_filter(), _build_numbering()
-        keep = (lambda digest: is_member(number_row(digest))) if relation.keyless else is_member
+        keep = _build_group_filter(relation, column, group)
         return KeysetScan(db, relation, relation.order, where, keep), None, row_filter
     field_order = [replace(db.build_sort_key(column), nullable=False)] if span.by == "field" else []
     where = _build_conditions(db, column, request, span, shard.covers) if native else []
     scan = create_scan(db, relation, [*field_order, *relation.order], where)
     return scan, span.to, None if native and request.range else row_filter
+
+
+def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> Callable[[Position, Row], bool]:
+    is_member, number_row, index = group.build_key_filter(), _build_numbering(), [*relation.columns].index(column.name)
+
+    def is_in_group(key: Position, row: Row) -> bool:
+        if group.low is not None and (value := row[index]) is not None:
+            key = group.identify_row(key, value if column.to_json is None else column.to_json(value))
+        return is_member(number_row(key) if relation.keyless else key)
+
+    return is_in_group
 
 
 def _build_conditions(
@@ -212,7 +225,7 @@ def _build_conditions(
         return [where_null_cursor(db, column, span.max_time)]
     parts = [where_not_null(column)]
     if span.until is not None:
-        parts.append(build_comparison(db, column, "<" if span.below else "<=", span.until))
+        parts.append(build_comparison(db, column, "<" if span.below and not span.recheck else "<=", span.until))
     if request.since is not None and request.since.value is not None:
         parts.append(build_comparison(db, column, ">=" if request.since.inclusive else ">", request.since.value))
     elif span.max_time and column.kind in TIME_KINDS:

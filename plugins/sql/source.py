@@ -114,6 +114,7 @@ class SqlSource(Source[SqlSourceOptions]):
     operational_options = OPERATIONAL_OPTIONS
     default_batch_records = 500  # more do not fit into the cache of a core
     columnar = True
+    deduplicates_overlap = True
     stream_options = ("stream", "table")
     stream_filters = ("exclude",)
     list_paths = staticmethod(list_database_files)
@@ -187,8 +188,8 @@ class SqlSource(Source[SqlSourceOptions]):
         plans, boundary = await plan_incremental_shards(db, table, request, bound, last)
         if boundary.state != last:
             self.source_state[table.name] = msgspec.to_builtins(boundary.state)
-        if boundary.unidentified:
-            await self.context.alert(boundary.describe_loss(table.name, request.since.field), critical=True)
+        if loss := boundary.describe_loss(table.name, request.since.field):
+            await self.context.alert(loss, critical=True)
         return plans
 
     async def _find_upper_bound(self, relations: list[Relation], request: CollectRequest, since: Since) -> UpperBound:
@@ -202,6 +203,8 @@ class SqlSource(Source[SqlSourceOptions]):
         top = functools.reduce(ordering.pick_higher, values)
         if top is None:
             return UpperBound(since.value, max_time)
+        if since.lag:  # the overlap stays at the cursor if the newest rows were deleted
+            top = ordering.pick_higher(top, since.value)
         pending = msgspec.convert(request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
         horizon = await find_horizon(db, [table.source for table in relations], top, pending)
         if (still_pending := horizon and horizon.pending) != pending:

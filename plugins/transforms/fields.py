@@ -113,7 +113,14 @@ class FieldsOptions(PluginOptions, kw_only=True):
         ),
     ] = {}
     mask_key: Annotated[Secret, about("The key of `hash`.", {"secret": "MASK_KEY"})] = ""
-    set: Annotated[dict[str, Any], about("Fields that have the same value in every record.", {"shop": "berlin"})] = {}
+    set: Annotated[
+        dict[str, Any],
+        about(
+            "Fields that have the same value in every record. `{load_time}` stands for the start of the run, and "
+            "`{run}` for its id.",
+            {"shop": "berlin", "_loaded_at": "{load_time}"},
+        ),
+    ] = {}
     stream: Annotated[str, about("Change only the records of this stream, such as a table.", "orders")] = ""
 
     def __post_init__(self) -> None:
@@ -210,6 +217,8 @@ class FieldsTransform(Transform[FieldsOptions]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         options = self.options
+        metadata = {"{load_time}": context.load_time, "{run}": context.run}
+        self._constants = {name: metadata.get(str(value), value) for name, value in options.set.items()}
         self._conditions = [compile_condition(text, legacy=context.legacy) for text in options.conditions]
         self._changes = {name: self._build_change(name) for name in options.types | options.mask}
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)
@@ -267,7 +276,7 @@ class FieldsTransform(Transform[FieldsOptions]):
                     cast = columns.cast_plain_column(table[old], field, target, list_null_texts(target, options.null))
                 change = self._changes[old]
                 output[new] = columns.change_column(table[old], field, change, target) if cast is None else cast
-        for name, value in options.set.items():
+        for name, value in self._constants.items():
             output[name] = columns.repeat_value(value, infer_type([value]), len(table))
         return pa.table(output)
 
@@ -343,7 +352,7 @@ class FieldsTransform(Transform[FieldsOptions]):
         names, fault = self._names(tuple(record))
         if fault:
             errors[number] = fault
-        return {new: record[old] for old, new in names} | self.options.set
+        return {new: record[old] for old, new in names} | self._constants
 
     def _map_field_names(self, fields: Iterable[str]) -> tuple[list[tuple[str, str]], str]:
         """Return the old and new names of the fields that stay, and the error if two names collide."""
@@ -372,7 +381,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             new: replace(self._change_field(fields[old], is_key=old in schema.key), name=new)
             for old, new in names.items()
         }
-        output |= {name: Field(name, infer_type([value]), inferred=True) for name, value in options.set.items()}
+        output |= {name: Field(name, infer_type([value]), inferred=True) for name, value in self._constants.items()}
         has_key = all(name in names and self._is_key_kept(fields[name], names) for name in schema.key)
         return Schema(tuple(output.values()), tuple(names[name] for name in schema.key) if has_key else ())
 

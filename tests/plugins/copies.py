@@ -53,7 +53,9 @@ class CopyRunner:
         self._runs = 0
         self._notes: dict[str, Any] = {}
         self.cursor: Any = None
+        self.lag = 0.0
         self.accepts_columns = False
+        self.batch_records = 3
         self.alerts: list[str] = []
         self.dead_letters: Counter[tuple[int, int]] = Counter()
         self.between: Callable[[], object] = lambda: None
@@ -72,7 +74,7 @@ class CopyRunner:
             task=TASK_ID,
             run=f"{self._runs:04d}",
             mode="incremental" if field else "full",
-            since=Since(field, self.cursor, inclusive, self._keyed) if field else None,
+            since=Since(field, self.cursor, inclusive, self._keyed, self.lag) if field else None,
             hints={"shards": self._chance.choice([1, 2, 4])},
             source_state=self._notes,
         )
@@ -100,7 +102,11 @@ class CopyRunner:
             position = (await sink.open(shard)).position
             for _ in range(200):
                 context = CollectContext(
-                    request=request, shard=plan, resume=position, batch_records=3, accepts_columns=self.accepts_columns
+                    request=request,
+                    shard=plan,
+                    resume=position,
+                    batch_records=self.batch_records,
+                    accepts_columns=self.accepts_columns,
                 )
                 batches = []
                 async with contextlib.aclosing(source.collect(context)) as stream:

@@ -93,6 +93,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `past`: only for a job that plans or publishes. An older steward sends none.
     `legacy`: see `PluginContext`; an older steward sends none.
+    `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
     `schema`: the `Schema` that the plan has inferred, as JSON values.
     `stream`: the stream to which the job is narrowed; see `node.core.protocol.streams`.
     `stream_states`, `stream_resets`: only for a job that plans: what earlier runs have left of each stream, and the
@@ -135,6 +136,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stream: StreamPlan | None = None
     stream_states: dict[str, StreamState] = {}
     stream_resets: dict[str, int] = {}
+    load_ms: int = 0
 
     @property
     def sink_run(self) -> str:

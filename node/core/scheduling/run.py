@@ -39,6 +39,7 @@ class LiveRun:
     token: Token
     scheduled_ms: int
     started_ms: int
+    load_ms: int
     solo: bool
     min_records: int
     phase: str
@@ -84,6 +85,7 @@ class LiveRun:
             self.started_ms, self.scheduled_ms = fact.started_ms, fact.scheduled_ms
             self.origin, self.since, self.ranges = fact.origin, fact.since, list(fact.ranges)
             self.generation, self.crashes = fact.generation, fact.crashes
+            self.load_ms = fact.load_ms or fact.started_ms
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
             self.adopt_plan(plan.shards, plan.schema, plan.streams)
@@ -248,6 +250,7 @@ class LiveRun:
             since=self.since,
             published=self.published,
             crashes=self.crashes,
+            load_ms=self.load_ms,
             streams=trim_profiles(self.streams, self.shards.sum_totals().read) if finished_ms and self.streams else {},
             checked=True,
             sink_generation=self.sink_generation,

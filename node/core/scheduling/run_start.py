@@ -43,6 +43,7 @@ def create_run(task: LiveTask, request: RunRequest, token: Token, now_ms: int, *
         token=token,
         scheduled_ms=request.at_ms,
         started_ms=now_ms,
+        load_ms=max([now_ms, *(fact.load_ms + 1 for past in task.facts.runs.values() for fact in past.facts.values())]),
         solo=solo,
         min_records=0 if replay else _compute_min_records(task),
         phase="shards" if solo else "plan",
@@ -189,6 +190,7 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     if before is None or fact is None:
         return
     run.since, run.ranges, run.generation = fact.since, list(fact.ranges), fact.generation
+    run.load_ms = fact.load_ms or fact.started_ms
     plan = merge.pick_plan(before)
     if plan and not run.solo:
         scheduler.queue_plan(task, run.name, structs.replace(plan, token=run.token))
@@ -295,6 +297,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         notes=source_state,
         schema=run.schema,
         legacy=task.is_legacy,
+        load_ms=run.load_ms,
         replaced=_find_replaced_positions(task, run) if plans and spec.mode == "full" and not source_state else None,
     )
 

@@ -8,6 +8,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+import duckdb
 import pytest
 
 from node.cli.app import run_command
@@ -315,3 +316,38 @@ def test_a_trial_lists_the_streams_and_reads_one(shop: Shop, monkeypatch: pytest
     sample = json.loads(shop.collect("try task.toml --stream orders -o json"))
     assert sample["records"] == [{"id": 1, "at": 100}, {"id": 2, "at": 200}]
     assert "out/{stream}" in shop.collect("submit task.toml --plan")
+
+
+@pytest.mark.parametrize("sink", ["parquet", "jsonl"])
+@pytest.mark.parametrize("source", ['schema = "main"', 'table = "orders"'])
+def test_late_rows_reach_files_once_with_their_load_time(shop: Shop, sink: str, source: str) -> None:
+    shop.execute("""WITH RECURSIVE n(i) AS (SELECT 10 UNION SELECT i + 1 FROM n LIMIT 99)
+        INSERT INTO orders SELECT i, 1, i FROM n""")
+    task = f"""{INCREMENTAL}incremental.lag = 60
+        errors.dead_letters = false
+        retry.attempts = 1
+        sink = {{plugin = "{sink}", path = "NAME/out/{{stream}}"}}
+        [[transform]]
+        plugin = "fields"
+        types = {{total = "number"}}
+        set = {{_loaded_at = "{{load_time}}", _run = "{{run}}"}}
+    """
+    shop.submit(task, source=source)
+    shop.execute("UPDATE orders SET total = 3, at = 150 WHERE id = 1; INSERT INTO items VALUES (2, 1, 1, 1)")
+    shop.run()
+    shop.execute("INSERT INTO orders VALUES (3, 'x', 190), (4, 1, 201), (5, 1, 400)")
+    shop.run(code=PARTLY if "schema" in source else FAILED)
+    shop.execute("UPDATE orders SET total = 2 WHERE id = 3")
+    shop.collect("retry NAME")
+    shop.collect("watch NAME")
+    shop.run()
+    with duckdb.connect() as oracle:
+        oracle.execute(f"CREATE TABLE copy AS FROM '{shop.folder}/out/orders/**/*.{sink}'")
+        runs = "SELECT count(*), count(DISTINCT _run) FROM copy GROUP BY _loaded_at ORDER BY _loaded_at"
+        assert oracle.sql(runs).fetchall() == [(101, 1), (1, 1), (3, 1)]
+        assert str(oracle.sql("SELECT _loaded_at FROM copy").types[0]).startswith("TIMESTAMP")
+        newest = "row_number() OVER (PARTITION BY id ORDER BY _loaded_at DESC) = 1"
+        latest = f'SELECT id, total, "at" FROM copy QUALIFY {newest}'
+        assert set(oracle.sql(latest).fetchall()) == {tuple(row.values()) for row in shop.select("orders", "shop.db")}
+        if "schema" in source:
+            assert len(oracle.sql(f"FROM '{shop.folder}/out/items/**/*.{sink}'")) == 3
