@@ -178,12 +178,19 @@ class ProgramSource(Source[OptionsT]):
                     schema, is_empty = self.schemas.get(batch.stream, Schema()), is_empty and not batch.records
                     if is_empty and self.request.stream and ProgramCheckpoint(*batch.end).done:
                         yield Batch(batch.stream, [], batch.start, batch.start, schema=schema)
-                    batch.schema = schema if batch.records else Schema()
+                    batch.schema = self._narrow_schema(schema, batch.records)
                     yield batch
             if not (batcher.skip or batcher.differs):
                 return
             self.context.log("the program gives other records now, so some may come twice", records=checkpoint.rows)
             checkpoint.rows = 0
+
+    def _narrow_schema(self, schema: Schema, records: Sequence[Record]) -> Schema:
+        """Version 1.0.0 created no column for a field that no record has."""
+        if not self.context.legacy:
+            return schema if records else Schema()
+        present = set[str]().union(*records)
+        return Schema(tuple(field for field in schema.fields if field.name in present))
 
     async def _run_program(self, state: str, batcher: _Batcher) -> AsyncGenerator[Batch, None]:
         invocation = await self.build_invocation(from_json(state))

@@ -18,7 +18,18 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Field, Permanent, Record, RecordError, Retryable, Schema, SinkContext
+from collect_node.plugin import (
+    Batch,
+    Columns,
+    Field,
+    Permanent,
+    Record,
+    RecordError,
+    RecordsRefused,
+    Retryable,
+    Schema,
+    SinkContext,
+)
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
@@ -326,6 +337,8 @@ class ShardWriter(SinkPart):
         constrained = self.context.mode != "append" and not self.schemas.context.legacy
         key = tuple(self.context.key or batch.schema.key) if constrained else tuple(self._key)
         key = key if {*key} <= names else ()
+        if key and not self.context.key and not isinstance(records, Columns):
+            _refuse_null_keys(records, key)
         if constrained and known is not None and not self.starts_over:
             await self._require_same_key(name, known, key)
         if self.staged and not destination.prepared:
@@ -590,6 +603,13 @@ def _split_write_by_fields(write: TableWrite, optional: Sequence[str]) -> list[T
         values = {field: column for field, column in write.values.items() if field not in missing}
         parts.append(replace(write, values=values).select_rows(indexes))
     return parts
+
+
+def _refuse_null_keys(records: Sequence[Record], key: Sequence[str]) -> None:
+    """Raise RecordsRefused for records without the primary key of their source. SQLite would invent an integer."""
+    if lacking := [record for record in records if None in map(record.get, key)]:
+        reason = f"a field of the primary key ({', '.join(key)}) is missing or null"
+        raise RecordsRefused([RecordError(record, reason, code="key") for record in lacking])
 
 
 def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:

@@ -87,7 +87,9 @@ async def test_each_stream_has_its_own_types_key_and_state(tmp_path: Path) -> No
     orders[200] |= {"weight": 0.5, "ratio": float("inf"), "total": 1.005}  # the tap breaks its own schema
     orders[201]["day"] = "soon"
     items = [{"order_id": number // 3, "line": number % 3, "sku": f"s{number}"} for number in range(100)]
-    write_files(mesh, orders=orders, items=items, countries=[{"code": "DE"}, {"code": "FR"}], returns=[])
+    write_files(
+        mesh, orders=orders, items=items, countries=[{"code": "DE"}, {"code": "FR"}], returns=[{"id": None}, {"id": 7}]
+    )
     (mesh.root / "hold").touch()
     rules = {"items": {"transform": [{"plugin": "fields", "rename": {"sku": "article"}}]}}
     async with mesh:
@@ -98,9 +100,10 @@ async def test_each_stream_has_its_own_types_key_and_state(tmp_path: Path) -> No
         await node.start()
         task = await wait_for_end(node, "t")
         assert task.state == "partial", task
+        assert select(mesh, "SELECT id FROM returns") == [(7,)], "SQLite must not invent a key"
         changed = {**items[0], "sku": "changed"}
         orders.append(generate_order(rng, 300))
-        write_files(mesh, orders=orders, items=[*items, changed], countries=[{"code": "DE"}])
+        write_files(mesh, orders=orders, items=[*items, changed], countries=[{"code": "DE"}], returns=[])
         assert (await run_again(mesh)).state == "succeeded"
     assert [*map(json.loads, (mesh.root / "starts.log").read_text().splitlines())] == [
         [[], None],

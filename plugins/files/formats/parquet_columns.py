@@ -87,6 +87,17 @@ def choose_legacy_type(field: Field) -> Type:
     return Type(kind) if kind in ("boolean", "date", "datetime", "timestamp") else types.TEXT
 
 
+def drop_legacy_declarations(batch: Batch) -> Batch:
+    """Let values decide where JSON shows their type, as in 1.0.0. A `number` field with only integers is int64."""
+    plain = (types.INT64, types.FLOAT64, types.TEXT, types.BOOLEAN)
+    fields = tuple(
+        field
+        for field in batch.schema.fields
+        if field.type not in plain or all(record.get(field.name) is None for record in batch.records)
+    )
+    return replace(batch, schema=Schema(fields))
+
+
 def retype_legacy_text(stored: Schema, first: Batch, named: Collection[str]) -> Schema:
     """Retype the text columns for which the first batch of a shard has only numbers or booleans, as 1.0.0 did.
 

@@ -188,6 +188,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
         from plugins.files.formats.parquet_tables import build_table, find_large_integers
 
+        if self.context.legacy:
+            batch = parquet_columns.drop_legacy_declarations(batch)
         if self.context.legacy and not self.columns:
             self._start_evolution(parquet_columns.retype_legacy_text(self._evolution.schema, batch, self._overrides))
         batch, evolution = self._size_decimals(batch), self._evolution
