@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Field, Permanent, Schema, Type, types
+from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.values import convert_value, infer_type
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
@@ -87,15 +88,13 @@ def choose_legacy_type(field: Field) -> Type:
     return Type(kind) if kind in ("boolean", "date", "datetime", "timestamp") else types.TEXT
 
 
-def drop_legacy_declarations(batch: Batch) -> Batch:
+def infer_legacy_fields(batch: Batch) -> Batch:
     """Let values decide where JSON shows their type, as in 1.0.0. A `number` field with only integers is int64."""
-    plain = (types.INT64, types.FLOAT64, types.TEXT, types.BOOLEAN)
-    fields = tuple(
-        field
-        for field in batch.schema.fields
-        if field.type not in plain or all(record.get(field.name) is None for record in batch.records)
-    )
-    return replace(batch, schema=Schema(fields))
+    plain, declared, fields = (types.INT64, types.FLOAT64, types.TEXT, types.BOOLEAN), batch.schema.index_fields(), []
+    for name, values in transpose_records(batch.records).items() if declared else ():
+        field, own = declared.pop(name, None), Field(name, infer_type(values), inferred=True)
+        fields.append(own if field is None or (field.type in plain and own.type != types.NULL) else field)
+    return replace(batch, schema=Schema((*fields, *declared.values())))
 
 
 def retype_legacy_text(stored: Schema, first: Batch, named: Collection[str]) -> Schema:

@@ -189,7 +189,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         from plugins.files.formats.parquet_tables import build_table, find_large_integers
 
         if self.context.legacy:
-            batch = parquet_columns.drop_legacy_declarations(batch)
+            batch = parquet_columns.infer_legacy_fields(batch)
         if self.context.legacy and not self.columns:
             self._start_evolution(parquet_columns.retype_legacy_text(self._evolution.schema, batch, self._overrides))
         batch, evolution = self._size_decimals(batch), self._evolution
