@@ -127,8 +127,6 @@ class Batch(msgspec.Struct):
         dropped: Records that were left out.
         max_cursor: The highest value of the incremental field, if the records have it in a form that `ordering` cannot
             compare.
-        fields: Field -> type, as in `Stream`, where the JSON values do not show it, as for times. Sinks choose column
-            types by it. With no records and `end == start`, it announces an empty stream; a type may then be "".
         schema: The types and the key, as far as the source knows them. A batch with a schema, no records and
             `end == start` announces an empty stream, so that sinks create or empty its table.
 
@@ -142,7 +140,6 @@ class Batch(msgspec.Struct):
     rejected: Sequence[Rejected] = ()
     dropped: Sequence[Dropped] = ()
     max_cursor: Any = None
-    fields: Mapping[str, str] = {}
     schema: Schema = Schema()
 
 
@@ -282,7 +279,6 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
         generation: Rises when a changed task starts over. Its first complete run then replaces the published result.
         key: The fields that identify a record; empty if there are none.
         mode: "append", "upsert" or "replace".
-        fields: The desired columns, in order. If it is empty, take them from the records.
         resume: The position that the shard has last reported to the mesh. It may be behind the sink's own.
         replaces: When the run is published, it will replace the earlier runs.
         consumed: Another program removes records once they are visible, so their absence is not a loss.
@@ -297,7 +293,6 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     generation: int = 0
     key: Sequence[str] = ()
     mode: str = "append"
-    fields: Sequence[str] = ()
     resume: Position = None
     replaces: bool = False
     consumed: bool = False
@@ -365,16 +360,12 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """One table, collection or queue that a source offers, as `Source.discover` returns it.
 
     Attributes:
-        fields: Field -> type in plain words, such as "text" or "number".
-        key: The fields that identify a record.
         records: About how many there are; None if the source does not know.
         schema: Its types and its primary key, as far as the source knows them.
 
     """
 
     name: str
-    fields: dict[str, str] = {}
-    key: tuple[str, ...] = ()
     records: int | None = None
     schema: Schema = Schema()
 

@@ -21,6 +21,7 @@ import msgspec
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 
 BodyFormat = Literal["auto", "json", "jsonl", "csv", "xml"]
+_Constant = Callable[[str], Any]
 
 _FORMAT_PATTERNS: tuple[tuple[BodyFormat, re.Pattern[str]], ...] = (
     ("jsonl", re.compile(r"ndjson|jsonl|json-?lines|json-seq|stream\+json|\.(jsonl|ndjson)$")),
@@ -35,8 +36,8 @@ class UnreadableBody(ValueError):
     """The body is not in the expected format. Gateways in trouble send such bodies, so the request is repeated."""
 
 
-def parse_body(body: bytes, body_format: BodyFormat, charset: str | None) -> Any:
-    """Parse a body into a document. Raises UnreadableBody."""
+def parse_body(body: bytes, body_format: BodyFormat, charset: str | None, on_nan: _Constant = lambda _: None) -> Any:
+    """Parse a body into a document. `on_nan`: see `decode_json`. Raises UnreadableBody."""
     if _HTML_START.match(body[:4096]):
         raise UnreadableBody("a web page")
     match body_format:
@@ -45,9 +46,9 @@ def parse_body(body: bytes, body_format: BodyFormat, charset: str | None) -> Any
         case "xml":
             return _parse_xml(body)
         case "jsonl":
-            return [_parse_json_line(line) for line in body.removeprefix(BOM).splitlines() if line.strip()]
+            return [_parse_json_line(line, on_nan) for line in body.removeprefix(BOM).splitlines() if line.strip()]
         case _:
-            return _parse_json(body, charset)
+            return _parse_json(body, charset, on_nan)
 
 
 def decompress_body(body: bytes, limit: int) -> bytes:
@@ -75,14 +76,14 @@ def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
     return "xml" if body.lstrip(BOM + b" \t\r\n")[:1] == b"<" else "json"
 
 
-def decode_json(data: bytes, parse_constant: Callable[[str], Any] = lambda _: None) -> Any:
-    """Decode JSON without losing digits: a decimal that no float holds stays text. By default NaN becomes null."""
+def decode_json(data: bytes, on_nan: _Constant) -> Any:
+    """Decode JSON; a decimal that no float holds stays text. `on_nan` returns the value for NaN and for Infinity."""
     try:
         return _exact_decoder.decode(data) if has_long_numbers(data) else msgspec.json.decode(data)
     except msgspec.DecodeError:
         if not re.search(rb"\b(NaN|Infinity)\b", data):
             raise
-        return json.loads(data, parse_constant=parse_constant, parse_float=_parse_float)
+        return json.loads(data, parse_constant=on_nan, parse_float=_parse_float)
 
 
 def _parse_float(text: str) -> float | str:
@@ -95,24 +96,24 @@ def _parse_float(text: str) -> float | str:
 _exact_decoder = msgspec.json.Decoder(float_hook=_parse_float)
 
 
-def _parse_json(body: bytes, charset: str | None) -> Any:
+def _parse_json(body: bytes, charset: str | None, on_nan: _Constant) -> Any:
     try:
-        return decode_json(body.removeprefix(BOM))
+        return decode_json(body.removeprefix(BOM), on_nan)
     except (ValueError, RecursionError) as error:
         if "UTF-8" in str(error) or body.startswith(_UTF_16):
-            return _parse_json(decode_text(body, charset).encode(), None)
+            return _parse_json(decode_text(body, charset).encode(), None, on_nan)
         lines = body.splitlines()
         if len(lines) > 1 and "trailing characters" in str(error):  # JSON Lines that say they are JSON
-            items = [_parse_json_line(line) for line in lines if line.strip()]
+            items = [_parse_json_line(line, on_nan) for line in lines if line.strip()]
             if not any(isinstance(item, str) for item in items):
                 return items
         raise UnreadableBody(f"not JSON ({error})") from None
 
 
-def _parse_json_line(line: bytes) -> Any:
+def _parse_json_line(line: bytes, on_nan: _Constant) -> Any:
     """Parse a line as JSON, or return the line itself if it is not JSON."""
     try:
-        return decode_json(line)
+        return decode_json(line, on_nan)
     except (ValueError, RecursionError):
         return line.decode("utf-8", "replace")
 

@@ -32,6 +32,7 @@ class ApiPage(msgspec.Struct):
     rejected: list[Rejected] = []
     next: PageState | None = None
     size: int = 0
+    not_finite: int = 0
 
     @property
     def items(self) -> list[Any]:
@@ -67,7 +68,7 @@ class EndpointReader:
             following["url"] = _strip_own_params(following["url"], response.request.url, self._endpoint.params)
         records, rejected = split_items(items, self._endpoint.columns, text=response.format == "csv")
         await store_response(self._client.context, response)
-        return ApiPage(records, rejected, following, len(response.body))
+        return ApiPage(records, rejected, following, len(response.body), len(response.not_finite))
 
     def _classify_page(self, response: HttpResponse, *, later: bool) -> str:
         """Return "accept" or "ignore", or raise. `later`: this is not the first page."""

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
@@ -81,6 +81,8 @@ class HttpResponse:
     charset: str | None
     cached: bool = False
     """Whether the response is already in the cache."""
+    not_finite: list[str] = field(default_factory=list, init=False)
+    """Each NaN and Infinity that is null in `document`, once that has been read."""
 
     @property
     def document(self) -> Any:
@@ -101,7 +103,7 @@ class HttpResponse:
     @functools.cached_property
     def _parse_result(self) -> tuple[Any, str | None]:
         try:
-            return parse_body(self.body, self.format, self.charset), None
+            return parse_body(self.body, self.format, self.charset, self.not_finite.append), None
         except UnreadableBody as error:
             return None, str(error)
 

@@ -144,6 +144,8 @@ class HttpSource(Source[HttpOptions]):
                     end = window.after if after is None else {**after, **window.shared_state}
                     batch = Batch(self.options.stream, page.records, None, end, page.size, page.rejected)
                     self._finish_batch(batch, selection, page_values)
+                    if page.not_finite:
+                        self.context.count_changed_values("any field", "NaN or infinity became null", page.not_finite)
                     yield batch
 
     def _finish_batch(self, batch: Batch, selection: TimeFilter, values: TemplateValues) -> None:

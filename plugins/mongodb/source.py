@@ -342,4 +342,4 @@ async def _sample_schema(collection: Collection, user_filter: MongoFilter) -> Sc
 
 async def _describe_collection(collection: Collection) -> Stream:
     schema, records = await _sample_schema(collection, {}), await collection.estimated_document_count()
-    return Stream(name=collection.name, key=("_id",), schema=schema, records=records)
+    return Stream(name=collection.name, schema=schema, records=records)

@@ -72,7 +72,7 @@ class MysqlChanges(Source[MysqlChangesOptions]):
 
     async def discover(self) -> list[Stream]:
         table = await self._describe_table(await self._open_connection())
-        return [Stream(name=table.name, key=table.primary_key, schema=_build_change_schema(table.schema))]
+        return [Stream(name=table.name, schema=_build_change_schema(table.schema))]
 
     async def describe_stream(self, name: str) -> Stream:  # noqa: ARG002 -- there is one table
         return (await self.discover())[0]

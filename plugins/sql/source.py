@@ -143,7 +143,7 @@ class SqlSource(Source[SqlSourceOptions]):
         for name, records in (await db.list_tables(schema)).items():
             if table := await db.describe_table(schema, name):
                 fields, key = tuple(column.field for column in table.columns.values()), relation.find_primary_key(table)
-                streams.append(Stream(name=name, key=key, records=records, schema=Schema(fields, key)))
+                streams.append(Stream(name=name, records=records, schema=Schema(fields, key)))
         return streams
 
     async def list_streams(self) -> list[str]:

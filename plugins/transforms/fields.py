@@ -250,7 +250,7 @@ class FieldsTransform(Transform[FieldsOptions]):
             with contextlib.suppress(*ERRORS):
                 if (table := self._change_table(batch.records.table, batch.schema.index_fields())) is not None:
                     schema = self._map_schema(batch.schema, batch.records.table.column_names)
-                    return replace(batch, records=Columns(table), schema=schema, fields=self._map_field_kinds(batch))
+                    return replace(batch, records=Columns(table), schema=schema)
         return self._change_records(batch)
 
     # ---- columns
@@ -303,7 +303,6 @@ class FieldsTransform(Transform[FieldsOptions]):
             batch,
             records=[record for number, record in output.items() if number not in errors],
             rejected=[Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())],
-            fields=self._map_field_kinds(batch),
             schema=self._map_schema(schema, chain.from_iterable(seen)),
         )
 
@@ -406,20 +405,6 @@ class FieldsTransform(Transform[FieldsOptions]):
 
     def _get_new_type(self, name: str) -> Type:
         return TEXT if name in self.options.mask else parse_type(self.options.types[name])
-
-    def _map_field_kinds(self, batch: Batch) -> dict[str, str]:
-        """Return the types that the JSON values do not show."""
-        options = self.options
-        stay = {
-            new: kind
-            for old, kind in batch.fields.items()
-            if old not in self._changes and (new := options.get_new_name(old)) is not None and new not in options.set
-        }
-        return stay | {
-            options.rename.get(name, name): kind
-            for name, kind in options.types.items()
-            if name not in options.mask and kind in ("date", "timestamp")
-        }
 
 
 def _list_values(records: Iterable[Record], name: str) -> list[Any]:

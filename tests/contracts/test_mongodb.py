@@ -88,7 +88,7 @@ async def test_values_that_cannot_be_compared_are_counted(mongodb: str, database
     ]
     await source.shutdown()
     assert [record["_id"] for batch in batches for record in batch.records] == [2, 4]
-    assert {"at": "timestamp"} in [batch.fields for batch in batches]
+    assert ("at", "timestamp") in {(field.name, field.type.kind) for batch in batches for field in batch.schema.fields}
     assert [(drop.reason, drop.count) for batch in batches for drop in batch.dropped] == [
         ("no value in 'at'", 1),
         ("no value in 'at' that can be compared with the range", 1),

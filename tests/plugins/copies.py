@@ -118,7 +118,7 @@ class CopyRunner:
                     break
                 for batch in batches[: self._chance.choice([1, 200, 200])]:  # the rest is lost, and read again
                     records = [{"n": record["n"], "v": record["v"]} for record in batch.records]
-                    await sink.write(msgspec.structs.replace(batch, records=records, fields={}, schema=Schema()))
+                    await sink.write(msgspec.structs.replace(batch, records=records, schema=Schema()))
                     self.dead_letters.update((letter.raw["n"], letter.raw["v"]) for letter in batch.rejected)
                     values = ordering.get_column(batch.records, request.since.field) if request.since else []
                     high = high.include_values(values if batch.max_cursor is None else [batch.max_cursor])

@@ -17,32 +17,24 @@ async def make_source(folder: Path, kind: Any, path: str) -> Any:
     return source
 
 
+def list_types(stream: Stream) -> dict[str, str]:
+    return {field.name: str(field.type) for field in stream.schema.fields}
+
+
 async def test_the_fields_and_types_of_csv_files_are_discovered(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("empty\n")
     (tmp_path / "b.csv").write_text(
         "id;zip;price;sold;at;name;void\n1;01067;1.234,5;31.01.2024;2024-01-31T10:00Z;Ulm;\n2;89073;2,5;28.02.2024;;3;\n"
     )
-    streams = await (await make_source(tmp_path, CsvSource, "*.csv")).discover()
-    assert streams == [
-        Stream(
-            name="*.csv",
-            fields={
-                "id": "integer",
-                "zip": "text",
-                "price": "number as 1.234,5",
-                "sold": "date as %d.%m.%Y",
-                "at": "timestamp",
-                "name": "text",
-                "void": "text",
-            },
-        )
-    ]
+    (stream,) = await (await make_source(tmp_path, CsvSource, "*.csv")).discover()
+    texts = dict.fromkeys(["empty", "zip", "price", "sold", "name", "void"], "text")
+    assert (stream.name, list_types(stream)) == ("*.csv", {"id": "int64", "at": "timestamp", **texts})
 
 
 async def test_the_types_of_json_fields_are_discovered(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"a": 1, "b": true, "c": [1]}\n{"a": 1.5, "d": {"e": 1}, "f": "x"}\n')
     (stream,) = await (await make_source(tmp_path, JsonlSource, "a.jsonl")).discover()
-    assert stream.fields == {"a": "number", "b": "boolean", "c": "json", "d": "json", "f": "text"}
+    assert list_types(stream) == {"a": "float64", "b": "boolean", "c": "json", "d": "json", "f": "text"}
 
 
 @pytest.mark.parametrize(

@@ -139,7 +139,7 @@ class CsvSink(FileSink[CsvSinkOptions]):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
-        self.columns = list(self.options.columns) or self.columns or list(context.fields)
+        self.columns = list(self.options.columns) or self.columns
         return checkpoint
 
     def _announce_stream(self, batch: Batch) -> None:

@@ -122,7 +122,8 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
         "e": 100,
     }
     assert second == {"id": 1, "sum": 0.30000000000000004, "money": "99999999999999.99"}
-    odd = parse_body(text + b', {"a": NaN, "b": -Infinity, "c": 0.1}]', "json", None)
+    odd = parse_body(text + b', {"a": NaN, "b": -Infinity, "c": 0.1}]', "json", None, (counted := list[str]()).append)
+    assert counted == ["NaN", "-Infinity"]
     assert odd == [first, second, {"a": None, "b": None, "c": 0.1}]
 
 

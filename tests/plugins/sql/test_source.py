@@ -161,7 +161,7 @@ async def test_values_lose_nothing(
     await source.initialize(make_context(SqlSource.Options(url=base.url, table="t")))
     [stream] = await source.discover()
     await source.shutdown()
-    assert (stream.name, stream.key) == ("t", ("id",))
+    assert (stream.name, stream.schema.key) == ("t", ("id",))
     assert [(field.name, str(field.type)) for field in stream.schema.fields] == [
         *zip(names, (kind for _, _, kind in types.values()), strict=True)
     ]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, Permanent
+from collect_node.plugin import Batch, Permanent, build_schema
 from collect_node.plugin.testing import make_context
 from plugins.option_decoding import OptionErrors, decode_options
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
@@ -163,8 +163,9 @@ def test_only_the_named_stream_is_changed() -> None:
 
 def test_sinks_learn_the_types_that_json_does_not_show() -> None:
     options = {"rename": {"at": "time"}, "types": {"day": "date", "n": "number"}, "mask": {"born": "redact"}}
-    before = {"at": "timestamp", "born": "date", "n": "text", "other": "time"}
-    assert apply_fields(options, fields=before).fields == {"time": "timestamp", "other": "time", "day": "date"}
+    before = build_schema(at="timestamp", born="date", n="text", other="time", day="text")
+    after = build_schema(time="timestamp", born="text", n="number", other="time", day="date")
+    assert apply_fields(options, schema=before).schema == after
 
 
 @pytest.mark.parametrize(
