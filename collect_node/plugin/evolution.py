@@ -27,7 +27,14 @@ from collect_node.plugin.context import PluginContext
 from collect_node.plugin.data import Batch, Columns, Record
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node.plugin.types import Field, Schema, Type
-from collect_node.plugin.values import ZERO_DATE, build_converter, has_python_form, infer_type, widen_for_values
+from collect_node.plugin.values import (
+    ZERO_DATE,
+    build_converter,
+    has_python_form,
+    infer_type,
+    is_number_like_code,
+    widen_for_values,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -50,6 +57,11 @@ def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
 
 def _list_null_texts(field: Field | None, column: Field) -> tuple[str, ...]:
     return () if field is None or column.type.kind in ("text", "json") else field.null_texts
+
+
+def _find_codes(texts: list[Any], inferred: Type) -> dict[int, str]:
+    """Return the misfits that would have made a column text if they had been in the sample of a CSV file."""
+    return {at: "it may be a code" for at, text in enumerate(texts) if is_number_like_code(text, inferred)}
 
 
 def _keep_field(field: Field) -> Field:
@@ -156,7 +168,9 @@ class SchemaEvolution:
             raise RecordsRefused([RecordError(max(batch.records, key=len), reason, code="column")])
         self._changed_values = {}
         columns |= {name: [None] * len(batch.records) for name in self._find_missing_columns(columns)}
-        converted = {name: self._convert_field(name, fields.get(name), columns[name], errors) for name in columns}
+        # In the order of the schema, a record with two misfits gets the same reason in any batch.
+        names = [name for name in fields | columns if name in columns]
+        converted = {name: self._convert_field(name, fields.get(name), columns[name], errors) for name in names}
         if errors:
             raise RecordsRefused([RecordError(batch.records[at], errors[at], code="type") for at in sorted(errors)])
         self._report_changed_values()
@@ -246,16 +260,17 @@ class SchemaEvolution:
         nulls = {text: count for text in _list_null_texts(field, column) if (count := values.count(text))}
         if nulls:
             values = [None if type(value) is str and value in nulls else value for value in values]
+        pinned = column.name in self._fixed or name in self._overrides
+        codes = _find_codes(values, column.type) if field and field.null_texts and own is None and not pinned else {}
         converted, misfits = self._convert_values(column, own, values)
         while misfits and (own is None or self._context.legacy):
-            pinned = column.name in self._fixed or name in self._overrides
             wider = column.type if pinned else widen_for_values(column.type, [values[index] for index in misfits])
             if column == (column := self._widen_column(column, column, wider)):
                 break
             converted, misfits = self._convert_values(column, own, values)
         for text, count in nulls.items():
             self._count_null_texts(column, text, count)
-        for index, reason in misfits.items():
+        for index, reason in (misfits | codes).items():
             remedy = "change the column" if column.name in self._fixed else "name another type in the sink's `types`"
             shown = repr(values[index]) if isinstance(values[index], str) else str(values[index])
             errors.setdefault(index, f"{name}: {shown[:100]} does not fit into {column.type}: {reason}; {remedy}")

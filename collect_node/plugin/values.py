@@ -37,6 +37,7 @@ MAX_INFERRED_DIGITS = 38
 """The highest precision of an inferred decimal: the most that all common systems have."""
 
 _NUMBER = re.compile(r"[+-]?((0|[1-9]\d*)(\.\d*)?|\.\d+)([eE][+-]?\d{1,4})?", re.ASCII)
+_CODE = re.compile(r"\s*(\+\d+|[+-]?\d+[eE]\d+)\s*", re.ASCII)
 _NOT_FINITE = re.compile(r"nan|[+-]?inf(inity)?", re.IGNORECASE)
 _PLAIN_INSTANT = re.compile(r"\d{4}-\d\d-\d\d(?:[T ](?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{1,6})?Z?)?", re.ASCII)
 _EXACT = Context(prec=MAX_PREC)
@@ -141,6 +142,12 @@ def has_python_form(values: Sequence[Any], target: Type) -> bool:
     if classes == {str}:
         return target.kind == "text" and (target.length is None or max(map(len, present)) <= target.length)
     return classes <= {bool, bytes, dt.date, uuid.UUID, JsonText} and _TYPE_BY_CLASS[classes.pop()] == target
+
+
+def is_number_like_code(value: Any, target: Type) -> bool:
+    """Check whether a text would fit into an integer or a decimal, but may be a code such as +4930 or 12E3."""
+    is_exact = target.kind == "decimal" or target.kind in INTEGER_RANGES
+    return is_exact and type(value) is str and _CODE.fullmatch(value) is not None
 
 
 def _to_number(value: Any) -> int | Decimal:

@@ -25,7 +25,7 @@ from bson.objectid import ObjectId
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
 from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
 from collect_node.plugin.options import formerly
-from collect_node.plugin.values import convert_value, infer_type, to_json_value
+from collect_node.plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
 from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, to_extended_json
 
 NATIVE = ("mongodb", "bson")
@@ -158,6 +158,8 @@ class DocumentEncoder:
             if value:  # an empty field is how CSV writes null
                 self.changed[name, f"the text {value} was stored as null"] += 1
             return None
+        if field.null_texts and is_number_like_code(value, field.type):
+            return value
         try:
             typed = convert_value(value, declared := field.type)
         except ValueError:  # a document can hold the value as it is

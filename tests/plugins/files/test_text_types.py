@@ -98,6 +98,16 @@ async def test_markers_become_null_in_documents(tmp_path: Path) -> None:
     assert encoder.changed == {("n", "the text NA was stored as null"): 1}
 
 
+@pytest.mark.parametrize("code", ["01067", "+4930", "12E3"])
+async def test_a_code_outside_the_sample_does_not_become_a_number(tmp_path: Path, code: str) -> None:
+    rows = f"1,{'x' * 200}\n" * 1000
+    text = f"n,other\n{rows}{code},x\n1e+05,x\n{rows * 20}"
+    copy = await copy_csv(tmp_path, text)
+    assert ({row["n"] for row in copy.rows}, [kind for kind, _ in copy.letters]) == ({1, 100_000}, ["type"])
+    encoder = DocumentEncoder((await collect_batches(tmp_path))[0].schema, [{"n": code}], {}, legacy=False)
+    assert bson.decode(encoder.encode_record({"n": code})) == {"n": code}
+
+
 async def test_options_override_the_inference(tmp_path: Path) -> None:
     text = "n;price;data;day;other\n007;1.234,5;aGk=;31.01.2024 10:00;1\n1;0,125;;;2\n"
     types = {"n": "int16", "price": "decimal(12,2)", "data": "binary", "day": "datetime"}
