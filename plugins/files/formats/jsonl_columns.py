@@ -8,7 +8,6 @@ block must have the same fields.
 import contextlib
 import functools
 from collections.abc import Mapping, Sequence
-from itertools import chain
 from typing import Any
 
 import msgspec
@@ -26,14 +25,10 @@ _CHECKED_CLASSES = {types.INT64: int | None, types.TEXT: str | None, types.BOOLE
 
 def parse_records(block: bytes, fields: tuple[Field, ...], casts: Mapping[str, Cast]) -> pa.Table | None:
     """Parse records that have exactly these fields. Returns None if one does not, or if a value has another type."""
-    others = {field.type if field.inferred else None for field in fields if not _is_checked(field)}
-    is_plain = not others or (others == {types.FLOAT64} and not has_long_numbers(block))
     with contextlib.suppress(ValueError, OverflowError, RecursionError, pa.ArrowException):
-        rows = map(msgspec.structs.astuple, _build_decoder(fields, is_plain=is_plain).decode_lines(block))
-        if is_plain:  # one pass over the rows is faster than one for each column
-            row_type = pa.struct([(field.name, to_arrow_type(field.type)) for field in fields])
-            return pa.Table.from_struct_array(pa.array(list(rows), row_type))
-        values = list(chain.from_iterable(rows))
+        values: list[Any] = []
+        for row in map(msgspec.structs.astuple, _build_decoder(fields).decode_lines(block)):
+            values += row
         columns = [
             _build_array(values[index :: len(fields)], field, casts.get(field.name))
             for index, field in enumerate(fields)
@@ -44,10 +39,9 @@ def parse_records(block: bytes, fields: tuple[Field, ...], casts: Mapping[str, C
 
 
 @functools.lru_cache(maxsize=16)
-def _build_decoder(fields: Sequence[Field], *, is_plain: bool) -> msgspec.json.Decoder[Any]:
-    """`is_plain`: the fields that are not checked are short floats. Raises ValueError for a name with a quote."""
-    other = float | int | None if is_plain else msgspec.Raw
-    classes: list[Any] = [_CHECKED_CLASSES[field.type] if _is_checked(field) else other for field in fields]
+def _build_decoder(fields: Sequence[Field]) -> msgspec.json.Decoder[Any]:
+    """Raises ValueError for a name with a quote."""
+    classes: list[Any] = [_CHECKED_CLASSES[field.type] if _is_checked(field) else msgspec.Raw for field in fields]
     names = {f"c{index}": field.name for index, field in enumerate(fields)}
     row = msgspec.defstruct("Row", zip(names, classes, strict=True), rename=names, gc=False, forbid_unknown_fields=True)
     return msgspec.json.Decoder(row)

@@ -99,7 +99,7 @@ class BlockReader(SegmentReader):
 def cut_lines(data: bytes, size: int, max_lines: int) -> bytes:
     """Return the first lines of a text, up to `size` bytes and `max_lines` lines."""
     block = data if len(data) <= size else data[: data.rfind(b"\n", 0, size) + 1]
-    if count_lines(block) <= max_lines:
+    if len(block) <= max_lines or count_lines(block) <= max_lines:
         return block
     return block[: len(block) - len(block.split(b"\n", max_lines)[-1])]
 

@@ -12,7 +12,7 @@ from plugins.files.writing.commits import hash_columns, to_file_name
 from plugins.files.writing.log import PublishedPart, PublishedRun, PublishLog
 from plugins.files.writing.parts import PartWriter
 
-SMALL_PART_BYTES = 4 << 20
+SMALL_PART_BYTES = 1 << 20
 """Larger parts of a run are published as they are, because rewriting them costs about as much as writing them."""
 SMALL_FILE_BYTES = 32 << 20
 """Larger published files are not compacted."""
