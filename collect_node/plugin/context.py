@@ -192,6 +192,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         count_changed_values: `(field, reason, count)` tells the user that values were not stored exactly, for example
             `("born", "a zero date was stored as null", 3)`.
         report_schema_change: Tells the user of a change to the destination, such as "column price was added as date".
+        refresh_command: The command that replaces the copy of this task or stream, for the remedy in an error.
 
     """
 
@@ -220,3 +221,4 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     legacy: bool = False
     count_changed_values: Callable[[str, str, int], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
+    refresh_command: str = "collect run TASK --full-refresh"

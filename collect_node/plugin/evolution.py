@@ -26,6 +26,7 @@ from collect_node.plugin import types
 from collect_node.plugin.context import PluginContext
 from collect_node.plugin.data import Batch, Columns, Record
 from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
+from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import (
     ZERO_DATE,
@@ -211,10 +212,11 @@ class SchemaEvolution:
             return
         wanted = self._choose_field(field)
         if types.widen_type(column.type, wanted.type) is None:
+            key = field.name if field.name.isascii() and field.name.isidentifier() else to_json(field.name).decode()
             raise Permanent(
                 f"the field {field.name!r} is now {field.type} in the source, but its column is {column.type}. "
-                "To replace the copy with the new type, run the task with `collect run --full-refresh`. To keep the "
-                f'column, cast the field with the transform `fields`: types = {{ {field.name} = "{column.type}" }}',
+                f"To replace the copy with the new type, run `{self._context.refresh_command}`. To collect it again "
+                f'with the old type, add the transform `fields` with types = {{ {key} = "{column.type}" }}',
                 code="schema-changed",
             )
         self._widen_column(column, wanted)

@@ -31,6 +31,7 @@ from node.cli.session import (
 )
 from node.cli.show import RunOutcome, build_short_task_row, print_tasks
 from node.cli.spec_files import read_input
+from node.cli.watch import follow_runs
 from state.envelope import chunk_by_size
 
 CONFLICT = 409
@@ -69,6 +70,7 @@ class ControlRequest:
     selection: TaskSelection
     output: OutputFormat
     endpoint: Endpoint
+    wait: bool = False
 
 
 def pause_tasks(
@@ -115,6 +117,7 @@ def run_tasks(
     full_refresh: Flag = False,
     stream: RepeatedOption = (),
     accept_sink: Flag = False,
+    wait: Flag = False,
     selection: TaskSelection = NO_SELECTION,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
@@ -123,7 +126,7 @@ def run_tasks(
 
     For example:
 
-        collect run weather
+        collect run weather --wait
         collect run --name 'feed-*'
 
     Args:
@@ -133,6 +136,7 @@ def run_tasks(
             run as usual.
         accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know. Lost
             records stay missing, and a sink without a key may get records twice.
+        wait: Follow the run until it ends. The exit code is that of `collect watch`.
     """
     if full_refresh and accept_sink:
         raise UsageError("use --full-refresh or --accept-sink, but not both")
@@ -140,7 +144,7 @@ def run_tasks(
         raise UsageError("--stream needs --full-refresh; to leave a stream out, set skip = true in [streams.NAME]")
     options = {"full_refresh": full_refresh, "accept_sink": accept_sink, "streams": list(stream)}
     given = {name: chosen for name, chosen in options.items() if chosen}
-    return _control_tasks(ids, ControlRequest("run", given, selection, output, endpoint))
+    return _control_tasks(ids, ControlRequest("run", given, selection, output, endpoint, wait))
 
 
 def retry_tasks(
@@ -219,6 +223,8 @@ def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
         raise UsageError("name tasks, or choose them with a filter or --all, but not both")
     if not (ids or filtered or selection.tenant):
         raise UsageError("name at least one task, or choose tasks with --state, --tenant, --name or --all")
+    if request.wait and not ids:
+        raise UsageError("--wait needs the names of the tasks, not a filter")
     return _control_by_ids(ids, request) if ids else _control_by_filter(request)
 
 
@@ -239,7 +245,9 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     done, refused = call_mesh(request.endpoint, apply_to_each_task)
     if done:
         print_tasks(done, request.output)
-    return report_refusals(refused, len(ids))
+    code = report_refusals(refused, len(ids))
+    ended = follow_runs(request.endpoint, done, request.output) if request.wait and done else OK
+    return code or ended
 
 
 async def _apply_action(client: Client, ref: str, request: ControlRequest) -> list[Task]:

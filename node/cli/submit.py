@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import nullcontext, redirect_stdout
+from contextlib import nullcontext
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -28,7 +28,7 @@ from node.cli.session import (
 )
 from node.cli.show import print_tasks
 from node.cli.spec_files import Specs, read_spec_files
-from node.cli.watch import follow_tasks
+from node.cli.watch import follow_runs
 from state.envelope import chunk_by_size
 
 MAX_BULK_LINES, MAX_BULK_BYTES = 5000, 8 << 20
@@ -67,7 +67,7 @@ def submit_tasks(
         force: Collect everything again: a range that was already collected, or an incremental task from its start.
         durability: Disks that must hold the task before the node answers, 1 or 2. Without it, the node waits
             as its setting says, and accepts one disk after a second.
-        wait: Follow the tasks until they end.
+        wait: Follow the tasks until they end. For a task with a schedule, wait for its first run.
         plan: Show what would happen, and change nothing.
     """
     for name in files:
@@ -104,8 +104,7 @@ def submit_tasks(
         print_task_warnings(task)
     code = report_refusals(refused, len(specs))
     if wait and tasks:
-        with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
-            ended = call_mesh(endpoint, lambda client: follow_tasks(client, [task.id for task in tasks], tenant=None))
+        ended = follow_runs(endpoint, tasks, output)
         if ended != OK and code != PARTLY:
             code = ended
     return code

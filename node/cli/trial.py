@@ -1,13 +1,14 @@
 """`collect try`: reads the first records of a task's source, without a node and without writing anything."""
 
 import asyncio
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from cyclopts import Parameter
 
-from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, sanitize_text
+from node.cli.failures import FAILED, OK, CommandError, UsageError, build_refusal_error, format_json, sanitize_text
 from node.cli.output import format_pairs, format_table, print_result, print_warning
 from node.cli.session import Output, load_node_config
 from node.cli.show import format_streams
@@ -125,6 +126,13 @@ async def _run_trial(checked: "CheckedSpec", config: "Config", max_records: int,
         await web.close()
 
 
+def _format_value(value: Any) -> str:
+    """Format a value of a record as it is. A table would round numbers and group their digits."""
+    if isinstance(value, str | Decimal):
+        return str(value)
+    return "-" if value is None else format_json(value)
+
+
 def _print_sample(result: "Sample") -> None:
     print(format_pairs({"source": result.source, "shards": result.shards, "would write to": ", ".join(result.sinks)}))
     if result.streams:
@@ -141,7 +149,10 @@ def _print_sample(result: "Sample") -> None:
         print("\nthe source has no records for this task")
     else:
         columns = list(result.fields)[:MAX_COLUMNS]
-        print(f"\n{format_table([{name: record.get(name) for name in columns} for record in result.records])}")
+        rows = [{name: _format_value(record.get(name)) for name in columns} for record in result.records]
+        print(f"\n{format_table(rows)}")
+        if len(result.fields) > MAX_COLUMNS:
+            print(f"{MAX_COLUMNS} of {len(result.fields)} fields are shown; --output json shows all")
     for reason, count in result.left_out.items():
         print(f"left out: {count:,} {sanitize_text(reason)}")
     if result.note:

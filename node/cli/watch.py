@@ -5,7 +5,7 @@ import math
 import os
 import sys
 from collections.abc import AsyncIterator, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext, redirect_stdout
 from datetime import timedelta
 from time import monotonic
 from typing import TYPE_CHECKING, Literal
@@ -77,16 +77,26 @@ def wait_for_task(
     return PARTLY if task.state == "partial" else FAILED
 
 
-async def follow_tasks(client: Client, refs: Sequence[str], *, tenant: str | None) -> int:
-    """Show the progress of the tasks until all have ended. Returns the exit code."""
+def follow_runs(endpoint: Endpoint, tasks: Sequence[Task], output: str) -> int:
+    """Do what `--wait` asks for, and return the exit code. Progress goes to stderr if `output` is for a program."""
+    ids = [task.id for task in tasks]
+    with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
+        return call_mesh(endpoint, lambda client: follow_tasks(client, ids, tenant=None, one_run=True))
+
+
+async def follow_tasks(client: Client, refs: Sequence[str], *, tenant: str | None, one_run: bool = False) -> int:
+    """Show the progress of the tasks until all have ended. Returns the exit code.
+
+    `one_run`: a task with a schedule, which never ends, counts as ended between two runs.
+    """
     await client.get_cluster()
     with closing(TaskBars() if can_draw_bars() else TaskLines()) as display:
         async for tasks, trouble in _poll_tasks(client, refs, tenant):
             display.update(tasks, trouble)
-            if all(task.state in TERMINAL for task in tasks):
+            states = {task.last_run if one_run and task.state == "scheduled" else task.state for task in tasks}
+            if all(state in TERMINAL for state in states):
                 break
             await asyncio.sleep(POLL_INTERVAL)
-    states = {task.state for task in tasks}
     return choose_exit_code(failed=bool(states & {"failed", "cancelled"}), partly="partial" in states)
 
 
@@ -143,6 +153,8 @@ def format_task_line(task: Task, trouble: str | None) -> str:
         changed = sum(run.records.changed_values.values())
         parts.append(_format_count(changed, "changed value") if changed else "")
         parts.append(_format_count(len(run.schema_changes), "schema change") if run.schema_changes else "")
+    if task.state == "scheduled" and run is None and task.next_run_at:
+        parts.append(f"first run at {task.next_run_at}; `collect run {get_task_label(task)}` starts one now")
     parts.append(sanitize_text(task.reason or (run and run.error) or ""))
     return "  ".join(filter(None, [*parts, trouble and f"({trouble})"]))
 

@@ -290,10 +290,12 @@ class JobPlugins:
         )
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
+        field = f"{self.stream_name}.{field}" if self.stream_name else field
         changed = {self._mask_notice(f"{field}: {reason}"): (count, "", False)}
         self.notices.changed = merge_drop_counts(self.notices.changed, changed)
 
     def report_schema_change(self, text: str) -> None:
+        text = f"{self.stream_name}: {text}" if self.stream_name else text
         self.notices.schema_changes = merge_schema_changes(self.notices.schema_changes, (self._mask_notice(text),))
 
     def take_notices(self) -> JobCounts | None:
@@ -413,6 +415,7 @@ class JobPlugins:
             legacy=self.job.legacy,
             count_changed_values=self.count_changed_values,
             report_schema_change=self.report_schema_change,
+            refresh_command=self.format_run_command("--full-refresh", self.stream_name),
         )
 
     @property

@@ -90,6 +90,7 @@ async def read_sample(
             raise Permanent(f"it has sent nothing within {timeout:g} seconds", code="timeout") from None
         result.note = f"No more records came within {timeout:g} seconds."
     del result.records[max_records:]
+    result.note = result.note or _describe_unused_types(result, plugins.spec)
     return result
 
 
@@ -173,7 +174,7 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
     for name in dict.fromkeys([*fields, *(name for record in records for name in record)]):
         values = [record[name] for record in records if record.get(name) is not None]
         field = fields.setdefault(name, Field(name, infer_type(values), inferred=True))
-        is_text = field.inferred and values and all(isinstance(value, str) for value in values)
+        is_text = field.inferred and field.type.kind == "text" and values and all(type(v) is str for v in values)
         result.fields[name] = _describe_texts(values) if is_text else str(field.type)
     result.columns = {}
     for index, table in enumerate(plugins.spec.sink):
@@ -182,6 +183,15 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
         if columns := {name: _format_column(column) for name, column in chosen.items() if column}:
             label = f"{table['plugin']} {index + 1}" if table["plugin"] in result.columns else table["plugin"]
             result.columns[label] = columns
+
+
+def _describe_unused_types(result: Sample, spec: TaskSpec) -> str:
+    """Point out the names in a sink's `types` that no field has. One of several streams need not have them all."""
+    named = [name for table in spec.sink if isinstance(types := table.get("types"), dict) for name in types]
+    unused = [name for name in named if name not in result.fields]
+    if not unused or not result.records or result.stream:
+        return ""
+    return f"The sink's `types` names {', '.join(map(repr, unused))}, which these records lack. Check the spelling."
 
 
 def _describe_texts(texts: Sequence[str]) -> str:

@@ -54,6 +54,7 @@ RESERVED_KEYS = {
     "transform": frozenset({"plugin"}),
     "sink": frozenset({"plugin", "key", "mode"}),
 }
+_SQL_SYSTEMS = ("postgres", "postgresql", "mysql", "mariadb", "sqlite")
 KINDS = {"source": "collector", "sink": "sink", "transform": "transform"}
 
 
@@ -165,7 +166,10 @@ class PluginChecker:
         try:
             return self.registry.get(KINDS[role], name)
         except UnknownPlugin as error:
-            if error.reason is None:
+            if error.reason is None and name.lower() in _SQL_SYSTEMS and "sql" in error.known:
+                remedy = 'use plugin = "sql"; its `url` names the database system'
+                problems.add(f"{pointer}/plugin", f"unknown {role} {name!r}", value=name, remedy=remedy)
+            elif error.reason is None:
                 problems.add_unknown_word(f"{pointer}/plugin", role, name, error.known)
             else:
                 remedy = "correct or reinstall the plugin, then restart the node"

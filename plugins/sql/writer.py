@@ -369,7 +369,7 @@ class ShardWriter(SinkPart):
         if differs and await self.ownership.is_own_table(name) and not await self.ownership.is_table_shared(name):
             raise Permanent(
                 f"the primary key is now ({', '.join(key)}), but table {name!r} has the key ({', '.join(old)}). To "
-                "replace the copy with the new key, run the task with `collect run --full-refresh`. To keep the old "
+                f"replace the copy with the new key, run `{self.schemas.context.refresh_command}`. To keep the old "
                 f"key, give the sink key = {msgspec.json.encode(old).decode()}",
                 code="schema-changed",
             )

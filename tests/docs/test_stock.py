@@ -20,7 +20,7 @@ BLOCKS = {
     ("programs.md", "python"): 1,  # test_tasks.py
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py
-    ("writing-plugins.md", "python"): 7,  # test_pages.py
+    ("writing-plugins.md", "python"): 12,  # test_pages.py
 }
 FILES = (
     r"(__init__|demo|nodes|bars)\.py",  # make demo

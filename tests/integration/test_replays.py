@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from collect_node import Client
+from collect_node import Client, ProblemError
 from tests.plugins.sample_data import read_published_jsonl
 from tests.scenarios.mesh import Mesh, Node, submit_task, wait_for_end
 
@@ -58,3 +58,30 @@ async def test_a_retry_repeats_a_failed_replay(mesh: Mesh) -> None:
         assert await retry_and_get_state(client, mesh.nodes[0]) == "succeeded"
         assert not (await client.list_dead_letters("l")).items
     assert sorted(row["id"] for row in read_published_jsonl(mesh.root / "out")) == [1, 2, 3]
+
+
+async def test_a_replay_does_not_replace_the_records_of_a_changed_task(mesh: Mesh) -> None:
+    node, changed = mesh.nodes[0], {**SPEC, "transform": [{"plugin": "fields", "types": {"id": "int32"}}]}
+    async with node.open_client() as client:
+        (letter,) = (await client.list_dead_letters("l")).items
+        edited = [{"id": letter.id, "record": {"id": 3}}]
+        await client.replace_task("l", changed)
+        with pytest.raises(ProblemError, match="starts over"):
+            await client.control_task("l", "retry", {"letters": edited})
+        await wait_for_end(node, (await client.control_task("l", "run", {})).id)
+        letter = (await client.list_dead_letters("l")).items[-1]
+        await retry_and_get_state(client, node, letters=[{"id": letter.id, "record": {"id": 3}}])
+    assert sorted(row["id"] for row in read_published_jsonl(mesh.root / "out")) == [1, 2, 3]
+
+
+async def test_a_waiting_replay_fails_if_its_task_starts_over(mesh: Mesh) -> None:
+    node, scheduled = mesh.nodes[0], {**SPEC, "schedule": "0 0 1 1 *"}
+    async with node.open_client() as client:
+        (letter,) = (await client.list_dead_letters("l")).items
+        await client.replace_task("l", scheduled)
+        await client.control_task("l", "pause", {})
+        await client.control_task("l", "retry", {"letters": [{"id": letter.id, "record": {"id": 3}}]})
+        await client.replace_task("l", {**SPEC, "transform": [{"plugin": "fields", "types": {"id": "int32"}}]})
+        task = await wait_for_end(node, (await client.control_task("l", "resume", {})).id)
+    assert (task.state, "starts over" in (task.reason or "")) == ("failed", True)
+    assert [row["id"] for row in read_published_jsonl(mesh.root / "out")] == [1, 2]

@@ -57,7 +57,12 @@ def is_refresh_pending(task: LiveTask, generation: int) -> bool:
     If the refresh fails, the next run starts from the beginning too, so it must also replace the records.
     """
     requested = any(request.refreshes == generation for request in task.desired.requests)
-    return requested and not any(run.published for run in merge.list_carried_state(task.facts, generation))
+    return requested and is_starting_over(task, generation)
+
+
+def is_starting_over(task: LiveTask, generation: int) -> bool:
+    """Tell whether the next run to be published replaces all that the task has published before this generation."""
+    return generation > 0 and not any(run.published for run in merge.list_carried_state(task.facts, generation))
 
 
 def is_sink_accepted(task: LiveTask, run: LiveRun) -> bool:

@@ -10,7 +10,13 @@ from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import Job, hash_position
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.dead_letters import count_passed_transforms, list_replay_records, list_replayed_streams
-from node.core.scheduling.past import build_initial_past, is_refresh_pending, is_sink_accepted, summarize_earlier_runs
+from node.core.scheduling.past import (
+    build_initial_past,
+    is_refresh_pending,
+    is_sink_accepted,
+    is_starting_over,
+    summarize_earlier_runs,
+)
 from node.core.scheduling.quarantine import get_inherited_crashes
 from node.core.scheduling.run import ADDITIVE_MODES, LiveRun
 from node.core.scheduling.shards import LiveShard, ShardSet
@@ -25,6 +31,11 @@ from state.coverage import find_gaps
 from state.facts import PlannedShard, RunPlan, StreamPlan, make_publish_key, make_shard_key, split_shard_key
 from state.merge import RunRequest
 from state.summaries import is_run_pruned
+
+OUTDATED_REPLAY = (
+    "the task starts over, so a replay would replace all its records with the dead letters alone; "
+    "run it with `collect run TASK` first, and then replay the dead letters that remain"
+)
 
 
 def create_run(task: LiveTask, request: RunRequest, token: Token, now_ms: int, *, sharded: bool) -> LiveRun:
@@ -86,6 +97,13 @@ def _plan_replay(task: LiveTask, request: RunRequest) -> tuple[list[PlannedShard
     replayed = [stream.name for stream in streams if not stream.status]
     shards = [PlannedShard(make_shard_key(name, "letters")) for name in replayed]
     return [*shards, *(PlannedShard(make_publish_key(name), weight=0) for name in replayed)], streams
+
+
+def is_replay_outdated(task: LiveTask, run: LiveRun) -> bool:
+    """Tell whether the run replays dead letters, and a change since its request has made the task start over."""
+    if run.request.kind != "letters" or run.stream_runs is not None:
+        return False
+    return run.request.revision < run.effective.revision and is_starting_over(task, run.generation)
 
 
 def _compute_min_records(task: LiveTask) -> int:

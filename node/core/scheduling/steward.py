@@ -14,7 +14,7 @@ from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import LiveRun
-from node.core.scheduling.run_start import create_run, set_starting_point
+from node.core.scheduling.run_start import OUTDATED_REPLAY, create_run, is_replay_outdated, set_starting_point
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
@@ -402,7 +402,9 @@ class Steward:
         if task.scheduled and not task.desired.paused:
             task.queue_due_runs(self.scheduler.wall_ms)
         if (request := self.leasing.find_startable_run(task)) is not None:
-            self._end_run_if_cancelled(task, self._start_run(task, request))
+            run = self._start_run(task, request)
+            if not self._end_run_if_cancelled(task, run) and is_replay_outdated(task, run):
+                self.results.finish_run(task, run, "failed", error=OUTDATED_REPLAY)
         self.results.finish_run_if_complete(task)
         if task.scheduled:  # even during a run: runs that fall due are skipped or queued
             self.scheduler.schedule_wakeup(task, self.scheduler.now + task.seconds_until_check(self.scheduler.wall_ms))

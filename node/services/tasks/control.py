@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from collect_node.plugin import Source, ordering
+from collect_node.plugin import AppendSink, Source, ordering
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.spec import NewTask, TaskSpec
 from collect_node.schema.tasks import TERMINAL, Task, is_selected
@@ -36,7 +36,8 @@ from node.api.signature import From, Param
 from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
-from node.core.scheduling.run_start import find_cursor
+from node.core.scheduling.past import is_starting_over
+from node.core.scheduling.run_start import OUTDATED_REPLAY, find_cursor
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
 from node.problems import Refused, build_parameter_error, build_refusal
@@ -303,6 +304,8 @@ class TaskChanger:
             detail = f"the task is at revision {reader.desired.revision}, If-Match names {call.if_match}"
             raise build_refusal(412, "revision", f"{detail}; read it again and repeat the change")
         commands, before = self._list_commands(reader, call), reader.describe_task()
+        if any(isinstance(command, ReplayLetters) for command in commands):
+            _check_replay(reader, self._registry)
         facts = store.build_facts(reader.id, commands, call.key)
         if call.action == "discard":
             ids = merge.collect_letter_ids(reader.facts)
@@ -315,6 +318,8 @@ class TaskChanger:
         if call.action == "replace":
             if any(isinstance(command, ReplaceSpec) and command.generation for command in commands):
                 task.warnings.append(STARTS_OVER_WARNING)
+            elif before.run is not None:
+                task.warnings += _list_stream_warnings(before.spec, task.spec)
             task.warnings += credentials.list_credential_warnings(decode_spec(call.arguments.spec))
         return task
 
@@ -355,6 +360,27 @@ class TaskChanger:
         return commands
 
 
+def _check_replay(reader: TaskReader, registry: Registry) -> None:
+    """Raise Refused if a replay would take the place of the published records. A queue or a webhook keeps them."""
+    sinks = [registry.get_sink(str(table["plugin"])) for table in reader.effective.spec.sink]
+    can_replace = not all(issubclass(sink, AppendSink) for sink in sinks)
+    if can_replace and is_starting_over(reader.live_task, reader.effective.generation):
+        raise build_refusal(409, "starts-over", OUTDATED_REPLAY)
+
+
+def _list_stream_warnings(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+    """Warn of each table in `[streams]` that has changed in more than `skip`."""
+    old, new = (
+        {name: {key: value for key, value in table.items() if key != "skip"} for name, table in tables.items()}
+        for tables in (before.get("streams") or {}, after.get("streams") or {})
+    )
+    return [
+        f"the settings of stream {name!r} have changed: the next run collects it again, and replaces its copy"
+        for name in sorted({*old, *new})
+        if old.get(name, {}) != new.get(name, {})
+    ]
+
+
 def _start_run(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
     if (state := reader.get_state()[0]) in ("running", "pending"):
         raise build_refusal(409, "running", f"the task is {state}; run it again when this run has ended")
@@ -378,7 +404,7 @@ def _check_refreshed_streams(reader: TaskReader, options: ControlOptions) -> Non
             hint = (
                 "`collect show TASK` lists its streams"
                 if names
-                else "it has no separate streams, so leave out --stream"
+                else "it has no separate streams or has not run yet, so leave out --stream"
             )
             raise build_refusal(409, "no-stream", f"the task has no stream {pattern!r}; {hint}")
 

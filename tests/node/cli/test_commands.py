@@ -462,6 +462,13 @@ def test_tasks_are_controlled_by_filter(capsys: Capture) -> None:
     assert run_cli(capsys, "list", *tenant_flags)[0].count("scheduled") == 2
 
 
+@pytest.mark.usefixtures("mesh")
+def test_a_run_of_a_scheduled_task_is_waited_for(capsys: Capture) -> None:
+    run_cli(capsys, "submit", write_task("awaited", **YEARLY))
+    assert "last run succeeded" in run_cli(capsys, "run", "awaited", "--wait")[0]
+    assert "names of the tasks" in run_cli(capsys, "run", "--all", "--wait", code=2)[1]
+
+
 def test_dead_letters_are_listed_edited_and_replayed(mesh: RunningNode, capsys: Capture) -> None:
     lines = '{"n":1}\nbroken\nbroken\n{"n":2}\nbroken\n'
     run_cli(capsys, "submit", write_spec(make_copy_spec(mesh, "letters", lines)), "--wait", code=3)

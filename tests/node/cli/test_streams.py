@@ -146,6 +146,23 @@ def test_a_failing_stream_keeps_its_cursor_and_holds_back_no_other(shop: Shop) -
     assert count_read(shop.run()) == {"countries": 2, "items": 0, "orders": 0}
 
 
+def test_changes_and_their_remedies_name_the_stream(shop: Shop) -> None:
+    task = INCREMENTAL + TO_TABLES
+    shop.submit(task)
+    shop.execute("""
+        ALTER TABLE orders ADD note TEXT; INSERT INTO orders VALUES (3, 1.5, 300, 'x');
+        DROP TABLE items; CREATE TABLE items (sku TEXT PRIMARY KEY, at INTEGER); INSERT INTO items VALUES ('a', 9)
+    """)
+    remedy = shop.run(code=PARTLY)["items"]["error"].split("`")[1]
+    assert "orders: column note was added" in shop.collect("show NAME")
+    assert remedy == f"collect run {shop.name} --full-refresh --stream items"
+    shop.collect(f"{remedy.removeprefix('collect')} --wait")
+    assert [row["sku"] for row in shop.select("items")] == ["a"]
+    shop.write_task(task + 'streams = {orders.mode = "append", items.skip = true}')
+    (warning,) = (line for line in shop.collect("apply task.toml").splitlines() if "warning" in line)
+    assert "stream 'orders' have changed" in warning
+
+
 def test_a_stream_whose_sink_lost_rows_stops_until_it_is_refreshed(shop: Shop) -> None:
     shop.submit(INCREMENTAL + TO_TABLES + 'streams.items.mode = "append"')
     shop.execute("DELETE FROM items WHERE line = 1", "copy.db")

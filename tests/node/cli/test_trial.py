@@ -57,6 +57,7 @@ def test_an_incremental_task_is_tried_from_its_start(folder: Path, capsys: pytes
     ("old", "new", "code", "message"),
     [
         ("towns.csv", "gone.csv", 2, "there is no such file"),
+        ("csv", "postgres", 2, 'use plugin = "sql"'),
         ("csv", "cvs", 2, "did you mean 'csv'"),
         (
             'plugin = "csv"\npath = "towns.csv"',
@@ -157,3 +158,14 @@ def test_the_types_that_a_sink_would_store_are_shown(folder: Path, capsys: pytes
     columns = json.loads(capsys.readouterr().out)["columns"]
     assert columns == {"parquet": {"id": "int64", "zip": "text", "area": "decimal(6,2)"}}
     assert not (folder / "out").exists()
+
+
+def test_values_are_shown_as_they_are(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (folder / "rows.jsonl").write_text('{"zip": 10115, "price": 1.255, "paid": true}\n')
+    source = '[source]\nplugin = "jsonl"\npath = "rows.jsonl"\n'
+    sink = '[sink]\nplugin = "parquet"\npath = "out"\ntypes = { Zip = "text" }\n'
+    (folder / "towns.toml").write_text(source + sink)
+    assert run_command(["try", "towns.toml"]) == 0
+    *_, row, note = capsys.readouterr().out.splitlines()
+    assert row.split() == ["10115", "1.255", "true"]
+    assert "names 'Zip', which these records lack" in note
