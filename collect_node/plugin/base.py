@@ -43,6 +43,7 @@ from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.options import PluginOptions
 from collect_node.plugin.types import Field, Schema
+from collect_node.plugin.values import count_special_numbers, to_json_value
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -273,9 +274,20 @@ class RecordSource(Source[OptionsT]):
                 if list(map(to_json, batch.records)) != encoded:
                     raise Permanent("read_records changes a value after yielding it; yield a copy", code="plugin")
                 checksum.update(b"".join(encoded))
+                if not context.accepts_columns:  # JSON would write NaN as null
+                    self._spell_special_numbers(
+                        row for row, text in zip(copies, encoded, strict=True) if b"null" in text
+                    )
                 count += len(batch.records)
                 position = batch.end = [restarts, count, checksum.hexdigest()]
                 yield batch
+
+    def _spell_special_numbers(self, records: Iterable[Record]) -> None:
+        for record in records:
+            for name, value in record.items():
+                if count := count_special_numbers(value):
+                    record[name] = to_json_value(value)
+                    self.context.count_changed_values(name, "NaN or infinity was stored as text", count)
 
 
 def _encode_record(record: object) -> bytes:

@@ -91,6 +91,13 @@ def is_special_number(value: Any) -> bool:
     )
 
 
+def count_special_numbers(value: Any) -> int:
+    """Count NaN and infinity in a value, at any depth."""
+    if isinstance(value, dict | list | tuple):
+        return sum(map(count_special_numbers, value.values() if isinstance(value, dict) else value))
+    return int(is_special_number(value))
+
+
 def _keep_special_value(_: Type, value: Any) -> Any:
     return value
 

@@ -1,6 +1,7 @@
 """The type system: parsing, widening, exact conversion, and the evolution of a destination. pyarrow is the oracle."""
 
 import datetime as dt
+from collections.abc import AsyncGenerator
 from decimal import Decimal
 from typing import Any
 
@@ -12,11 +13,15 @@ from hypothesis import strategies as st
 
 from collect_node.plugin import (
     Batch,
+    CollectContext,
+    CollectRequest,
     Columns,
     Field,
     Permanent,
+    RecordSource,
     RecordsRefused,
     Schema,
+    ShardPlan,
     Type,
     arrow,
     build_schema,
@@ -195,3 +200,20 @@ def test_columns_are_cast_without_rows_unless_a_value_is_doubtful() -> None:
     assert evolution.cast_table(odd) is None
     with pytest.raises(RecordsRefused, match="0x1F"):
         evolution.convert_batch(odd)
+
+
+async def test_nan_of_a_plugin_is_not_lost_in_json() -> None:
+    class Readings(RecordSource):
+        async def read_records(self) -> AsyncGenerator[dict[str, Any], None]:
+            yield {"low": [float("-inf"), None], "mean": float("nan"), "high": 1.5}
+
+    source, counts = Readings(), []
+    await source.initialize(
+        msgspec.structs.replace(
+            make_context(None), count_changed_values=lambda name, _, count: counts.append((name, count))
+        )
+    )
+    context = CollectContext(request=CollectRequest(task="t", run="r"), shard=ShardPlan(key="0"))
+    (batch,) = [batch async for batch in source.collect(context)]
+    assert batch.records == [{"low": ["-inf", None], "mean": "nan", "high": 1.5}]
+    assert counts == [("low", 1), ("mean", 1)]
