@@ -7,6 +7,7 @@ A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpar
 """
 
 import contextlib
+import itertools
 from collections.abc import Collection, Iterable, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple
@@ -14,7 +15,6 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Field, Permanent, Schema, Type, types
-from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.values import convert_value, infer_type
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
@@ -88,28 +88,32 @@ def choose_legacy_type(field: Field) -> Type:
     return Type(kind) if kind in ("boolean", "date", "datetime", "timestamp") else types.TEXT
 
 
-def infer_legacy_fields(batch: Batch) -> Batch:
-    """Let values decide where JSON shows their type, as in 1.0.0. A `number` field with only integers is int64."""
-    plain, declared, fields = (types.INT64, types.FLOAT64, types.TEXT, types.BOOLEAN), batch.schema.index_fields(), []
-    for name, values in transpose_records(batch.records).items() if declared else ():
-        field, own = declared.pop(name, None), Field(name, infer_type(values), inferred=True)
-        fields.append(own if field is None or (field.type in plain and own.type != types.NULL) else field)
-    return replace(batch, schema=Schema((*fields, *declared.values())))
+def declare_legacy_fields(batch: Batch, columns: Schema) -> Schema:
+    """Return the fields of the records. One that is not in `columns` gets its type from its values, as in 1.0.0."""
+    known, declared = columns.index_fields(), batch.schema.index_fields()
+
+    def declare_field(name: str) -> Field:
+        values = [value for record in batch.records if (value := record.get(name)) is not None]
+        return Field(name, _infer_legacy_type(values, declared.get(name, Field(name, types.TEXT))), inferred=True)
+
+    names = dict.fromkeys(itertools.chain.from_iterable(batch.records))
+    return Schema(tuple(known.get(name) or declare_field(name) for name in names))
 
 
-def retype_legacy_text(stored: Schema, first: Batch, named: Collection[str]) -> Schema:
-    """Retype the text columns for which the first batch of a shard has only numbers or booleans, as 1.0.0 did.
-
-    They are text because they had no value in the last published file.
-    """
-    fields = list(stored.fields)
-    for index, field in enumerate(fields):
-        if field.type == types.TEXT and field.name not in named:
-            values = [record.get(field.name) for record in first.records]
-            classes = set(map(type, values)) - {type(None)}
-            if classes == {bool} or classes <= {int, float, Decimal}:
-                fields[index] = replace(field, type=choose_legacy_type(replace(field, type=infer_type(values))))
-    return Schema(tuple(fields))
+def _infer_legacy_type(values: list[Any], declared: Field) -> Type:
+    named = choose_legacy_type(declared)
+    if declared.type.kind == "decimal":
+        values = [value for value in values if value not in ("nan", "inf", "-inf")]  # 1.0.0 read them as null
+    classes = set(map(type, values))
+    if not classes:
+        return named
+    if classes == {bool} or classes <= {int, float, Decimal}:
+        return infer_type(values)
+    if classes == {str} and named.kind in ("date", "datetime", "timestamp"):
+        with contextlib.suppress(ValueError):
+            if not any(isinstance(convert_value(value, named), str) for value in values):
+                return named
+    return types.TEXT
 
 
 def _is_unsized(source: Type) -> bool:

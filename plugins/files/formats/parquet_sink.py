@@ -112,7 +112,9 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
-        stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
+        # In 1.0.0 each shard chose its own columns, and the shards of a folder may be different tables.
+        published = [] if self.context.legacy else self._read_published_columns()
+        stored, self._large_integers = parquet_columns.parse_columns(self.columns or published)
         self._overrides = {name: types.parse_type(text) for name, text in self.options.types.items()}
         self._described: tuple[Schema, frozenset[str]] | None = None
         self._start_evolution(stored)
@@ -176,7 +178,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             self._schema = arrow.to_arrow_schema(schema)
 
     def _announce_stream(self, batch: Batch) -> None:
-        if batch.schema.fields:
+        if batch.schema.fields and not self.context.legacy:
             self._build_table(replace(batch, records=[]))
 
     def _unify_columns(self, columns: Sequence[list[str]]) -> list[str]:
@@ -189,9 +191,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         from plugins.files.formats.parquet_tables import build_table, find_large_integers
 
         if self.context.legacy:
-            batch = parquet_columns.infer_legacy_fields(batch)
-        if self.context.legacy and not self.columns:
-            self._start_evolution(parquet_columns.retype_legacy_text(self._evolution.schema, batch, self._overrides))
+            batch = replace(batch, schema=parquet_columns.declare_legacy_fields(batch, self._evolution.schema))
         batch, evolution = self._size_decimals(batch), self._evolution
         if (table := evolution.cast_table(batch)) is None:
             columns = evolution.convert_batch(batch).items()
@@ -205,6 +205,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         return table
 
     def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
+        if self._partitions and self.context.legacy:  # a record without a folder must not decide the columns
+            self._partitions.group_by_folder(batch.records)
         table = self._build_table(batch)
         return {"": ((table, self._choose_folders(batch, table)) if self._partitions else table, table.num_rows)}
 

@@ -390,6 +390,8 @@ class FileSource(Source[FileOptionsT]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
+        if context.legacy:  # version 1.0.0 added no fields for folders
+            self.options = msgspec.structs.replace(self.options, hive_partitioning=False)
         self._location = self._exit_stack.enter_context(contextlib.closing(await open_location(context)))
         self._input_options = InputOptions(
             compression=self.options.compression,

@@ -302,10 +302,20 @@ async def test_a_legacy_task_keeps_the_types_of_its_files(tmp_path: Path) -> Non
     task = ParquetTask(tmp_path, legacy=True)
     schema = build_schema(id="int32", price="decimal(10,2)", data="binary", more="json", day="date")
     record = {"id": 1, "price": Decimal("0.10"), "data": b"\0", "more": JsonText("[1]"), "day": dt.date(2024, 1, 31)}
-    await task.run([make_batch([{"id": 1, "price": 0.1, "data": "AA==", "more": [1], "day": "2024-01-31"}])])
+    await task.run([make_batch([{"id": 1, "price": 0.1, "data": "AA==", "more": [1], "day": "2024-01-31"}], schema)])
     await task.run([make_batch([to_json_value(record)], schema)])
-    assert task.select("*") == [(1, 0.1, "AA==", "[1]", "2024-01-31")] * 2
+    assert task.select("*") == [(1, 0.1, "AA==", "[1]", dt.date(2024, 1, 31))] * 2
     assert not task.changes
+
+
+async def test_the_tables_of_a_legacy_folder_keep_their_own_columns(tmp_path: Path) -> None:
+    task = ParquetTask(tmp_path, legacy=True)
+    await task.run([make_batch([{"id": 1, "day": "2024-01-31"}], build_schema(id="int32", day="date"))])
+    await task.run([make_batch([{"id": "a", "end": "infinity"}], build_schema(id="text", end="date", never="int32"))])
+    assert [[column[:2] for column in describe_file(file)] for file in task.list_files()] == [
+        [("id", "BIGINT"), ("day", "DATE")],
+        [("id", "VARCHAR"), ("end", "VARCHAR")],
+    ]
 
 
 @pytest.mark.parametrize(("path", "expected"), [("out", ["VARCHAR", "DOUBLE"]), ("out/x.parquet", ["DOUBLE"])])
