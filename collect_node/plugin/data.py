@@ -282,6 +282,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
         resume: The position that the shard has last reported to the mesh. It may be behind the sink's own.
         replaces: When the run is published, it will replace the earlier runs.
         consumed: Another program removes records once they are visible, so their absence is not a loss.
+        mixes_streams: Several streams share this destination, so the constraints of their schemas do not hold there.
 
     """
 
@@ -296,6 +297,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     resume: Position = None
     replaces: bool = False
     consumed: bool = False
+    mixes_streams: bool = False
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):

@@ -50,7 +50,7 @@ PATIENT_ATTEMPTS = 2
 MAX_FAILURES_IN_A_ROW = 5
 """After temporary errors of this many streams in a row, the source or a sink counts as down: the plan is retried."""
 MIXED_FOLDER_WARNING = (
-    "each stream now has a subfolder of {!r}, but the files of the earlier runs are still in that folder itself; "
+    "each stream now has its own files, but those of the earlier runs are still directly at {!r}; "
     "delete them once this run has succeeded"
 )
 _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
@@ -143,12 +143,14 @@ class RunPlanner:
         return [] if skipped else [replace(_recall_stream(name, state), status="missing", warnings=[warning])]
 
     async def _report_mixed_folders(self) -> None:
-        """Alert about the files that the task wrote before it started over with a subfolder for each stream."""
+        """Alert about the files that the task wrote before it started over with a folder for each stream."""
         plugins = self._plugins
         if not plugins.job.generation or plugins.job.stream_states.keys() - {""}:
             return
         for index, table in enumerate(plugins.spec.sink):
-            if streams.makes_subfolders(table, plugins.registry.get_sink(table["plugin"])):
+            if isinstance(path := table.get("path"), str) and plugins.registry.get_sink(table["plugin"]).locate_output(
+                path
+            ):
                 with contextlib.suppress(CollectError, NotImplementedError):  # the streams report it
                     async with contextlib.AsyncExitStack() as stack:
                         stack.push_async_callback((sink := await plugins.create_sink(index)).shutdown)

@@ -41,7 +41,7 @@ from node.execution.secrets import Secrets, mask_record, mask_secrets, replace_s
 from node.execution.shared_rate import SharedRate, TenantResources, qualify_rate_key
 from node.problems import Refused
 from node.spec.effective import has_keys_in_all_sinks
-from node.spec.streams import bind_transform, narrow_spec
+from node.spec.streams import bind_transform, has_placeholder, narrow_spec
 from node.spec.tenant_grants import explain_grant, may_use_secret
 from plugins.option_decoding import HOST_REMEDY, OptionErrors, check_recipients, list_recipients, resolve_options
 from plugins.registry import PluginRegistry
@@ -346,6 +346,7 @@ class JobPlugins:
             resume=job.resume,
             replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,
+            mixes_streams=self.spec.combine_streams and not has_placeholder(table),
         )
 
     def _choose_batch_size(self, source: type[Source], *, columnar: bool) -> tuple[int, int]:

@@ -6,7 +6,6 @@ a value remains.
 """
 
 import asyncio
-import itertools
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -14,6 +13,7 @@ from contextlib import nullcontext
 import msgspec
 
 from collect_node.plugin import CollectError, Erasure
+from collect_node.schema.spec import PluginTable
 from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.core.protocol.jobs import Job, JobKey, JobReport
@@ -24,6 +24,8 @@ from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.spec.effective import decode_spec
+from node.spec.streams import has_placeholder, makes_subfolders
+from plugins.registry import Registry
 from sharding.ownership import NO_TOKEN
 from state.entries import RunFacts, TaskFacts
 from state.facts import EndedShard, ShardProgress, StreamPlan
@@ -44,6 +46,24 @@ class EraseRecords(Call[tuple[int, str | None]], name="erase"):
     legacy: bool = True
     streams: list[StreamPlan] = []
     """Each of several streams has its own sinks. Those that the source no longer has are included."""
+
+
+def _list_destinations(
+    call: EraseRecords, registry: Registry
+) -> Iterator[tuple[int, PluginTable, StreamPlan | None, bool]]:
+    """Yield the index and table of each sink, with each stream that it writes, and `Job.legacy`.
+
+    The files from before a reset may remain where all streams shared one folder, or `{stream}` was taken literally.
+    """
+    streams: list[StreamPlan | None] = [*call.streams] or [None]
+    for index, table in enumerate(decode_spec(call.spec).sink):
+        yield from ((index, table, stream, call.legacy) for stream in streams)
+        if call.legacy or registry.locate_output(table) is None:
+            continue
+        if has_placeholder(table):
+            yield index, table, None, True
+        elif call.streams and makes_subfolders(table, registry.get_sink(table["plugin"])):
+            yield index, table, None, False
 
 
 class SinkErasures:
@@ -73,15 +93,14 @@ class SinkErasures:
         erasure, tenant = call.erasure, call.tenant
         locks = TaskLocks(self._host.rpc.call_local, tenant, lambda: "an erasure")
         count, problems = 0, []
-        streams: list[StreamPlan | None] = [*call.streams] or [None]
-        for stream, (index, table) in itertools.product(streams, enumerate(decode_spec(call.spec).sink)):
+        for index, table, stream, legacy in _list_destinations(call, self._host.registry):
             job = Job(
                 key=JobKey(erasure.task, uuid.uuid4().hex, "erase"),
                 tenant=tenant,
                 spec=call.spec,
                 token=NO_TOKEN,
                 notes={"sink": index, "erasure": msgspec.to_builtins(erasure)},
-                legacy=call.legacy,
+                legacy=legacy,
                 stream=stream,
             )
             try:

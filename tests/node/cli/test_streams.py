@@ -272,8 +272,16 @@ def test_streams_share_one_place_on_request(shop: Shop) -> None:
     assert len(read_published_jsonl(shop.folder / "out")) == 6
     shop.write_task(TO_FOLDER)
     shop.collect("apply task.toml --yes")
-    assert "files of the earlier runs are still in that folder" in shop.run()["countries"]["warnings"][0]
+    assert "those of the earlier runs are still directly at" in shop.run()["countries"]["warnings"][0]
     shop.check_folders("orders", "items", "countries")
+    shop.collect("erase code DE --task NAME --yes")
+    assert not [file for file in shop.folder.glob("out/**/*.jsonl") if "Germany" in file.read_text()]
+
+
+def test_tables_that_share_one_table_do_not_share_a_primary_key(shop: Shop) -> None:
+    shop.execute("DROP TABLE items; DROP TABLE countries; CREATE TABLE refunds AS SELECT * FROM orders")
+    shop.submit(TO_TABLES.replace("{stream}", "everything") + "combine_streams = true")
+    assert [row["id"] for row in shop.select("everything")] == [1, 1, 2, 2]
 
 
 @pytest.mark.parametrize("order", [(True, False), (False, True)])
