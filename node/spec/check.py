@@ -21,14 +21,14 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import NAME, TASK_NAME, NewTask, PlacementSpec, PluginTable, StreamSpec, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
-from node.spec.effective import SpecShape
+from node.spec.effective import SpecShape, to_legacy_form
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import MAX_HINTS, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_rules, require_mode_section
 from node.spec.sinks import split_sinks
-from node.spec.stream_rules import check_streams
+from node.spec.stream_rules import check_streams, is_allowed_if_legacy
 from node.spec.streams import knows_keys
 from node.spec.tenant_grants import DEFAULT, restrict_context
 from node.spec.units import parse_amounts
@@ -97,6 +97,8 @@ class SpecChecker:
 
     `context`: if it is a function, it is called once, when a task names a path, a secret, a program or a node.
     `tenants`: the tenants created by an admin. `own`: the tenant of the sender's token; all tasks must belong to it.
+    `legacy`: the tasks date from version 1.0.0, and keep its rules for several streams.
+    `is_mixed`: a node of that version is a member. It must get the specs that it would store, or it sees a change.
     """
 
     def __init__(
@@ -106,10 +108,13 @@ class SpecChecker:
         *,
         tenants: Mapping[str, TenantPolicy] = EMPTY_MAPPING,
         own: str | None = None,
+        legacy: bool = False,
+        is_mixed: bool = False,
     ) -> None:
         self._plugins = PluginChecker(registry, context)
         self._previous: SpecCache | None = None
         self._tenants, self._token_tenant = tenants, own
+        self._legacy, self._is_mixed = legacy, is_mixed
         self._isolated: dict[str, PluginChecker] = {}
 
     def get_plugin_checker(self, spec: TaskSpec) -> PluginChecker:
@@ -231,7 +236,10 @@ class SpecChecker:
         check_rules(spec, lambda: self._plugins.context, problems)
         _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
         self._check_plugins(spec, problems, single=single)
+        if self._legacy:
+            problems.items[:] = [item for item in problems.items if not is_allowed_if_legacy(item)]
         problems.raise_if_invalid()
+        spec = to_legacy_form(spec) if self._is_mixed else spec
         return CheckedSpec(
             _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
         )

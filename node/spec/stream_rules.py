@@ -3,9 +3,18 @@
 from collect_node.plugin import Sink, Source
 from collect_node.plugin.options import PluginUsage
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
+from collect_node.schema.tasks import ProblemItem
 from node.spec import streams
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
+
+_MIXED = "would mix the records of several streams"
+_UNNAMED = f"has {streams.PLACEHOLDER}, but"
+
+
+def is_allowed_if_legacy(item: ProblemItem) -> bool:
+    """Check whether version 1.0.0 had no such error, so that the tasks from that time may have it."""
+    return item.message.startswith((_MIXED, _UNNAMED))
 
 
 def check_streams(
@@ -25,7 +34,7 @@ def check_streams(
         if not problems.has_error_at(pointer := "/sink" if single else f"/sink/{index}"):
             sinks.append(sink := plugins.registry.get_sink(table["plugin"]))
             if separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
-                problems.add(pointer, "would mix the records of several streams", remedy=remedy)
+                problems.add(pointer, _MIXED, remedy=remedy)
             elif not separate and not label:
                 _check_unnamed_stream(table, sink, pointer, problems, combined=several)
     for name, rule in spec.streams.items() if separate else ():
@@ -49,9 +58,7 @@ def _check_unnamed_stream(
         if option not in sink.stream_options and streams.has_placeholder({option: table[option]}):
             reason = "all streams are collected as one" if combined else "the source does not name its stream"
             remedy = "remove combine_streams" if combined else 'set stream = "NAME" in [source]'
-            problems.add(
-                f"{pointer}/{escape_pointer(option)}", f"has {streams.PLACEHOLDER}, but {reason}", remedy=remedy
-            )
+            problems.add(f"{pointer}/{escape_pointer(option)}", f"{_UNNAMED} {reason}", remedy=remedy)
 
 
 def _check_read_mode(spec: TaskSpec, rule: StreamSpec, pointer: str, problems: SpecProblems) -> None:

@@ -44,10 +44,11 @@ from node.problems import Refused, build_parameter_error, build_refusal
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore, name_run
-from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
+from node.services.tasks.submit import TaskSubmits
 from node.spec import credentials
 from node.spec.effective import decode_spec, drop_operational_options, to_legacy_form
 from node.spec.model import RequestBody
+from node.spec.problems import InvalidSpec
 from node.spec.streams import get_stream_label, matches_stream
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
@@ -203,8 +204,10 @@ class TaskControls:
     async def replace_task(self, change: Change, caller: Caller) -> Reply[Task]:
         """Replace the task's spec."""
         task_file = decode_task(change.request, await read_body(change.request))
-        with refuse_invalid_spec():
+        try:
             spec = self._submits.build_checker(caller.tenant).check_task_object(task_file)
+        except InvalidSpec as error:
+            (spec,) = await self._submits.recheck_legacy_file(task_file, caller.tenant, error)
         await self._submits.run_service_checks([spec])
         reply = await self._apply_change(change, "replace", ControlOptions(spec=spec.data))
         reply.value.warnings += spec.hints
@@ -517,7 +520,8 @@ def extract_spec_identity(spec: TaskSpec, registry: Registry, *, legacy: bool = 
     ]
     covers = None if spec.range is None else spec.range.field  # coverage refers to this field's values
     sinks = [drop_operational_options(registry.find_plugin("sink", table["plugin"]), table) for table in spec.sink]
-    return (source, sinks, transforms, spec.mode, spec.incremental, covers, spec.isolated, spec.combine_streams)
+    combined = legacy or spec.combine_streams
+    return (source, sinks, transforms, spec.mode, spec.incremental, covers, spec.isolated, combined)
 
 
 def _set_cursor(reader: TaskReader, encoded_cursor: bytes | None, registry: Registry) -> ReplaceSpec:

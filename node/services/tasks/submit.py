@@ -10,6 +10,7 @@ from aiohttp import web
 
 from collect_node.schema.spec import TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
+from gossip.versions import TYPED_PROTOCOL
 from node.api.context import Caller
 from node.api.request import GivenKey, decode_task, read_body
 from node.api.response import JSON, TOML, respond_json, respond_task
@@ -31,6 +32,8 @@ from node.services.tasks.store import TaskStore, name_run, require_disks
 from node.spec.check import CheckedSpec, SpecCache, SpecChecker
 from node.spec.effective import cache_checked_spec, decode_spec, to_legacy_form
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
+from node.spec.stream_rules import is_allowed_if_legacy
+from node.spec.versions import find_placeholders, list_new_features
 from sharding.ids import TaskId, derive_batch_name
 from sharding.slots import hash_task_name
 from state.commands import Command, ReplaceSpec, StartRun, Undelete
@@ -140,15 +143,66 @@ class TaskSubmits:
         specs = await self.check_task_file(call.task)
         return (await self.submit_tasks(specs, key=call.key, durability=None)).ids
 
-    def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
+    @property
+    def _is_mixed(self) -> bool:
+        """Whether a node of version 1.0.0 is a member. All tasks are then legacy, but such a node does not say so."""
+        return self._host.core.protocol < TYPED_PROTOCOL
+
+    def build_checker(self, own_tenant: str | None = None, *, legacy: bool = False) -> SpecChecker:
         """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
         host = self._host
-        return SpecChecker(host.registry, host.health.build_spec_context, tenants=host.quotas.tenants, own=own_tenant)
+        return SpecChecker(
+            host.registry,
+            host.health.build_spec_context,
+            tenants=host.quotas.tenants,
+            own=own_tenant,
+            legacy=legacy,
+            is_mixed=self._is_mixed,
+        )
 
     async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[CheckedSpec]:
         """Check a decoded task file, and return its tasks. Raises Refused 422."""
-        with refuse_invalid_spec():
+        try:
             return await self.build_checker(own_tenant).check_file_async(task_file)
+        except InvalidSpec as error:
+            return await self.recheck_legacy_file(task_file, own_tenant, error)
+
+    async def recheck_legacy_file(
+        self, task_file: Any, own_tenant: str | None, error: InvalidSpec
+    ) -> list[CheckedSpec]:
+        """Accept a file despite its `error` if its tasks date from version 1.0.0, which allowed it. Raises Refused."""
+        with refuse_invalid_spec():
+            if all(map(is_allowed_if_legacy, error.items)):
+                specs = await self.build_checker(own_tenant, legacy=True).check_file_async(task_file)
+                if all([await self._find_legacy_spec(checked) for checked in specs]):
+                    return specs
+            raise error
+
+    async def _find_legacy_spec(self, checked: CheckedSpec) -> TaskSpec | None:
+        """Return the spec of the existing task with this name, if it keeps the output of version 1.0.0."""
+        if not (checked.name and (task_id := await self._replicas.find_named_task(checked.name, checked.tenant))):
+            return None
+        task = await self._replicas.read(task_id.slot, ReadTask(str(task_id)))
+        return msgspec.convert(task.spec, TaskSpec) if task.legacy or self._is_mixed else None
+
+    async def _check_new_features(self, checked: CheckedSpec) -> None:
+        """Refuse what a node of version 1.0.0 cannot run, and a new `{stream}` that would be taken literally."""
+        registry = self._host.registry
+        placeholders = find_placeholders(checked.spec, registry)
+        before = await self._find_legacy_spec(checked) if placeholders else None
+        known = find_placeholders(before, registry) if before else {}
+        pointers = [pointer for pointer, value in placeholders.items() if known.get(pointer) != value]
+        if self._is_mixed:
+            pointers += list_new_features(checked.spec)
+            message = "needs a newer version than 1.0.0, which a member of the mesh still runs"
+            remedy = "upgrade all nodes first; `collect cluster` shows their versions"
+        elif before:
+            message = "has {stream}, but the task keeps the layout of version 1.0.0"
+            remedy = f"run `collect run {checked.name} --full-refresh` first, or submit it under a new name"
+        else:
+            return
+        if pointers:
+            raise build_validation_error([ProblemItem(pointer=at, message=message, remedy=remedy) for at in pointers])
 
     async def _check_submit_body(
         self, request: web.Request, body: bytes, own_tenant: str | None
@@ -158,8 +212,10 @@ class TaskSubmits:
         if is_json and self._spec_cache and (checked := checker.check_against_cache(self._spec_cache, body)):
             return [checked], False
         task_file = decode_task(request, body)
-        with refuse_invalid_spec():
+        try:
             specs = await checker.check_file_async(task_file)
+        except InvalidSpec as error:
+            return await self.recheck_legacy_file(task_file, own_tenant, error), "sinks" in task_file
         if is_json:
             self._spec_cache = checker.build_lasting_cache(body, specs[0]) or self._spec_cache
         return specs, "sinks" in task_file
@@ -172,7 +228,10 @@ class TaskSubmits:
 
     async def run_service_checks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
         """Do as `admit_tasks`, but let a tenant at its quota pass: it may still change its tasks."""
-        canonical = [checked.data for checked in specs]
+        canonical, is_mixed = [checked.data for checked in specs], self._is_mixed
+        for checked in specs:
+            if is_mixed or (checked.name and b"{stream}" in checked.data):
+                await self._check_new_features(checked)
         for service in self._host.services:
             for check in service.checks:
                 await check(specs[0].tenant, canonical)
