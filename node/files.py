@@ -15,7 +15,8 @@ from pathlib import Path
 
 from state.storage.durable import replace_file
 
-FORMAT = 2
+FORMAT = 3
+"""Format 3 may hold tasks with typed streams. Version 1.0.0 would write other output for them."""
 OLDEST_FORMAT = 2
 """The format of version 1.0.0, and of a directory without a `format` file."""
 FORMAT_FILE = "format"

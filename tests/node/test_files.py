@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from node.files import FORMAT, CannotStart, DataDirectory
+from node.files import FORMAT, OLDEST_FORMAT, CannotStart, DataDirectory
 
 
 def read_files(folder: Path) -> dict[str, bytes]:
@@ -38,7 +38,7 @@ def test_the_format_rises_only_when_the_mesh_is_upgraded_and_never_falls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("node.files.FORMAT", FORMAT + 1)
-    for upgraded, number in ((False, FORMAT), (True, FORMAT + 1), (False, FORMAT + 1)):
+    for upgraded, number in ((False, OLDEST_FORMAT), (True, FORMAT + 1), (False, FORMAT + 1)):
         data = DataDirectory(tmp_path)
         data.record_version("1.0.0", upgraded=upgraded)
         assert (tmp_path / "format").read_text().startswith(f"format = {number}")
