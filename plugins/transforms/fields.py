@@ -8,6 +8,7 @@ for each set, and values are converted column by column.
 """
 
 import contextlib
+import difflib
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
@@ -20,6 +21,7 @@ from collect_node.plugin import (
     Columns,
     Field,
     JsonText,
+    Permanent,
     PluginContext,
     PluginOptions,
     Record,
@@ -244,6 +246,8 @@ class FieldsTransform(Transform[FieldsOptions]):
     def apply(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
             return batch
+        if self._hidden_names and not self.options.flatten:
+            self._refuse_misspelt_names(batch)
         if isinstance(batch.records, Columns) and not self.options.flatten:
             from plugins.transforms.columns import ERRORS
 
@@ -252,6 +256,26 @@ class FieldsTransform(Transform[FieldsOptions]):
                     schema = self._map_schema(batch.schema, batch.records.table.column_names)
                     return replace(batch, records=Columns(table), schema=schema)
         return self._change_records(batch)
+
+    def _refuse_misspelt_names(self, batch: Batch) -> None:
+        """Raise Permanent if a name in `mask` or `drop` narrowly misses a field, which would reach the sink as it is.
+
+        Only a declared schema proves that a field does not exist. Otherwise the names must differ in case alone.
+        """
+        records, fields = batch.records, batch.schema.index_fields()
+        first = records.table.column_names if isinstance(records, Columns) else next(iter(records), ())
+        present = {*fields, *first}
+        is_declared = any(not field.inferred for field in fields.values())
+        for name in sorted(self._hidden_names - present):
+            for other in sorted(present - self._hidden_names):
+                is_close = name.casefold() == other.casefold() or (is_declared and _is_misspelt(name, other))
+                if is_close and self.options.get_new_name(other) is not None:
+                    option = "mask" if name in self.options.mask else "drop"
+                    raise Permanent(
+                        f"{option} names {name!r}, but the field is called {other!r}; correct the name. If {name!r} "
+                        "is a field of other streams, move the transform to their [streams.NAME]",
+                        code="options",
+                    )
 
     # ---- columns
 
@@ -405,6 +429,16 @@ class FieldsTransform(Transform[FieldsOptions]):
 
     def _get_new_type(self, name: str) -> Type:
         return TEXT if name in self.options.mask else parse_type(self.options.types[name])
+
+
+@functools.lru_cache(maxsize=4096)
+def _is_misspelt(name: str, other: str) -> bool:
+    """Tell whether two names differ by a slip of the keyboard. `phone1` and `phone2` do not."""
+    name, other = name.casefold(), other.casefold()
+    if [*filter(str.isdigit, name)] != [*filter(str.isdigit, other)]:
+        return False
+    swapped = (name[:at] + name[at + 1] + name[at] + name[at + 2 :] for at in range(len(name) - 1))
+    return other in swapped or difflib.SequenceMatcher(None, name, other).ratio() > 0.88
 
 
 def _list_values(records: Iterable[Record], name: str) -> list[Any]:

@@ -266,3 +266,17 @@ def test_new_columns_are_discarded_from_records_and_schema() -> None:
         assert [(dropped.count, dropped.example) for dropped in result.dropped] == [(1, "2024-01-31")]
         assert result.schema == build_schema(("id",), id="integer")
     assert transform.apply(Batch("", [], None, None, schema=schema)).schema == build_schema(("id",), id="integer")
+
+
+@pytest.mark.parametrize(("name", "is_declared"), [("emial", True), ("emal", True), ("Email", True), ("EMAIL", False)])
+def test_a_mask_that_narrowly_misses_a_field_fails_the_run(name: str, *, is_declared: bool) -> None:
+    declared, records = build_schema(email="text"), [{"email": "ada@example.org"}]
+    for given_records in (records, build_columns(declared, records)):
+        with pytest.raises(Permanent, match=f"mask names '{name}', but the field is called 'email'"):
+            apply_typed({"mask": {name: "redact"}}, declared if is_declared else Schema(), given_records)
+
+
+def test_a_mask_may_name_the_fields_of_other_streams() -> None:
+    schema, records = build_schema(address1="text", Email="text"), [{"address1": "Ulm", "Email": "ada@example.org"}]
+    masks = dict.fromkeys(("address2", "phone", "email", "Email"), "redact")
+    assert apply_typed({"mask": masks}, schema, records).records == [{"address1": "Ulm", "Email": "***"}]
