@@ -280,10 +280,11 @@ class SchemaManager:
 
     def check_column_names(self, table: str, fields: Collection[str]) -> None:
         """Raise Permanent if the database cannot tell two fields apart, or would truncate a name."""
-        if len(set(map(self._db.fold_case, fields))) < len(fields):
+        folded = {self._db.fold_case(name): name for name in sorted(fields)}
+        if twin := min({*fields} - {*folded.values()}, default=""):
             raise Permanent(
-                f"two fields differ only in upper and lower case; {self._db.name} cannot tell such columns apart, "
-                "so rename one",
+                f"the fields {twin!r} and {folded[self._db.fold_case(twin)]!r} differ only in upper and lower case; "
+                f"{self._db.name} cannot tell such columns apart, so rename one with the transform `fields`",
                 code="column",
             )
         for name in (table, *fields):

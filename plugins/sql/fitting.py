@@ -20,6 +20,8 @@ from collect_node.plugin import (
     Columns,
     Field,
     Permanent,
+    RecordError,
+    RecordsRefused,
     Retryable,
     Schema,
     Type,
@@ -27,6 +29,8 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.evolution import SchemaEvolution, transpose_records
+from collect_node.plugin.values import to_json_value
+from plugins.sql.coercion import ValueCheck, build_value_check
 from plugins.sql.columns import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
 from plugins.sql.database import TableSchema
 from plugins.sql.ownership import TableOwnership
@@ -38,6 +42,8 @@ _OLD_WORD = re.compile(
     r"(boolean|integer|number|date|time|datetime|timestamp|binary|json)\( *[0-9]{1,4} *(, *[0-9]{1,4} *)?\)"
 )
 """Version 1.0.0 took digits after any word, as in `timestamp(3)`."""
+_Checks = dict[str, tuple[str, ValueCheck]]
+"""The declaration and the check of each column that needs one, by its folded name."""
 
 
 def parse_column_type(word: str) -> Type:
@@ -98,18 +104,18 @@ class TableFitter(SinkPart):
         """
         fields = [await self.schemas.resolve_field(field) for field in batch.schema.fields]
         legacy = self._context.legacy  # its values go straight into the columns that version 1.0.0 has made
-        fields = [
-            replace(field, nullable=field.nullable or not plan.constrained, inferred=field.inferred or legacy)
-            for field in fields
-        ]
-        batch = replace(batch, schema=Schema(tuple(fields)))
+        fields = [replace(field, inferred=field.inferred or legacy) for field in fields]
         for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
             table, notices, fitted = await self.schemas.track_table(plan.table), list[str](), FittedBatch()
             if table is None:
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
+            # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
+            is_strict = plan.constrained or (stored and not legacy)
+            batch = replace(batch, schema=Schema(tuple(f if is_strict else replace(f, nullable=True) for f in fields)))
             evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
-            cast = evolution.cast_table(batch) if columnar else None
+            checks = {} if legacy else self._build_value_checks(stored, batch.schema)
+            cast = evolution.cast_table(batch) if columnar and not checks else None
             if cast is not None and self.db.takes_tables:
                 fitted.table = cast
             else:
@@ -118,11 +124,36 @@ class TableFitter(SinkPart):
             columns = [await self._avoid_rounding(plan, column, notices) for column in columns]
             lacks_index = table and plan.unique and self.schemas.build_unique_index(plan.table, table, plan.key)
             if not (columns or lacks_index):
+                self._refuse_coerced_values(batch, fitted.values, checks)
                 return fitted
             if await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
                 for notice in notices:
                     self._context.report_schema_change(notice)
         raise Permanent(f"table {plan.name}: cannot be made to hold the records", code="column")
+
+    def _build_value_checks(self, stored: Sequence[Field], declared: Schema) -> _Checks:
+        """A column needs no check if the source declares its field in the same way."""
+        fold = self.db.fold_case
+        sources = {fold(field.name): field.native for field in declared.fields}
+        return {
+            fold(column.name): (column.native[1], check)
+            for column in stored
+            if column.native
+            and column.native != sources.get(fold(column.name))
+            and (check := build_value_check(column))
+        }
+
+    def _refuse_coerced_values(self, batch: Batch, columns: ColumnValues, checks: _Checks) -> None:
+        """Raise RecordsRefused for the values that the database would round, pad or cut off."""
+        reasons: dict[int, str] = {}
+        for name, values in columns.items() if checks else ():
+            declaration, is_kept = checks.get(self.db.fold_case(name), ("", None))
+            for index, value in enumerate(values):
+                if is_kept and value is not None and not is_kept(value):
+                    shown = f"{name}: {to_json_value(value)!r:.100}"
+                    reasons[index] = f"{shown} would be changed by its column, {declaration:.100}; change the column"
+        if reasons:
+            raise RecordsRefused([RecordError(batch.records[at], reasons[at], code="type") for at in sorted(reasons)])
 
     def _list_plain_values(self, cast: "pa.Table | None", evolution: SchemaEvolution, batch: Batch) -> ColumnValues:
         """Return the values of Arrow columns that have their types. Empty if a value needs a closer look."""
@@ -210,7 +241,9 @@ class TableFitter(SinkPart):
             elif db.fold_case(column.name) not in fixed and not column.name.startswith("_collect_"):
                 stays = partial or column.name in plan.key or column.name in table.primary_key
                 new = replace(column, nullable=old.nullable if stays else column.nullable)
-                new = new if self._context.legacy else self._follow_declaration(new, sources.get(column.name))
+                if not self._context.legacy:
+                    is_key = column.name in plan.key or column.name in table.primary_key
+                    new = self._follow_declaration(new, sources.get(column.name), is_key=is_key)
                 changes += (
                     [new] if (new.type, new.native, new.nullable) != (old.value_type, old.native, old.nullable) else []
                 )
@@ -234,8 +267,8 @@ class TableFitter(SinkPart):
         names = {column.name for column in columns}
         return columns + [column for column in self._list_extra(plan) if column.name not in names]
 
-    def _follow_declaration(self, column: Field, source: Field | None) -> Field:
-        """Follow the changes of a source's declaration that its type does not show: more members, or more digits."""
+    def _follow_declaration(self, column: Field, source: Field | None, *, is_key: bool) -> Field:
+        """Follow the changes of a source's declaration that its type does not show, such as more members or digits."""
         if source is None or source.name in self._overrides or source.type != column.type or column.native is None:
             return column
         wanted, old = self.db.choose_column(source), column.native[1]
@@ -243,9 +276,20 @@ class TableFitter(SinkPart):
         if old.startswith(("enum(", "set(")) and old.rpartition(")")[0] != new.rpartition(")")[0]:
             grows = new.startswith(old.rpartition(")")[0] + ",")
             return replace(column, native=(wanted if grows else self.db.choose_column(Field("", types.TEXT))).native)
+        if column.type.kind in ("text", "binary", "interval") and wanted.native == source.native and not is_key:
+            return self._loosen_declaration(column, old, new)
         digits = [int(match[1]) if (match := re.search(r"\((\d)\)", text)) else 6 for text in (old, new)]
         is_finer = column.type.kind in types.TIMED_KINDS and wanted.type == column.type and digits[1] > digits[0]
         return replace(column, native=wanted.native) if is_finer and column.type.unit != "s" else column
+
+    def _loosen_declaration(self, column: Field, old: str, new: str) -> Field:
+        """Give up a declaration such as `cidr` or `varbinary(4)` once the source has, for one that holds any value."""
+        (old_name, _, old_collation), (new_name, _, collation) = old.partition(" COLLATE "), new.partition(" COLLATE ")
+        system, general = self.db.choose_column(Field("", column.type)).native or ("", old_name)
+        name = old_name if old_name == new_name else general
+        gains_characters = collation.startswith("utf8mb4") and not old_collation.startswith("utf8mb4")
+        collation = collation if old_collation and gains_characters else old_collation
+        return replace(column, native=(system, f"{name} COLLATE {collation}" if collation else name))
 
     async def _avoid_rounding(self, plan: TablePlan, column: Field, notices: list[str]) -> Field:
         """Choose a decimal instead of a float if the column has integers that a float cannot hold."""

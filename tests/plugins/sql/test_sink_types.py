@@ -490,6 +490,51 @@ async def test_sqlite_keeps_triggers_and_referring_rows_when_a_column_is_widened
     assert db.run_sql("SELECT * FROM child") == db.run_sql("SELECT * FROM w") == [(1,), (2,)]
 
 
+COERCED: dict[str, list[tuple[str, Any, Any]]] = {
+    "postgresql": [
+        ("timestamp(2)", "2024-01-01T10:00:00.12", "2024-01-01T10:00:00.123"),
+        ("interval(0)", "PT1S", "PT1.5S"),
+        ("interval day", "P1D", "P1DT2H"),
+        ("name", "x" * 63, "x" * 64),
+    ],
+    "mysql": [
+        ("datetime(4)", "2024-01-01T10:00:00.1234", "2024-01-01T10:00:00.12345"),
+        ("double(8,2)", 1.01, 1.005),
+        ("float(8,2)", 1.01, 1.005),
+        ("char(3)", " a", "a "),
+        ("year", 2024, 24),
+        ("binary(2)", b"ab", b"a"),
+        ("enum('a','b')", "b", "2"),
+        ("set('a','b')", "a,b", "A"),
+    ],
+    "sqlite": [("STRING", "a", "007")],
+}
+"""Declarations, each with a value that it keeps and one that the database changes without an error."""
+
+
+@pytest.mark.parametrize("mode", ["upsert", "replace"])
+async def test_a_value_that_the_database_would_change_is_refused(db: Loader, mode: str) -> None:
+    cases = COERCED.get(db.server, COERCED["mysql"])
+    db.run_sql(f"CREATE TABLE t (id int PRIMARY KEY, {', '.join(f'c{n} {case[0]}' for n, case in enumerate(cases))})")
+    kept = {"id": -1} | {f"c{n}": case[1] for n, case in enumerate(cases)}
+    changed = [kept | {"id": n, f"c{n}": case[2]} for n, case in enumerate(cases)]
+    assert await db.load([kept, *changed], Schema(), mode) == changed
+    assert db.run_sql("SELECT id FROM t") == [(-1,)]
+
+
+async def test_a_column_follows_a_declaration_that_holds_more(db: Loader) -> None:
+    system = db.server if db.server in COERCED else "mysql"
+    kind, *steps = {
+        "postgresql": ("text", ("cidr", "10.0.0.0/8"), ("text", "10.1")),
+        "mysql": ("binary", ("binary(2)", b"ab"), ("varbinary(9)", b"a")),
+        "sqlite": ("text", ("CLOB", "a"), ("TEXT", "b")),
+    }[system]
+    for number, (declaration, value) in enumerate(steps):
+        schema = Schema((Field("id", parse_type("int32")), Field("v", parse_type(kind), native=(system, declaration))))
+        assert await db.load([{"id": number, "v": value}], schema, "upsert") == []
+    assert db.run_sql("SELECT id, v FROM t") == [(number, value) for number, (_, value) in enumerate(steps)]
+
+
 async def test_a_new_member_of_an_enum_is_added(mariadb: str, tmp_path: Path) -> None:
     db = Loader(Warehouse(tmp_path, "mariadb", mariadb))
     for number, members in enumerate(["'a'", "'a','b'", "'c'"]):
