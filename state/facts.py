@@ -372,7 +372,7 @@ class FinishedShards(Fact, frozen=True, array_like=True):
 
 class LetterFact(Fact, frozen=True, array_like=True):
     """A record that was set aside. Its `id` is derived from (run, shard, position), so the same record never gives two
-    dead letters.
+    dead letters. types: what the JSON form of the record does not show; only the node that replays it reads them.
     """
 
     id: str
@@ -385,6 +385,7 @@ class LetterFact(Fact, frozen=True, array_like=True):
     at_ms: Millis
     record: Any
     attempts: BoundedInt = 1
+    types: str = ""
 
 
 class LetterList(Fact, frozen=True, array_like=True):

@@ -459,7 +459,9 @@ def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int,
         if isinstance(fact, LetterList):
             index = int(key.split("|")[2])
             fact.letters[:] = [
-                replace(letter, record=None, reason="", position=None) if (index, letter.id) in erased else letter
+                replace(letter, record=None, reason="", position=None, types="")
+                if (index, letter.id) in erased
+                else letter
                 for letter in fact.letters
             ]
         else:

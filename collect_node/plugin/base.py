@@ -42,7 +42,7 @@ from collect_node.plugin.errors import Permanent
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.hosts import find_addresses
 from collect_node.plugin.options import PluginOptions
-from collect_node.plugin.types import Field, Schema
+from collect_node.plugin.types import Field, Schema, Type
 from collect_node.plugin.values import count_special_numbers, to_json_value
 
 if TYPE_CHECKING:
@@ -539,11 +539,12 @@ class Transform(Plugin[OptionsT]):
         return ""
 
     @staticmethod
-    def trace_key(options: OptionsT, stream: str, field: str, /) -> str:
+    def trace_key(options: OptionsT, stream: str, field: str, source_type: Type, /) -> str:
         """Return the name that a column of the primary key has after this transform.
 
-        Return "" if the column may no longer identify a record: it is dropped or masked, or one record becomes several.
-        This is the default. Sinks then upsert only with a `key` from the task file.
+        Return "" if the column may no longer identify a record: it is dropped or masked, a cast may make two values
+        equal, or one record becomes several. This is the default. Sinks then upsert only with a `key` from the task
+        file. `source_type`: the type that the column has in the source.
         """
         return ""
 

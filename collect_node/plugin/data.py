@@ -283,6 +283,8 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
         replaces: When the run is published, it will replace the earlier runs.
         consumed: Another program removes records once they are visible, so their absence is not a loss.
         mixes_streams: Several streams share this destination, so the constraints of their schemas do not hold there.
+        version_field: Set when dead letters are replayed: the cursor field. An upsert should refuse a record if the
+            stored one has a higher value there.
 
     """
 
@@ -298,6 +300,7 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     replaces: bool = False
     consumed: bool = False
     mixes_streams: bool = False
+    version_field: str = ""
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):

@@ -31,6 +31,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.values import to_json_value
 from node.core.protocol.jobs import DeadLetter
+from node.execution.letter_types import encode_types, restore_types
 from node.execution.secrets import mask_record, mask_secrets, replace_surrogates
 
 MAX_RAW_LENGTH = 64 * 1024
@@ -70,6 +71,7 @@ class DeadLetters:
             code=code,
             reason=reason,
             record=mask_record(_to_json_value(record), self._secrets),
+            types=encode_types(record, batch.schema),
         )
         self._append_letter(letter)
 
@@ -201,17 +203,22 @@ class ReplaySource(Source):
 
     inline = True
 
-    def __init__(self, records: Sequence[Any], stream: str) -> None:
+    def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str) -> None:
         self._records = records
+        self._types = types or [""] * len(records)
         self._stream = stream
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         done: int | None = context.resume
         for number in range((done or 0) + 1, len(self._records) + 1):
             record = self._records[number - 1]
-            if isinstance(record, dict | None):
-                yield Batch(self._stream, [] if record is None else [record], done, number)
+            if record is None:
+                yield Batch(self._stream, [], done, number)
+            elif isinstance(record, dict) and record.keys() != {"truncated", "bytes"}:
+                record, schema = restore_types(record, self._types[number - 1])
+                yield Batch(self._stream, [record], done, number, schema=schema)
             else:
-                rejected = [Rejected(record, "is not a JSON object; edit it and replay it again", "not-an-object")]
+                fault = "was too large to be kept whole" if isinstance(record, dict) else "is not a JSON object"
+                rejected = [Rejected(record, f"{fault}; edit it and replay it again", "not-an-object")]
                 yield Batch(self._stream, [], done, number, rejected=rejected)
             done = number

@@ -159,7 +159,7 @@ class JobPlugins:
 
     async def create_source(self) -> Source:
         if self.job.letters:
-            return ReplaySource(self.job.letters, self.stream)
+            return ReplaySource(self.job.letters, self.job.letter_types, self.stream)
         plugin_class, context = self.prepare_source()
         source = plugin_class()
         await source.initialize(context)
@@ -347,6 +347,7 @@ class JobPlugins:
             replaces=self._should_replace(index),
             consumed=self.spec.expect.consumed,
             mixes_streams=self.spec.combine_streams and not has_placeholder(table),
+            version_field=self.spec.incremental.field if job.letters and self.spec.incremental else "",
         )
 
     def _choose_batch_size(self, source: type[Source], *, columnar: bool) -> tuple[int, int]:

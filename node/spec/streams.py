@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, Sink, Source, Stream, Transform
+from collect_node.plugin import Permanent, Sink, Source, Stream, Transform, types
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from plugins.option_decoding import decode_options
 from plugins.registry import PluginRegistry
@@ -158,15 +158,16 @@ def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
 
 def _trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
     """Return the primary key of the source under its names after the transforms, or else why there is none."""
-    key = [_trace_key_field(stream.name, field, steps) for field in stream.schema.key]
+    declared = {field.name: field.type for field in stream.schema.fields}
+    key = [_trace_key_field(stream.name, name, declared.get(name, types.NULL), steps) for name in stream.schema.key]
     if "" in key:
         return [], f"a transform may drop or change the column {stream.schema.key[key.index('')]!r} of its primary key"
     return key, "" if key else "it has no primary key"
 
 
-def _trace_key_field(stream: str, field: str, steps: Sequence[_Step]) -> str:
+def _trace_key_field(stream: str, field: str, source_type: types.Type, steps: Sequence[_Step]) -> str:
     for plugin, options in steps:
-        field = field and plugin.trace_key(options, stream, field)
+        field = field and plugin.trace_key(options, stream, field, source_type)
     return field
 
 

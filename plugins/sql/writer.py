@@ -446,8 +446,24 @@ class ShardWriter(SinkPart):
             await self._bisect_write(write.select_rows(range(count // 2)), refusals)
             await self._bisect_write(write.select_rows(range(count // 2, count)), refusals)
 
+    async def _require_latest_version(self, write: TableWrite) -> None:
+        """Raise Permanent if a replayed dead letter would overwrite a row that a later run has stored."""
+        db, table, version = self.db, self._destinations[write.name].table, self.context.version_field
+        columns = await self._find_columns(table, [*self._key, version])
+        encoded = [self._encode_column(columns[field], write.values[field]) for field in (*self._key, version)]
+        for *key, value in (row for row in zip(*encoded, strict=True) if row[-1] is not None):
+            where = match_keys(db, [columns[field] for field in self._key], [key], db.bind_encoded)
+            placeholder, bound = db.bind_encoded(columns[version], value)
+            condition = f"({where.text}) AND {columns[version].quoted} > {placeholder}"
+            statement = f"SELECT 1 FROM {self.schemas.quote_table(table)} WHERE {condition}"
+            if await db.fetch_rows(statement, *where.values, bound):
+                reason = f"the table has this row with a later {version}; discard it with `collect errors --discard`"
+                raise Permanent(reason, code="refused")
+
     async def _apply_insert(self, write: TableWrite) -> None:
         destination = self._destinations[write.name]
+        if self._key and self.context.version_field in write.values:
+            await self._require_latest_version(write)
         batch, constants = random.getrandbits(63), dict[str, Any]()
         if self.staged:
             constants[SHARD_COLUMN] = self.context.shard

@@ -171,13 +171,22 @@ class FieldsOptions(PluginOptions, kw_only=True):
             raise LookupError(f"a transform renames to {new_name!r}" if new_name else "a transform drops")
         return name
 
-    def trace_key(self, stream: str, name: str) -> str:
+    def trace_key(self, stream: str, name: str, source_type: Type) -> str:
         """Return the new name of a column of the primary key; see `Transform.trace_key`."""
         if self.stream not in ("", stream):
             return name
         new_name = self.get_new_name(name) or ""
         overwritten = new_name in self.set or any(old != name and new == new_name for old, new in self.rename.items())
-        return "" if overwritten or name in self.mask else new_name
+        return "" if overwritten or name in self.mask or self._may_merge_values(name, source_type) else new_name
+
+    def _may_merge_values(self, name: str, own: Type) -> bool:
+        """Check whether a cast may make two values equal, such as "007" and "7", or two times of one day."""
+        if name not in self.types:
+            return False
+        target = parse_type(self.types[name]).kind
+        if target == "date":
+            return own.kind != "date"
+        return own.kind in ("text", "binary", "json", "null") and target not in ("text", "uuid", own.kind)
 
     def list_verbatim_fields(self) -> list[str]:
         """List the fields whose text is used; see `Transform.list_verbatim_fields`."""

@@ -6,7 +6,18 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from collect_node.plugin import Batch, Columns, Dropped, Permanent, PluginOptions, Record, Rejected, Schema, Transform
+from collect_node.plugin import (
+    Batch,
+    Columns,
+    Dropped,
+    Permanent,
+    PluginOptions,
+    Record,
+    Rejected,
+    Schema,
+    Transform,
+    Type,
+)
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.values import to_json_value
@@ -48,7 +59,7 @@ class SchemaTransform(Transform[SchemaOptions]):
     operational_options = frozenset({"new_fields", "fields", "required"})
 
     @staticmethod
-    def trace_key(options: SchemaOptions, stream: str, field: str, /) -> str:
+    def trace_key(options: SchemaOptions, stream: str, field: str, _: Type, /) -> str:
         discards = options.new_fields == "discard" and options.stream in ("", stream)
         return "" if discards and options.fields and field not in options.fields else field
 

@@ -84,6 +84,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `letters`: the records of a dead-letter replay, which take the place of the source. Their positions are 1..n; None
     stands for a record to skip.
     `passed`: for each of the `letters`, how many transforms its record has passed already.
+    `letter_types`: for each of the `letters`, its `DeadLetter.types`.
     `known`: the fields that published runs have found, for the transforms.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
@@ -137,6 +138,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     stream_states: dict[str, StreamState] = {}
     stream_resets: dict[str, int] = {}
     load_ms: int = 0
+    letter_types: tuple[str, ...] = ()
 
     @property
     def sink_run(self) -> str:
@@ -218,7 +220,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     record the same position. In a replay the end of a batch is the number of the dead letter, from 1.
 
     `digest`: identifies the dead letter instead of its position, if a retry would split the source into different
-    batches.
+    batches. `types`: what the JSON form of the record does not show; see `node.execution.letter_types`.
     """
 
     shard: str
@@ -229,6 +231,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     record: Any
     digest: str = ""
+    types: str = ""
 
 
 class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

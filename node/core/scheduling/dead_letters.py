@@ -38,6 +38,7 @@ def build_letter_facts(run: str, reported: Iterable[DeadLetter], attempt: int, a
             at_ms=at_ms,
             record=letter.record,
             attempts=attempt,
+            types=letter.types,
         )
         for letter in reported
     ]
@@ -46,7 +47,9 @@ def build_letter_facts(run: str, reported: Iterable[DeadLetter], attempt: int, a
 def chunk_letters(letters: Iterable[LetterFact]) -> Iterator[list[LetterFact]]:
     """Split the dead letters into chunks that each fit into one fact."""
     return chunk_by_size(
-        map(_truncate_record, letters), lambda letter: len(msgspec.json.encode(letter.record)), MAX_LETTER_BYTES
+        map(_truncate_record, letters),
+        lambda letter: len(msgspec.json.encode([letter.record, letter.types])),
+        MAX_LETTER_BYTES,
     )
 
 
@@ -55,7 +58,7 @@ def _truncate_record(letter: LetterFact) -> LetterFact:
     if len(record) <= MAX_LETTER_BYTES:
         return letter
     head = record[: MAX_LETTER_BYTES // 4].decode(errors="replace")
-    return msgspec.structs.replace(letter, record={"truncated": head, "bytes": len(record)})
+    return msgspec.structs.replace(letter, record={"truncated": head, "bytes": len(record)}, types="")
 
 
 def get_stored_letters(facts: TaskFacts, run: str) -> Collection[LetterFact]:
@@ -125,6 +128,12 @@ def count_passed_transforms(request: RunRequest, facts: TaskFacts) -> tuple[int,
     """
     steps = {letter.id: _parse_step_number(letter.position) for _, letter in merge.list_dead_letters(facts)}
     return tuple(max(0, steps.get(item.get("id", ""), 0) - 1) for item in request.letters)
+
+
+def list_letter_types(request: RunRequest, facts: TaskFacts) -> tuple[str, ...]:
+    """Return the `types` of each dead letter of a replay."""
+    stored = {letter.id: letter.types for _, letter in merge.list_dead_letters(facts)}
+    return tuple(stored.get(item.get("id", ""), "") for item in request.letters)
 
 
 def _parse_step_number(position: object) -> int:

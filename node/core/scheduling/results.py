@@ -21,6 +21,7 @@ from node.core.scheduling.dead_letters import (
     get_stored_letters,
     list_pending_letters,
 )
+from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.run import LiveRun
@@ -395,7 +396,7 @@ class ResultRecorder:
         self._record_ended_shards(task, run)
         if state == "partial":
             _add_unreported_letters(task, run)
-        if good and (replaced := run.list_replaced_streams()):
+        if good and (replaced := run.list_replaced_streams() | _list_restarted_streams(task, run)):
             old = find_superseded_letter_ids(task.facts, run.name, run.origin or run.name, replaced)
             for start in range(0, len(old), MAX_CLEARED_PER_FACT):
                 ids = old[start : start + MAX_CLEARED_PER_FACT]
@@ -495,6 +496,20 @@ def _pick_success_state(task: LiveTask, run: LiveRun) -> str:
         run.shards.sum_totals().dead or merge.list_dead_letters(task.facts, run.name) if replay else run.letter_count
     )
     return "partial" if has_letters else "succeeded"
+
+
+def _list_restarted_streams(task: LiveTask, run: LiveRun) -> set[str]:
+    """Return the streams with a cursor field that the run has read from their start again. Queues have none."""
+    if run.request.kind == "letters" or run.effective.spec.mode != "incremental":
+        return set()
+    if run.stream_runs is None:
+        return {""} if run.effective.spec.incremental and is_starting_over(task, run.generation) else set()
+    states = run.stream_runs.states or {}
+    published = {(name, state.plan.generation) for name, state in states.items() if state.published}
+    streams = run.stream_runs.list_published_streams()
+    return {
+        plan.name for plan in streams if states and plan.cursor_field and (plan.name, plan.generation) not in published
+    }
 
 
 def _add_unreported_letters(task: LiveTask, run: LiveRun) -> None:

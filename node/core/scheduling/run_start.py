@@ -9,7 +9,12 @@ from collect_node.schema.spec import RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import Job, hash_position
 from node.core.protocol.streams import narrow_job
-from node.core.scheduling.dead_letters import count_passed_transforms, list_replay_records, list_replayed_streams
+from node.core.scheduling.dead_letters import (
+    count_passed_transforms,
+    list_letter_types,
+    list_replay_records,
+    list_replayed_streams,
+)
 from node.core.scheduling.past import (
     build_initial_past,
     is_refresh_pending,
@@ -80,7 +85,7 @@ def _plan_replay(task: LiveTask, request: RunRequest) -> tuple[list[PlannedShard
     }
     if not names or "" in current or not plans.keys() - {""} or task.effective.spec.combine_streams:
         return [PlannedShard("letters")] if names else [], [current[""]] if "" in current else []
-    outdated = "it was not published with its current settings; run the task, then replay its dead letters"
+    outdated = "it was not published with its current settings; run the task, then replay the dead letters that remain"
     streams = [
         structs.replace(
             current[name],
@@ -301,6 +306,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         dead_budget=max(0, spec.errors.max - _count_committed_letters(run)) if spec.errors.dead_letters else 0,
         letters=list_replay_records(run.request, task.facts) if run.request.kind == "letters" else (),
         passed=count_passed_transforms(run.request, task.facts) if run.request.kind == "letters" else (),
+        letter_types=list_letter_types(run.request, task.facts) if run.request.kind == "letters" else (),
         shards=finished,
         positions=tuple(hash_position(run.shards[key].position) for key in finished),
         past=summarize_earlier_runs(task, run, mesh_id) if run.solo or shard is run.step else None,

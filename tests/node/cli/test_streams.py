@@ -218,6 +218,61 @@ def test_keys_follow_renames_but_not_masks(shop: Shop) -> None:
     assert "'line' of its primary key" in streams["items"]["warnings"][0]
 
 
+@pytest.mark.parametrize(
+    ("kind", "keys"), [("integer", ("007", "7")), ("date", ("2024-01-01T10:00", "2024-01-01T11:00"))]
+)
+def test_a_cast_that_can_merge_keys_drops_the_key(shop: Shop, kind: str, keys: tuple[str, str]) -> None:
+    shop.execute("CREATE TABLE t (k TEXT PRIMARY KEY, at INTEGER); INSERT INTO t VALUES ('%s', 1), ('%s', 2)" % keys)  # noqa: UP031
+    cast = f'transform = [{{plugin = "fields", types = {{k = "{kind}"}}}}]'
+    shop.submit(INCREMENTAL + TO_TABLES + cast, source='table = "t"')
+    assert len(shop.select("t")) == 2
+    assert "'k' of its primary key" in shop.collect("show NAME")
+
+
+ODD_ROW = """CREATE TABLE t (id INTEGER PRIMARY KEY, at INTEGER NOT NULL, n TEXT, doc JSON_TEXT, nothing_ JSON_TEXT);
+INSERT INTO t VALUES (1, 1, '1', '1', '1'), (2, 1, 'NA', '{"a":[0.12345678901234567890123]}', 'null')"""
+CAST = 'transform = [{plugin = "fields", types = {n = "integer"}}]'
+REPAIRED_CAST = CAST.replace("}}]", '}, null = ["NA"]}]')
+
+
+@pytest.mark.parametrize("mode", ["", INCREMENTAL])
+def test_a_replay_keeps_types_and_digits(shop: Shop, mode: str) -> None:
+    shop.execute(ODD_ROW)
+    shop.submit(mode + TO_TABLES + CAST, PARTLY, source='table = "t"')
+    Path("edited.jsonl").write_text(shop.collect("errors NAME --dead-letters").splitlines()[0].replace('"NA"', "2"))
+    shop.collect("retry NAME --file edited.jsonl")
+    assert "may now be null" not in shop.collect("watch NAME") + shop.collect("show NAME")
+    assert [row | {"n": 0} for row in shop.select("t")] == [row | {"n": 0} for row in shop.select("t", "shop.db")]
+
+
+@pytest.mark.parametrize("source", ['table = "t"', 'schema = "main"'])
+def test_a_task_that_starts_over_drops_the_dead_letters_that_it_has_read_again(shop: Shop, source: str) -> None:
+    shop.execute(ODD_ROW)
+    shop.submit(INCREMENTAL + TO_FOLDER + CAST, PARTLY, source=source)
+    shop.write_task(INCREMENTAL + TO_FOLDER + REPAIRED_CAST, source=source)
+    shop.collect("apply task.toml --yes")
+    shop.run()
+    assert json.loads(shop.collect("show NAME -o json"))["dead_letters"] == 0
+    shop.execute("INSERT INTO t VALUES (3, 2, 'odd', '1', '1')")
+    for _ in range(2):  # the second run does not read it again
+        shop.collect("run NAME")
+        run_command(["watch", shop.name])
+    shop.collect("errors NAME --dead-letters")
+    assert json.loads(shop.collect("show NAME -o json"))["dead_letters"] == 1
+
+
+def test_a_replay_does_not_overwrite_a_newer_row(shop: Shop) -> None:
+    shop.execute("CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL CHECK (total < 10), at INTEGER)", "copy.db")
+    shop.submit(INCREMENTAL + TO_TABLES, PARTLY, source='table = "orders"')
+    shop.execute("UPDATE orders SET total = 5, at = 300 WHERE id = 2")
+    shop.collect("run NAME")
+    run_command(["watch", shop.name])
+    shop.execute("PRAGMA writable_schema = 1; UPDATE sqlite_master SET sql = replace(sql, '< 10', '< 99')", "copy.db")
+    shop.collect("retry NAME --dead-letters")
+    shop.collect("watch NAME", PARTLY)
+    shop.check_tables("orders")
+
+
 @pytest.mark.parametrize(("mode", "rows"), [("", 2), (', mode = "upsert"', 2), (', mode = "append"', 3)])
 def test_a_single_table_is_upserted_by_its_primary_key(shop: Shop, mode: str, rows: int) -> None:
     shop.submit(INCREMENTAL + TO_TABLES.replace('}"}', f'}}"{mode}}}'), source='table = "items"')
