@@ -155,13 +155,24 @@ def translate_mongo_errors(options: MongoOptions) -> Iterator[None]:
         raise _translate_error(error, options) from error
 
 
+def _explain_refused_write(error: Exception, options: MongoOptions) -> Permanent | None:
+    """Explain why a collection has refused a document of a bulk write, if another attempt would not help."""
+    from pymongo.errors import BulkWriteError
+
+    for refusal in error.details.get("writeErrors", ()) if isinstance(error, BulkWriteError) else ():
+        if refusal.get("code") in (66, 121, 11000):  # another _id, the validator, a unique index
+            reason = f"{options.collection} refused a document: {refusal.get('errmsg')}"
+            return Permanent(f"{reason}; change the collection's rules, or filter such records out", code="refused")
+    return None
+
+
 def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
     from pymongo import errors
 
     user, _, server = urlsplit(options.url).netloc.rpartition("@")
     text = str(error).partition(", full error: ")[0]
-    if (untrusted := explain_certificate_error(server, text)) is not None:
-        return untrusted
+    if (known := explain_certificate_error(server, text) or _explain_refused_write(error, options)) is not None:
+        return known
     match error:
         case errors.ServerSelectionTimeoutError():
             reason = text.partition(" (configured timeouts")[0]

@@ -243,6 +243,12 @@ async def test_upsert_replaces_the_document_with_the_key(collection: SinkCollect
     assert collection.read_stored() == [{"id": 1, "v": 3}, {"id": 2, "v": 1}, {"id": {"$gt": 0}}]
 
 
+async def test_a_document_that_the_collection_refuses_is_not_retried(collection: SinkCollection) -> None:
+    collection.rows.create_index("v", unique=True)
+    with pytest.raises(Permanent, match=r"refused a document: .*duplicate key"):
+        await collection.commit_rows(R1, [{"id": 1, "v": 1}, {"id": 2, "v": 1}], mode="upsert", key=("id",))
+
+
 async def test_types_that_the_source_names(collection: SinkCollection) -> None:
     """Another value in such a field stays as it is."""
     schema = build_schema(at="timestamp", data="binary", price="decimal(10,2)", day="date")
