@@ -1,14 +1,17 @@
 """Keeps the types of a dead letter, so that a replay stores the same values as the run would have.
 
 The record of a dead letter is plain JSON, which people read and edit. Its types are the schema of its batch, and the
-paths of the values that have lost their kind: long numbers, which are text there, and the null of a JSON column.
+paths of the values that have lost their kind: JSON's null, and those that are text there, such as long numbers,
+dates, bytes and the ids of MongoDB.
 """
 
 import base64
 import contextlib
 import copy
+import datetime as dt
 import functools
 import operator
+import uuid
 import zlib
 from collections.abc import Iterator
 from decimal import Decimal
@@ -16,32 +19,36 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import JsonText, Record, Schema
-from collect_node.plugin.exact_json import from_json
-from collect_node.plugin.values import to_json_value
+from collect_node.plugin import JsonText, Record, Schema, Type
+from collect_node.plugin.values import convert_value, infer_type, to_json_value
 
 _Path = tuple[str | int, ...]
-_Types = tuple[Schema, tuple[_Path, ...]]
+_Types = tuple[Schema, tuple[tuple[_Path, str], ...]]
 
 
 def encode_types(record: Any, schema: Schema) -> str:
     """Return the types of a record as compressed text; "" if there is nothing to keep."""
-    paths: list[_Path] = []
     with contextlib.suppress(ValueError, RecursionError):
-        for name, value in record.items() if isinstance(record, dict) else ():
-            plain = to_json_value(value)
-            paths += [(name,)] if plain is None and value is not None else _iter_long_numbers(plain, (name,))
-    with contextlib.suppress(UnicodeEncodeError):
-        return _compress_types((schema, tuple(paths))) if schema.fields or paths else ""
+        kinds = tuple(_iter_lost_kinds(record, ())) if isinstance(record, dict) else ()
+        return _compress_types((schema, kinds)) if schema.fields or kinds else ""
     return ""
 
 
-def _iter_long_numbers(value: Any, path: _Path) -> Iterator[_Path]:
-    if isinstance(value, dict | list):
+def _iter_lost_kinds(value: Any, path: _Path) -> Iterator[tuple[_Path, str]]:
+    if isinstance(value, JsonText):
+        value = to_json_value(value)
+        yield from [(path, "null")] if value is None else ()
+    if hasattr(value, "original"):
+        yield path, "bson"
+    elif isinstance(value, dict | list):
         for step, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _iter_long_numbers(item, (*path, step))
-    elif isinstance(value, Decimal) or (isinstance(value, int) and not -(1 << 63) <= value < 1 << 64):
-        yield path
+            yield from _iter_lost_kinds(item, (*path, step))
+    elif isinstance(value, Decimal):
+        yield path, "decimal"
+    elif isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
+        yield path, "integer"
+    elif isinstance(value, dt.date | bytes | uuid.UUID):
+        yield path, infer_type([value]).kind
 
 
 @functools.lru_cache(maxsize=16)
@@ -53,13 +60,22 @@ def restore_types(record: Record, text: str) -> tuple[Record, Schema]:
     """Return the record of a dead letter as it was, and its schema. Values that a user has replaced stay."""
     if not text:
         return record, Schema()
-    schema, paths = msgspec.json.decode(zlib.decompress(base64.b64decode(text)), type=_Types)
-    record, declared = copy.deepcopy(record), schema.index_fields()
-    for *outer, last in paths:
+    schema, kinds = msgspec.json.decode(zlib.decompress(base64.b64decode(text)), type=_Types)
+    record = copy.deepcopy(record)
+    for (*outer, last), kind in kinds:
         with contextlib.suppress(LookupError, TypeError, ValueError):
             parent: Any = functools.reduce(operator.getitem, outer, record)  # type: ignore[arg-type]
-            if parent[last] is None and not outer and declared[str(last)].type.kind == "json":
-                parent[last] = JsonText("null")
-            elif isinstance(number := from_json(parent[last]), int | float | Decimal):
-                parent[last] = Decimal(parent[last]) if isinstance(number, float) else number
+            parent[last] = _restore_value(parent[last], kind)
     return record, schema
+
+
+def _restore_value(value: Any, kind: str) -> Any:
+    if kind == "null":
+        return JsonText("null") if value is None else value
+    if kind == "bson":
+        from plugins.mongodb.types import restore_original
+
+        return restore_original(value)
+    if not isinstance(value, str):
+        return value
+    return int(value) if kind == "integer" else convert_value(value, Type(kind))

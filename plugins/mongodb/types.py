@@ -24,9 +24,10 @@ from bson.objectid import ObjectId
 
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type, times
 from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
+from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import formerly
 from collect_node.plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
-from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, to_extended_json
+from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, from_position, to_extended_json
 
 NATIVE = ("mongodb", "bson")
 """Marks a field whose values already have their types, so that the sink must not parse its texts."""
@@ -80,6 +81,16 @@ def _remember_original(plain: Any, original: Any) -> Any:
     marked = BsonText(plain) if isinstance(plain, str) else BsonObject(plain)
     marked.original = original
     return marked
+
+
+def restore_original(plain: Any) -> Any:
+    """Return the value that was stored in this JSON form, as in a dead letter. Anything else stays as it is."""
+    with contextlib.suppress(BSONError):
+        if isinstance(plain, str | dict):
+            return _remember_original(
+                plain, ObjectId(plain) if isinstance(plain, str) else from_position(to_text(plain))
+            )
+    return plain
 
 
 def _decode_other_value(value: Any) -> Any:
