@@ -15,8 +15,11 @@ OUTPUT_LANGUAGES = {"text", "console", "json"}
 BLOCKS = {
     ("cache.md", "promql"): 1,  # tests/node/services/metrics/test_prometheus.py
     ("client.md", "python"): 1,  # test_client.py
+    ("csv.md", "python"): 1,  # test_readers.py
     ("developing.md", "python"): 3,  # test_service.py
+    ("fields.md", "sql"): 1,  # test_readers.py
     ("http.md", "toml part"): 6,  # test_tasks.py
+    ("parquet.md", "sql"): 1,  # test_readers.py
     ("programs.md", "python"): 1,  # test_tasks.py
     ("resources.md", "python"): 1,  # test_service.py
     ("stores.md", "sql"): 1,  # test_tasks.py

@@ -198,4 +198,4 @@ async def test_dead_letters_are_edited_and_replayed_into_the_sink(tmp_path: Path
             await wait_until(has_no_letters, "what succeeds leaves the list")
         with contextlib.closing(sqlite3.connect(mesh.root / "rows.db")) as db:
             rows = sorted(db.execute("SELECT id, value FROM rows"))
-        assert rows == [("1", "one"), ("2", "two"), ("3", "three")]
+        assert rows == [(1, "one"), (2, "two"), (3, "three")]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from collect_node import Client, ProblemError
-from tests.plugins.sample_data import read_published_jsonl
+from tests.plugins.sample_data import read_published_jsonl, read_sqlite_table
 from tests.scenarios.mesh import Mesh, Node, submit_task, wait_for_end
 
 pytestmark = pytest.mark.processes
@@ -85,3 +85,16 @@ async def test_a_waiting_replay_fails_if_its_task_starts_over(mesh: Mesh) -> Non
         task = await wait_for_end(node, (await client.control_task("l", "resume", {})).id)
     assert (task.state, "starts over" in (task.reason or "")) == ("failed", True)
     assert [row["id"] for row in read_published_jsonl(mesh.root / "out")] == [1, 2]
+
+
+async def test_a_replay_knows_the_null_markers_of_its_csv_file(mesh: Mesh) -> None:
+    (mesh.root / "r.csv").write_text("id,price,n\n1,12.50,4\n2,3.999,NA\n3,1.00,5\n")
+    node, sink = mesh.nodes[0], {"plugin": "sql", "path": "r.db", "table": "r", "types": {"price": "decimal(10,2)"}}
+    task = await submit_task(node, {"name": "r", "source": {"plugin": "csv", "path": "r.csv"}, "sink": sink})
+    await wait_for_end(node, task.id)
+    async with node.open_client() as client:
+        (letter,) = (await client.list_dead_letters("r")).items
+        edited = {"id": letter.id, "record": {"id": "2", "price": "4.00", "n": "NA"}}
+        await client.control_task("r", "retry", {"letters": [edited]})
+    assert (await wait_for_end(node, task.id)).state == "succeeded"
+    assert {row["id"]: row["n"] for row in read_sqlite_table(mesh.root / "r.db", "r")} == {1: 4, 2: None, 3: 5}
