@@ -21,7 +21,8 @@ from tests.distribution import distribute_tests
 pytest_plugins = ["tests.servers"]
 
 settings.register_profile("here", deadline=None)  # how long an example takes is the machine's affair
-settings.load_profile("here")
+settings.register_profile("repeatable", settings.get_profile("here"), derandomize=True, database=None)
+settings.load_profile("repeatable" if os.environ.get("REQUIRE_ALL") else "here")  # a commit passes or fails for good
 
 STATE_DIR = tempfile.TemporaryDirectory(prefix="collect-tests-")
 os.environ["XDG_STATE_HOME"] = STATE_DIR.name

@@ -16,6 +16,7 @@ Each change to an existing destination is reported to the user.
 """
 
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -34,6 +35,7 @@ from collect_node.plugin.values import (
     has_python_form,
     infer_type,
     is_number_like_code,
+    is_special_number,
     widen_for_values,
 )
 
@@ -300,13 +302,23 @@ class SchemaEvolution:
             except (ValueError, TypeError, LookupError, RecursionError) as error:
                 misfits[len(converted)] = str(error)
                 converted.append(value)
-        if own is None and column.type.kind == "text" and not self._is_text_intended(column):
-            others = sum(value is not None and not isinstance(value, str) for value in values)
-            self._count_changed_values(column, "a value that is not text was stored as text", others)
+        if own is None and not (column.name in self._overrides or column.name in self._fixed or self._context.legacy):
+            self._count_other_kinds(column, values, converted)
         return converted, misfits
 
-    def _is_text_intended(self, column: Field) -> bool:
-        return column.name in self._overrides or column.name in self._fixed or self._context.legacy
+    def _count_other_kinds(self, column: Field, values: list[Any], converted: list[Any]) -> None:
+        """Count the values that an inferred column has turned into its own kind. A CSV file has only texts."""
+        classes = Counter(map(type, values))
+        if column.type.kind == "text":
+            others = sum(count for kind, count in classes.items() if not issubclass(kind, str | None))
+            self._count_changed_values(column, "a value that is not text was stored as text", others)
+        elif column.type.kind == "boolean":
+            others = classes[int] + classes[str] * bool(classes[bool])
+            self._count_changed_values(column, "a number or a text was stored as a boolean", others)
+        elif column.type.kind in ("int64", "float64"):
+            pairs = zip(values, converted, strict=True) if classes[int] or classes[float] else ()
+            texts = sum(type(value) is str and not is_special_number(number) for value, number in pairs)
+            self._count_changed_values(column, "a boolean or a text was stored as a number", classes[bool] + texts)
 
     def _handle_special_value(self, column: Field, target: Type, value: Any) -> Any:
         if not (isinstance(value, str) and ZERO_DATE.fullmatch(value)):

@@ -169,7 +169,12 @@ def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> Spl
     if scheme.lower() not in schemes or not rest.partition("/")[0]:
         raise InvalidOption(field, f"must be a URL like {example}", allowed=[f"{name}://" for name in schemes])
     check_hosts(field, url)
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+    except ValueError:  # the text of the error would show a password
+        raise InvalidOption(
+            field, f"must be a URL like {example}", remedy="percent-encode special characters"
+        ) from None
     if ":" in parts.netloc.rpartition("@")[0]:
         raise InvalidOption(field, "contains a password", remedy='remove it, and set password = { secret = "NAME" }')
     return parts

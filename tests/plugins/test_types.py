@@ -164,6 +164,13 @@ def test_one_odd_value_is_refused_and_changes_no_type() -> None:
     assert (table.write(1, 2), table.type) == ([1, 2], "int64")
 
 
+def test_a_value_of_another_kind_that_fits_is_counted() -> None:
+    table = Destination(build_schema(a="integer"))
+    assert (table.write("11", "12"), table.changed_values) == ([11, 12], [])
+    assert table.write(1, True, "12") == [1, 1, 12]
+    assert table.changed_values == [("a", "a boolean or a text was stored as a number", 2)]
+
+
 def test_an_inferred_column_follows_its_values() -> None:
     table = Destination(Schema())
     assert (table.write(None), table.type) == ([None], "null")

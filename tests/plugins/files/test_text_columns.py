@@ -11,10 +11,10 @@ from typing import Any
 
 import pyarrow as pa  # noqa: F401 -- small files are read as columns only if it is imported already
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
-from collect_node.plugin import Range, Since
+from collect_node.plugin import Permanent, Range, Since
 from plugins.files.formats import csv_columns
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSource
@@ -137,9 +137,13 @@ async def test_both_paths_read_polluted_csv_alike(
     polluted = b"".join(data.draw(st.permutations(rows + data.draw(st.lists(odd, max_size=4)))))
     content = header + polluted.removesuffix(data.draw(st.sampled_from([b"", end.encode()])))
     clean = header + b"1,1.50,0.5,2024-01-01,x\n2,2.50,0.25,2024-01-02,y\n"
-    await compare_paths(
-        CsvSource, content, clean, data, delimiter=",", header="skip", columns=[*COLUMN_TYPES], **options
-    )
+    try:
+        await compare_paths(
+            CsvSource, content, clean, data, delimiter=",", header="skip", columns=[*COLUMN_TYPES], **options
+        )
+    except Permanent as error:  # the file is refused when it is opened, before a path is chosen
+        assume("is taken for the header" not in str(error))
+        raise
 
 
 @generated

@@ -370,7 +370,9 @@ async def test_a_column_that_the_user_has_changed_is_left_alone(pg: Loader) -> N
     assert pg.read_columns()["n"] == "numeric(3,1)"
 
 
-@pytest.mark.parametrize("server", ["postgresql", "postgresql without pgpq", "mariadb", "sqlite"])
+@pytest.mark.parametrize(
+    "server", ["postgresql", pytest.param("postgresql without pgpq", marks=pytest.mark.slow), "mariadb", "sqlite"]
+)
 def test_columns_and_rows_give_the_same_table(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, server: str
 ) -> None:

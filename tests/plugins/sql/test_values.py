@@ -324,6 +324,7 @@ async def test_odd_values_are_exact(request: pytest.FixtureRequest, server: str,
             assert store_batches([as_rows]) == store_batches([as_columns]), native
 
 
+@pytest.mark.slow
 async def test_a_legacy_task_keeps_its_values(request: pytest.FixtureRequest) -> None:
     with open_session(request, "postgresql", Path()) as session:
         session.run("CREATE TABLE t (id int PRIMARY KEY, j jsonb, f float8[], d date, m money, u uuid)")
