@@ -10,7 +10,7 @@ from pymongo import MongoClient
 from redis import Redis
 
 from tests.docs.blocks import read_blocks
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.plugins.queues import ScratchQueue
 from tests.reference import ROOT
 
@@ -66,6 +66,13 @@ def fill_mysql(base: ScratchDatabase) -> None:
         "INSERT INTO orders VALUES (1, '2024-03-02 10:00')",
         "GRANT ALL ON *.* TO reader@localhost IDENTIFIED BY 'guest'",
     )
+
+
+def fill_postgresql(url: str) -> None:
+    with connect_session(url) as session:
+        for table in ("orders", "events", "countries", "customers", "audit_log"):
+            session.run(f"CREATE TABLE {table} (id int PRIMARY KEY, email text, updated_at timestamptz DEFAULT now())")
+            session.run(f"INSERT INTO {table} VALUES (1, 'ann@example.org')")
 
 
 def fill_mongodb(url: str) -> None:

@@ -92,6 +92,7 @@ async def test_the_example_tasks_for_servers_collect_records(
     await shop.fill_rabbitmq(rabbitmq)
     bucket.put("shop-exports/sales/march.csv", shop.SALES.encode())
     postgres.run(*(f'CREATE DATABASE "{name}"' for name in TASKS if "postgresql://" in TASKS[name]))
+    shop.fill_postgresql(f"{postgres.server}/streams-1")
     addresses = {
         r'mysql://[^"]+': mysql.url.replace("root", "reader"),
         r'postgresql://[^"]+': f"{postgres.server}/NAME",

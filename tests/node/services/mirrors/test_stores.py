@@ -183,7 +183,7 @@ async def test_the_next_steward_writes_what_a_node_left_out(postgresql: str, tmp
 async def test_documents_have_the_details(mongodb: str, tmp_path: Path) -> None:
     base, file = MongoDatabase(mongodb), tmp_path / "in.jsonl"
     file.write_text('{"id": 1}\n{"big": 18446744073709551615, "odd": {"$ref": 1, "\\u0000": 2}}\n')
-    sink = {"plugin": "sql", "path": "out.db", "table": "t"}
+    sink = {"plugin": "sql", "path": "out.db", "table": "t", "types": {"big": "integer"}}
     task = {"name": "odd", "source": {"plugin": "jsonl", "path": "in.jsonl"}, "sink": sink}
     async with run_node(tmp_path, "a", mongodb=base.url) as (_, client):
         submitted = await client.submit_task(task)
@@ -191,7 +191,7 @@ async def test_documents_have_the_details(mongodb: str, tmp_path: Path) -> None:
             lambda: read_task_states(base, RUNS) == {submitted.id: "partial"} and base.read_table(LETTERS)
         )
         (stored,), (run,), (letter,) = map(base.read_table, (TASKS, RUNS, LETTERS))
-        assert (stored["spec"], stored["errors"][0]["code"]) == (submitted.spec, "value")
+        assert (stored["spec"], stored["errors"][0]["code"]) == (submitted.spec, "type")
         assert run["shards"][0]["state"] == "succeeded"
         assert letter["record"] == {"big": "18446744073709551615", "odd": '{"$ref":1,"\\u0000":2}'}
 
