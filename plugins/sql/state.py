@@ -43,7 +43,6 @@ _COLUMNS = {
 STREAM_PLACEHOLDER = "{stream}"
 SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
-STREAM_PLACEHOLDER = "{stream}"
 STAGED, MOVING, PUBLISHED = range(3)
 """Where the records of a shard are: in a staging table, on their way, or in the user's table."""
 NEW_CHECKPOINT = Checkpoint(committed_records=0)
@@ -66,7 +65,7 @@ class StateTables:
         """Create the tables if they are missing. Other shards may do so at the same moment."""
         for last in (*[False] * MAX_CREATE_ATTEMPTS, True):
             try:
-                await self._db.fetch_rows(f"SELECT 1 FROM {self.quoted_names[IDENTITIES]} LIMIT 0")
+                await self._db.fetch_rows(f"SELECT 1 FROM {', '.join(self.quoted_names.values())} LIMIT 0")
             except Permanent as error:
                 if error.code != "source-missing" or last:
                     raise

@@ -186,6 +186,17 @@ async def test_replace_is_invisible_until_published_and_keeps_indexes(tmp_path: 
     }
 
 
+async def test_state_tables_that_were_dropped_are_created_again(tmp_path: Path) -> None:
+    await commit_rows(await open_sink(tmp_path), ROWS)
+    await publish_run(tmp_path, R1)
+    db = sqlite3.connect(tmp_path / "out" / "x.db")
+    db.executescript("DROP TABLE rows; DROP TABLE _collect_targets; DROP TABLE _collect_positions")
+    db.close()
+    await commit_rows(await open_sink(tmp_path), ROWS)
+    await publish_run(tmp_path, R1)
+    assert read_stored(tmp_path) == ROWS
+
+
 async def test_an_empty_replacing_run_empties_the_table(tmp_path: Path) -> None:
     await commit_rows(await open_sink(tmp_path), ROWS)
     await publish_run(tmp_path, R1)
