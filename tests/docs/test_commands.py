@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import sqlite3
 import sys
 import sysconfig
 import time
@@ -56,6 +57,7 @@ PREREQUISITES = {
     "move orders": ["submit moving.toml --wait"],
     "delete old-orders": ["restore vault --identity backup.key --task orders --prefix old-"],
     "state reset products": ["submit products.toml"],
+    "run shop": ["submit shop.toml --wait"],
     "top": ["submit weather.toml"],
 }
 """What has to happen first."""
@@ -98,6 +100,8 @@ FILES = {
     "expect.max_records = 5",
     "products.toml": 'name = "products"\nschedule = "0 0 1 1 *"\nsink.plugin = "discard"\n'
     'source = {plugin = "crawl", urls = ["https://shop.example.org/"]}',
+    "shop.toml": 'name = "shop"\nsource = {plugin = "sql", path = "shop.db", schema = "main"}\n'
+    'sink = {plugin = "jsonl", path = "shop"}',
     "token.txt": "guest",
     "python": f'#!/bin/sh\nexec "{sys.executable}" "$@" --without-pip',
 }
@@ -175,6 +179,8 @@ def _host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(question, lambda _="": "yes")
     for pause in PAUSES:
         monkeypatch.setattr(pause, 0.02)
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.executescript("CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)")
     for name, text in FILES.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(text)
