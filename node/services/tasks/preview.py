@@ -106,7 +106,7 @@ class TaskPreviews:
         else:
             plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
 
-    @post("/v1/tasks/try", problems=(409, 422, 429, 503), **TASK_FILE)
+    @post("/v1/tasks/try", problems=(404, 409, 422, 429, 503), **TASK_FILE)
     async def try_task(self, request: web.Request, caller: Caller) -> Sample:
         """Read the first records of this task, after its transforms. It creates no task, and writes to no sink.
 
