@@ -30,7 +30,8 @@ async def main():
 
 assert importlib.util.find_spec("node") is None
 for module in pkgutil.walk_packages(collect_node.__path__, "collect_node."):
-    importlib.import_module(module.name)
+    if not module.name.startswith("collect_node.plugin.arrow"):  # these two need the extra `arrow`
+        importlib.import_module(module.name)
 asyncio.run(main())
 """
 
