@@ -313,7 +313,7 @@ class SchemaEvolution:
             others = sum(count for kind, count in classes.items() if not issubclass(kind, str | None))
             self._count_changed_values(column, "a value that is not text was stored as text", others)
         elif column.type.kind == "boolean":
-            others = classes[int] + classes[str] * bool(classes[bool])
+            others = (classes[int] + classes[str]) * bool(classes[bool])  # SQLite has only 0 and 1
             self._count_changed_values(column, "a number or a text was stored as a boolean", others)
         elif column.type.kind in ("int64", "float64"):
             pairs = zip(values, converted, strict=True) if classes[int] or classes[float] else ()
