@@ -140,12 +140,18 @@ async def test_the_key_rotates_under_a_running_mesh(tmp_path: Path) -> None:
         a, b, away = mesh.nodes
         old, token = mesh.token, (await run_collect(a, "token", "join")).split()[2]
         await away.kill()
+        old_api_token = (a.data / "api.token").read_text()
         assert "1" in await run_collect(b, "token", "rotate")
+
+        async def has_new_api_token(node: Node) -> bool:
+            """It follows the key within seconds. A command that starts just before then sends the old one."""
+            return (node.data / "api.token").read_text() != old_api_token
 
         async def has_new_key() -> bool:
             return (a.data / "cluster.key").read_text() == (b.data / "cluster.key").read_text()
 
         await wait_until(has_new_key, "both hold the new key on disk")
+        await wait_until(lambda: has_new_api_token(a), "a has the new API token")
         late = Node("late", tmp_path, mesh.config)
         with contextlib.ExitStack() as stack:
             stack.callback(late.destroy)
@@ -163,6 +169,7 @@ async def test_the_key_rotates_under_a_running_mesh(tmp_path: Path) -> None:
         await away.start()
         await mesh.wait_until_ready()
         await wait_until(lambda: have_same_key(a, away), "who was away has the new key")
+        await wait_until(lambda: has_new_api_token(away), "who was away has the new API token")
         fresh = mesh.add("fresh")
         await fresh.start("--join", (await run_collect(away, "token", "join")).split()[2])
         await mesh.wait_until_ready()
