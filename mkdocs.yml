@@ -62,7 +62,7 @@ nav:
       - Topics:
           - Connections: connections.md
           - Several tables in one task: streams.md
-          - Change data capture from PostgreSQL: changes.md
+          - Change data capture: changes.md
           - Cursors and state: state.md
           - Scheduling: scheduling.md
           - Dependencies and steps: orchestration.md
