@@ -5,6 +5,7 @@
     types       the type system; `values` converts values, and `arrow` columns
     evolution   fits batches to the columns of a destination
     changes     the batches and positions of change data capture
+    copies      reading a destination back and repairing it, for `collect diff`
     context     what the node provides to a plugin
     errors      what a plugin raises
     options     declaring and checking options

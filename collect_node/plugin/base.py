@@ -18,8 +18,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
 
+from msgspec.structs import replace
+
 from collect_node.plugin.changes import ChangeContext, ChangePreview
 from collect_node.plugin.context import PluginContext, Roots
+from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import (
     Batch,
     Checkpoint,
@@ -467,6 +470,44 @@ class Sink(Plugin[OptionsT]):
         """Describe what the destination holds, without changing it. `collect copy` asks before it replaces records."""
         return SinkContent(history=await self.read_history(task) if self.verifiable else SinkHistory())
 
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        """Describe the copy of a stream, for `collect diff`; see the module `copies`. Called without `open`.
+
+        Raises:
+            Permanent: With the code "not-comparable", if the destination cannot be compared with the source.
+
+        """
+        if type(self).read_copy is Sink.read_copy:
+            reason = "it cannot be read back; compare a sink that writes to a database or to files"
+            raise Permanent(reason, code="not-comparable")
+        if copy.changes and copy.mode != "upsert":
+            reason = "it holds a history of changes, not the rows of the source; compare a sink that holds a mirror"
+            raise Permanent(reason, code="not-comparable")
+        obstacle = "it cannot change single rows" if type(self).repair_copy is Sink.repair_copy else ""
+        if not (obstacle or copy.key):
+            obstacle = "the rows have no key"
+        if not obstacle and copy.mode == "append":
+            obstacle = "it appends, so a key may have several rows"
+        return StoredCopy(
+            keeps_old_rows=copy.mode == "append" or (copy.mode == "upsert" and not copy.changes),
+            repair_obstacle=obstacle and f"{obstacle}; to replace the copy, run `{self.context.refresh_command}`",
+        )
+
+    def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        """Yield the rows of a copy, best in the order of their key; none if the destination is missing.
+
+        Called after `describe_copy`, any number of times. It must not change anything. Positions are ignored.
+        """
+        raise NotImplementedError
+
+    async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
+        """Rewrite some rows in one atomic step. The task may be running, and its positions must stay as they are.
+
+        Exclude other writers, and read `repair.selection` again. If `digest_rows` of it is no longer `repair.digest`,
+        change nothing and return False. Called after `describe_copy`.
+        """
+        raise NotImplementedError
+
     async def take_over(self, task: str) -> None:
         """Make the task the owner of a foreign destination. Its records stay until the task starts over."""
 
@@ -612,6 +653,26 @@ class Transform(Plugin[OptionsT]):
         return []
 
 
+async def read_source(source: Source[Any], context: PluginContext, options: Any) -> AsyncGenerator[Batch, None]:
+    """Yield all batches of a new source with these options, and shut it down. `context`: that of the sink."""
+    await source.initialize(replace(context, options=options, legacy=False))
+    try:
+        request = CollectRequest(task="", run="")
+        shards = await source.plan(request)
+        request = replace(request, schema=source.schema)
+        for shard in shards:
+            reading = CollectContext(
+                request=request, shard=shard, batch_records=BATCH_RECORDS, batch_bytes=BATCH_BYTES, accepts_columns=True
+            )
+            async with contextlib.AsyncExitStack() as stack:
+                if isinstance(batches := source.collect(reading), AsyncGenerator):
+                    stack.push_async_callback(batches.aclose)
+                async for batch in batches:
+                    yield batch
+    finally:
+        await source.shutdown()
+
+
 def find_fault(plugin: object, base: type) -> str | None:
     """Explain why a node would refuse this plugin class, and how to fix it. None: it would accept it.
 
@@ -635,7 +696,7 @@ def find_fault(plugin: object, base: type) -> str | None:
     ):
         method = methods.get(name, declared)
         is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
-        if name in ("collect", "read_records"):
+        if name in ("collect", "read_records", "read_copy"):
             if is_async or inspect.isgeneratorfunction(method):
                 return f"its {name} must be an `async def` that uses `yield`"
         elif is_async != inspect.iscoroutinefunction(declared):

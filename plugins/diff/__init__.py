@@ -1,0 +1,10 @@
+"""Compares the rows of a source with their copy in a sink, across systems; see `collect_node.plugin.copies`.
+
+    results      what a comparison finds. It does not import pyarrow, as the others do
+    comparison   compares two streams of batches in bounded memory
+    layout       chooses the type in which each field is compared, and converts the batches of both sides
+    columns      converts and compares the values of one field
+    repair       compares some keys again, and rewrites the rows that still differ
+
+May import the modules directly below `plugins`.
+"""

@@ -1,0 +1,54 @@
+"""What a comparison finds."""
+
+from typing import Any, Literal
+
+import msgspec
+
+DifferenceKind = Literal["missing", "extra", "changed", "duplicate"]
+
+
+class RowDifference(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One row that differs.
+
+    Attributes:
+        kind: "missing": only the source has the row. "extra": only the copy has it. "changed": both have its key, with
+            other values. "duplicate": the copy has one more row with a key of the source.
+        key: The fields of the key, with their values in JSON form. All fields if the table has no key.
+        columns: The fields that differ in a changed row.
+        digest: Of the values on both sides. It stays the same for as long as neither row changes.
+
+    """
+
+    kind: DifferenceKind
+    key: dict[str, Any]
+    columns: tuple[str, ...] = ()
+    digest: str = ""
+
+
+class ComparisonResult(msgspec.Struct, kw_only=True):
+    """The outcome of one comparison.
+
+    Attributes:
+        source_rows, stored_rows: The selected rows of each side.
+        counts: How many rows differ, by kind.
+        columns: Field -> in how many changed rows it differs.
+        differences: The rows that differ, up to the limit of the comparison.
+        kept: The rows that only the copy has, if it `keeps_old_rows`. They are not differences.
+        missing_columns: The fields of the source for which the copy has no column. Each is a difference.
+        substitutes: A documented substitute, such as "at: a time was cut to milliseconds" -> how many values of the
+            source it applies to. The copy must have the substitute, which is then not a difference.
+
+    """
+
+    source_rows: int = 0
+    stored_rows: int = 0
+    counts: dict[DifferenceKind, int] = {}
+    columns: dict[str, int] = {}
+    differences: list[RowDifference] = []
+    kept: int = 0
+    missing_columns: list[str] = []
+    substitutes: dict[str, int] = {}
+
+    @property
+    def is_equal(self) -> bool:
+        return not (self.counts or self.missing_columns)
