@@ -20,6 +20,7 @@ from collect_node.plugin import Record
 from plugins.sql.binlog_charsets import TextDecoder, load_text_decoder, read_collations
 from plugins.sql.binlog_events import Rows, TableMap
 from plugins.sql.binlog_json import format_document
+from plugins.sql.binlog_members import Member, build_member_converter, read_members
 from plugins.sql.binlog_values import INTEGER_BYTES, LogType, Reader, TypeCode, build_reader, chain_reader, read_packed
 from plugins.sql.database import PLACEHOLDER, Column
 from plugins.sql.mysql import Mysql
@@ -46,8 +47,6 @@ _NUMBERS = {*INTEGER_BYTES, TypeCode.FLOAT, TypeCode.DOUBLE, TypeCode.DECIMAL, T
 _STRINGS = {*_CODES["char"], *_CODES["varchar"], *_CODES["text"], TypeCode.VECTOR}
 _SIGNEDNESS, _DEFAULT_CHARSET, _COLUMN_CHARSET = 1, 2, 3
 _MEMBER_FIELDS = {TypeCode.SET: 5, TypeCode.ENUM: 6}
-_MEMBER = re.compile(r"'((?:[^'\\]|''|\\.)*)'", re.DOTALL)
-_ESCAPES = {"''": "'", r"\0": "\0", r"\n": "\n", r"\r": "\r", r"\Z": "\x1a", "\\\\": "\\"}
 _CURRENT_ROW_ENDS = ("2038-01-19 03:14:07.999999", "2106-02-07 06:28:15.999999")
 """The end of a current row in a system-versioned table, before and since MariaDB 11.5."""
 _ROW_END = "\0end"
@@ -84,7 +83,8 @@ class TableLayout(NamedTuple):
     text_decoders: Mapping[str, TextDecoder]
     collations: Mapping[int, str]
     is_mariadb: bool
-    hidden: int = 0
+    hidden: int
+    members: Mapping[str, Sequence[Member]]
 
 
 async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
@@ -106,7 +106,12 @@ async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
             hashes = await db.fetch_rows(_HASH_INDEXES, schema, table) if engine != "MEMORY" else ()
             columns += [DeclaredColumn(f"DB_ROW_HASH_{number + 1}", "bigint") for number in range(len(hashes))]
     decoders = {name: await load_text_decoder(db, name) for name in {column.charset for column in columns} if name}
-    return TableLayout(columns, decoders, await read_collations(db), is_mariadb, len(columns) - declared)
+    members = {
+        name: await read_members(db, db.quote_table(schema, table), name, declaration, charset)
+        for name, declaration, charset, _ in columns
+        if declaration.startswith(("enum", "set"))
+    }
+    return TableLayout(columns, decoders, await read_collations(db), is_mariadb, len(columns) - declared, members)
 
 
 class _Metadata(NamedTuple):
@@ -159,7 +164,7 @@ class ImageDecoder:
         if logged.code == TypeCode.JSON:
             self._documents[len(self._readers)] = read, wanted.to_json if wanted else None
         if own is not None and wanted is not None:
-            convert = _choose_converter(own, logged, metadata, self._layout.text_decoders.get(own.charset))
+            convert = _choose_converter(own, logged, metadata, self._layout)
             self._readers.append((own.name, chain_reader(chain_reader(read, convert), wanted.to_json)))
         else:
             self._readers.append(("", read))
@@ -333,12 +338,15 @@ def _check_column(column: DeclaredColumn, logged: LogType, metadata: _Metadata, 
 
 
 def _choose_converter(
-    column: DeclaredColumn, logged: LogType, metadata: _Metadata, decode: TextDecoder | None
+    column: DeclaredColumn, logged: LogType, metadata: _Metadata, layout: TableLayout
 ) -> Callable[[Any], Any] | None:
     """Return what turns the result of `build_reader` into the value of a SELECT. None: it is that already."""
     name, arguments = _parse_declaration(column.declaration)
+    decode = layout.text_decoders.get(column.charset)
     if name in ("enum", "set"):
-        return _build_member_converter(column, metadata, decode)
+        exact = [decode(at) if decode else at for at in (b"", *(metadata.members or ()))]
+        members = exact if metadata.members else layout.members[column.name]
+        return build_member_converter(column.name, members, is_set=name == "set")
     if name == "char" and decode is not None:
         return lambda data: decode(data).rstrip(" ")
     converters: dict[str, Callable[[Any], Any]] = {
@@ -347,6 +355,7 @@ def _choose_converter(
         "inet4": lambda data: str(ipaddress.IPv4Address(data.ljust(4, b"\0"))),
         "inet6": lambda data: _format_inet6(data.ljust(16, b"\0")),
         "json": format_document,
+        "float": lambda number: number + 0.0,  # as in `Column.select`, which makes 0 of -0
     }
     if name == "double" and arguments:
         return lambda number: round(number, arguments[1])
@@ -355,23 +364,6 @@ def _choose_converter(
     if name == "year" and arguments == [2]:
         return lambda year: year % 100
     return converters.get(name, decode)
-
-
-def _build_member_converter(
-    column: DeclaredColumn, metadata: _Metadata, decode: TextDecoder | None
-) -> Callable[[int], Any]:
-    members: list[Any]
-    if metadata.members is not None:
-        members = [*map(decode or bytes, metadata.members)]
-    else:
-        texts = [
-            re.sub(r"''|\\.", lambda at: _ESCAPES.get(at[0], at[0]), at) for at in _MEMBER.findall(column.declaration)
-        ]
-        members = [text if decode else text.encode() for text in texts]
-    empty, comma = ("", ",") if decode else (b"", b",")
-    if column.declaration.startswith("enum"):
-        return [empty, *members].__getitem__
-    return lambda bits: comma.join([members[index] for index in range(bits.bit_length()) if bits >> index & 1])
 
 
 def _format_inet6(data: bytes) -> str:
