@@ -44,7 +44,10 @@ def check_streams(
             # The mesh stores idle_timeout under its former name.
             if spec.source.get("idle") == "never" and sink.locate_output(str(table.get("path"))):
                 problems.hints.append(_NEVER_PUBLISHED)
-            if separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
+            if source.captures_changes and _writes_into_source(spec.source, table):
+                remedy = 'choose another database or schema, or other names, such as table = "copy_{stream}"'
+                problems.add(pointer, "would write into the tables that the task follows", remedy=remedy)
+            elif separate and not label and (remedy := streams.explain_shared_sink(table, sink)):
                 problems.add(pointer, _MIXED, remedy=remedy)
             elif separate and source.captures_changes and not (sink.separates_streams or sink.stream_options):
                 remedy = "set table in [source], in one task for each table, or use the sink sql"
@@ -64,6 +67,14 @@ def check_streams(
             plugins.check_table(
                 "transform", table, f"{pointer}/transform/{index}", problems, placed=placed, usage=usage
             )
+
+
+def _writes_into_source(source: PluginTable, sink: PluginTable) -> bool:
+    """Check for the same address as it is written. Another name of the same server is not noticed."""
+    is_same_place = "url" in sink and all(source.get(key) == sink.get(key) for key in ("url", "schema", "connection"))
+    name = source.get("stream") or source.get("table") or streams.PLACEHOLDER
+    written = str(sink.get("table")).replace(streams.PLACEHOLDER, str(name))
+    return is_same_place and written == (source.get("table") or streams.PLACEHOLDER)
 
 
 def _check_unnamed_stream(

@@ -45,6 +45,7 @@ IDLE_COMMIT_SECONDS = 10.0
 """The time between two checkpoints without changes. They let the server discard its log."""
 POLL_SECONDS, POLL_SHARE = 2.0, 0.05
 """How often the catalogue is read, unless that would take more than this share of the time."""
+_DROPPED = "the source no longer has it; its copy stays as it is"
 _CHANGE_FIELDS = (Field(CHANGE, TEXT), Field(CHANGED_AT, Type("timestamp")))
 
 
@@ -67,6 +68,8 @@ class LogFollower:
         """The tables of the catalogue, including the skipped ones."""
         self._unreadable: dict[str, tuple[Any, str]] = {}
         """Table -> its version, and the error of its load."""
+        self._dropped: dict[str, Any] = {}
+        """A table that has left the catalogue -> the position up to which the log may still have its changes."""
         self._seen = Counter[str]()
         """Table -> its changes in the current transaction."""
         self._log_end: tuple[Any, float] | None = None
@@ -101,6 +104,7 @@ class LogFollower:
                 if self._in_transaction:
                     yield False
                     continue
+                await self._stop_dropped_tables()
                 is_idle = self._is_idle()
                 finished = await self._loads.list_finished_tables(self._position.log)
                 if is_idle or finished or self._loads.failures or time.monotonic() >= self._poll_at:
@@ -129,7 +133,7 @@ class LogFollower:
 
     def _is_idle(self) -> bool:
         quiet = time.monotonic() - self._changed_at >= to_idle_seconds(self._source.options.idle_timeout)
-        return quiet and self._caught_up and not self._loads.by_table
+        return quiet and self._caught_up and not (self._loads.by_table or self._loads.failures or self._dropped)
 
     # ---- the log
 
@@ -218,6 +222,8 @@ class LogFollower:
                 self._seen[event.table] += 1
                 for load in () if self._was_delivered(event.table) else self._list_targets(state):
                     self._add_action(event.table, "truncate", load)
+            elif event.table in self._dropped:
+                await self._stop_table(event.table, "dropped", _DROPPED)
             elif state.load and state.ranges is None:
                 state.live = state.live and event.compatible
             elif not state.status:
@@ -238,7 +244,7 @@ class LogFollower:
         if not (partial := [row for row in batch.records if UNCHANGED in row and (needs_all or PREVIOUS_KEY in row)]):
             return
         await self._source.wait_until_visible()
-        for record, row in zip(partial, await self._source.fetch_rows(table, partial), strict=True):
+        for record, row in zip(partial, await self._fetch_rows(table, partial), strict=True):
             if row is not None:
                 record.pop(PREVIOUS_KEY, None)
                 record.update({name: row.get(name) for name in record.pop(UNCHANGED)})
@@ -246,6 +252,15 @@ class LogFollower:
         batch.records = [record for record in batch.records if id(record) not in gone]
         if load := self._loads.by_table.get(table):
             load.horizon = None
+
+    async def _fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
+        try:
+            return await self._source.fetch_rows(table, keys)
+        except Permanent as error:
+            if error.code != "source-missing":
+                raise
+        await self._stop_table(table, "dropped", _DROPPED)
+        return [None] * len(keys)
 
     def _track_lag(self) -> None:
         """The lag is the age of the last commit that was read, or of the last end of the log that was reached."""
@@ -274,14 +289,25 @@ class LogFollower:
             self._unreadable[name] = (tables[name].version, str(error))
         self._loads.failures = {}
         for name in tables.keys() - self._catalog.keys():
-            if self._selects_table(name):
-                await self._stop_table(name, "dropped", "the source no longer has it; its copy stays as it is")
-            else:
+            if not self._selects_table(name):
                 self._loads.cancel_load(name)
+                self._dropped.pop(name, None)
                 del tables[name]
+            elif tables[name].live and not tables[name].load:
+                self._dropped.setdefault(name, self._latest_end)
+            else:
+                await self._stop_table(name, "dropped", _DROPPED)
+        for name in self._dropped.keys() & self._catalog.keys():  # it is back, and will be loaded
+            await self._stop_table(name, "dropped", _DROPPED)
         load = _create_load_id()
         for name, info in self._catalog.items():
             await self._update_table(name, info, load)
+
+    async def _stop_dropped_tables(self) -> None:
+        """Stop the dropped tables whose last changes have been read."""
+        for name, end in [*self._dropped.items()]:
+            if self._source.has_reached(self._position.log, end):
+                await self._stop_table(name, "dropped", _DROPPED)
 
     def _require_named_tables(self) -> None:
         """Raise Permanent for a name in `[streams]` that no table has. It may be meant to skip or to mask one."""
@@ -319,8 +345,11 @@ class LogFollower:
 
     async def _announce_columns(self, name: str) -> None:
         """Give the mirror the new columns of a table, although none of its rows may change."""
-        with contextlib.suppress(Permanent):  # it was dropped just now, which the next look at the catalogue shows
+        try:
             self._add_batch(name, "", [], await self._source.read_schema(name))
+        except Permanent as error:
+            self._position.tables[name].live, self._loads.failures[name] = False, error
+            self._poll_at = 0
 
     def _find_reload(self, name: str, state: TableState, info: TableInfo) -> Reload | None:
         rules = self._task.get_rules(name)
@@ -357,6 +386,7 @@ class LogFollower:
 
     async def _stop_table(self, name: str, status: Any, reason: str) -> None:
         state = self._position.tables[name]
+        self._dropped.pop(name, None)
         if (state.status, state.reason) != (status, reason):
             self._loads.cancel_load(name)
             state.live, state.load, state.ranges, state.status, state.reason = False, "", None, status, reason

@@ -8,6 +8,7 @@ from typing import Annotated, Any, TypeVar
 from msgspec.structs import replace
 
 from collect_node.plugin import (
+    Batch,
     CollectContext,
     CollectRequest,
     Columns,
@@ -17,6 +18,7 @@ from collect_node.plugin import (
     Schema,
     Stream,
 )
+from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.plugin.options import Idle, InvalidOption, about, formerly
 from collect_node.plugin.values import to_json_value
 from plugins.changes.loads import MAX_READERS
@@ -25,12 +27,13 @@ from plugins.changes.source import ChangeSource
 from plugins.sql import relation, scan
 from plugins.sql.batches import estimate_bytes
 from plugins.sql.connection import OPERATIONAL_OPTIONS, SqlOptions, connect_database
-from plugins.sql.database import Database, RowPage, match_keys
+from plugins.sql.database import PLACEHOLDER, Database, RowPage, match_keys
 from plugins.sql.probing import probe_fields
 from plugins.sql.relation import Relation
 from plugins.sql.scan import KeysetScan
 from plugins.sql.shards import has_irregular_key, plan_shards
 from plugins.sql.snapshot import SnapshotScan
+from plugins.sql.state import TABLES
 
 KEYS_PER_STATEMENT = 200
 """Rows that `fetch_rows` reads at once."""
@@ -79,6 +82,11 @@ class SqlChangeSource(ChangeSource[OptionsT]):
         """Table -> its description for the current load."""
         self._snapshots: dict[str, AsyncGenerator[TablePage, None]] = {}
         """A table without a key -> its remaining pages."""
+        self._task = ""
+
+    def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        self._task = context.request.task
+        return super().collect(context)
 
     @property
     def only_table(self) -> str:
@@ -103,10 +111,15 @@ class SqlChangeSource(ChangeSource[OptionsT]):
             await self._idle.pop().close()
 
     async def list_table_names(self, db: Database) -> list[str]:
-        """List the tables that the options select."""
+        """List the tables that the options select, without those that the task's own sink has created beside them."""
         if self.options.table:
             return [self.options.table]
-        return [*filter(self.selects_table, await db.list_tables(self.options.schema))]
+        names, own = await db.list_tables(self.options.schema), set[str]()
+        if self._task and TABLES in names:
+            written = f"SELECT name FROM {db.quote_table(self.options.schema, TABLES)} WHERE task = {PLACEHOLDER}"  # noqa: S608
+            with contextlib.suppress(Permanent):  # they belong to another user
+                own = {name for (name,) in await db.fetch_rows(written, self._task)}
+        return [name for name in names if self.selects_table(name) and name not in own]
 
     async def require_named_tables(self, db: Database) -> None:
         """Raise Permanent if the options name a table that does not exist."""
@@ -136,7 +149,7 @@ class SqlChangeSource(ChangeSource[OptionsT]):
 
     async def _get_relation(self, db: Database, table: str) -> Relation:
         if table not in self._relations:
-            described = await self.describe_relation(db, table)
+            described = _require_free_names(await self.describe_relation(db, table))
             if not self.context.legacy:
                 probed = await probe_fields(db, described)
                 described = described.read_exactly(db, probed, self.context.count_changed_values, typed=False)
@@ -191,7 +204,7 @@ class SqlChangeSource(ChangeSource[OptionsT]):
 
     async def read_schema(self, table: str) -> Schema:
         async with self.borrow_connection() as db:
-            return self.build_schema(await self.describe_relation(db, table))
+            return self.build_schema(_require_free_names(await self.describe_relation(db, table)))
 
     async def fetch_rows(self, table: str, keys: Sequence[Record]) -> Sequence[Record | None]:
         rows: dict[str, Record] = {}
@@ -205,6 +218,14 @@ class SqlChangeSource(ChangeSource[OptionsT]):
                 async for chunk in KeysetScan(db, described, described.order, [where]).read_chunks(None, None, 1000):
                     rows |= {_format_key([row[column.name] for column in described.key]): row for row in chunk.records}
         return [rows.get(_format_key(key)) for key in wanted]
+
+
+def _require_free_names(described: Relation) -> Relation:
+    """Raise Permanent if a column has the name of a field that describes a change."""
+    if taken := [name for name in CHANGE_FIELDS if name in described.columns]:
+        problem = f"its column {taken[0]} has the name of a field that the task adds to each change"
+        raise Permanent(f"{problem}; rename the column, or exclude the table", code="column")
+    return described
 
 
 def _format_key(key: Sequence[Any]) -> str:

@@ -441,6 +441,11 @@ class Database(abc.ABC):
             statement = f"UPDATE {table} SET {', '.join(assignments)} WHERE {where.text}"  # noqa: S608 -- quoted
             await self.execute(statement, *values, *where.values)
 
+    def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
+        """Build an UPDATE that takes its `values` from the matching rows of an `other` table. All names are quoted."""
+        assignments = ", ".join(f"{column} = {value}" for column, value in values.items())
+        return f"UPDATE {table} SET {assignments} FROM {other} WHERE {condition}"  # noqa: S608 -- quoted
+
     async def delete_one_row(self, table: str, row: Sequence[tuple[Column, Any]]) -> bool:
         """Delete one of the rows that have these values from `encode_column`. Returns False if there is none."""
         where = join_and(self._match_value(column, value) for column, value in row)

@@ -12,7 +12,7 @@ publish of such a run. If deleted rows are kept, the swap marks them instead.
 import contextlib
 import dataclasses
 import graphlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -35,7 +35,7 @@ from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.positions import is_same_position
 from plugins.sql.columns import SinkPart
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition
-from plugins.sql.net_changes import ChangeWriter, NetChanges, RowMove, Truncation
+from plugins.sql.net_changes import MOVED_ROWS, ChangeWriter, NetChanges, RowMove, Truncation
 from plugins.sql.ownership import TableClaim, TableOwnership
 from plugins.sql.state import NEW_CHECKPOINT, PUBLISHED, STREAM_PLACEHOLDER, TABLES
 from plugins.sql.transfer import RowTransfer
@@ -190,7 +190,7 @@ class Mirror(SinkPart):
             if len(refusals) == len(before):
                 break
         if not refusals and (mover := next((at for at, part in writes if RowMove in map(type, part)), None)):
-            await mover.drop_moved_rows()
+            await mover.drop_scratch_table(MOVED_ROWS)
         if refusals:
             await (self.db.execute("ROLLBACK TO SAVEPOINT collect_part") if was_open else self.roll_back())
         if was_open:
@@ -287,8 +287,12 @@ class Mirror(SinkPart):
             await self.ownership.refresh_claims()
 
     async def _commit_transaction(self, to: Checkpoint, transfers: Sequence[tuple[RowTransfer, list[str]]]) -> None:
+        stale = dict[str, list[str]]()
         for transfer, names in transfers:
+            loaded = {name: {*await self.schemas.describe_columns(self._name_staging(name))} for name in names}
             await self._swap_tables(transfer, names)
+            for name in names if transfer.starts_over else ():
+                stale[name] = await self._list_stale_columns(name, loaded[name])
         checkpoint = Checkpoint(to.position, self._stored)
         await self.state.write_checkpoint(self.context.run, self.context.shard, checkpoint, PUBLISHED)
         if self.db.transactional_ddl:
@@ -298,6 +302,9 @@ class Mirror(SinkPart):
         await transaction.aclose()
         if not self.db.transactional_ddl:
             await self._drop_staging_tables()
+        for name, columns in stale.items():
+            for column in columns:
+                await self._drop_column(name, column)
 
     async def roll_back(self) -> None:
         """End the open transaction, if there is one."""
@@ -389,6 +396,24 @@ class Mirror(SinkPart):
         await self.state.upsert_row(TABLES, {"run": self.context.run, "name": name, "staging": ""}, "run", "name")
         await self.state.record_deletions(name, MAX_VERIFIED_ROWS)
         await self._claim_rows(_Target(name, ""))
+
+    async def _list_stale_columns(self, name: str, loaded: Collection[str]) -> list[str]:
+        """List the columns that the task has created, and that the source no longer has. They are empty now."""
+        if not loaded or await self.ownership.is_table_shared(name):
+            return []
+        own = self.ownership.get_claimed_columns(name, TableClaim.WROTE) - await self.ownership.find_fixed_columns(name)
+        columns = await self.schemas.describe_columns(name)
+        return [column.name for field, column in columns.items() if field in own and field not in loaded]
+
+    async def _drop_column(self, name: str, column: str) -> None:
+        report = self.schemas.context.report_schema_change
+        try:
+            await self.db.execute(f"ALTER TABLE {self.schemas.quote_table(name)} DROP COLUMN {self.db.quote_name(column)}")
+            report(f"column {column} of table {name} was dropped, as in the source")
+        except CollectError as error:
+            report(f"column {column} of table {name} stays with NULL, although the source no longer has it: {error}")
+        finally:
+            self.schemas.forget_table(name)
 
     async def _drop_staging_tables(self) -> None:
         """Drop the staging tables of the swapped tables, also those of loads that were begun again."""

@@ -555,6 +555,10 @@ class Mysql(ServerDatabase):
         names = [self.quote_name(name) for name in columns if name not in key]
         return f"ON DUPLICATE KEY UPDATE {', '.join([guard, *(f'{name} = VALUES({name})' for name in names)])}"
 
+    def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
+        assignments = ", ".join(f"{column} = {value}" for column, value in values.items())
+        return f"UPDATE {other} STRAIGHT_JOIN {table} ON {condition} SET {assignments}"  # noqa: S608 -- quoted
+
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self.quote_table(schema, name)
         columns = [

@@ -5,20 +5,25 @@ left as they are in the table. If the key has changed too, the stored row is cop
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import contextlib
 import dataclasses
 import operator
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from typing import Any
 
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
 from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.sql.constraints import delete_rows
-from plugins.sql.database import EVERY_ROW, Column, SqlCondition, match_keys
+from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, match_keys
 from plugins.sql.writer import ROWS_PER_STATEMENT, ShardWriter, TableWrite, build_soft_delete
 
 MOVED_ROWS = "_collect_moved"
 """A temporary table with the stored rows whose keys change."""
+MAX_SINGLE_UPDATES = 10
+"""Partial updates that get a statement each. More go through a temporary table, which takes five statements."""
+_VALUES = "_collect_values"
+"""A temporary table with the values for one statement."""
 _ORIGIN = "_collect_origin "
 """Precedes the name of a key field, for its value before the change."""
 
@@ -191,18 +196,31 @@ class ChangeWriter(ShardWriter):
 
     async def _keep_moved_rows(self, write: RowMove) -> None:
         db, table = self.db, self.schemas.quote_table(self.get_table(write.name))
-        await self.drop_moved_rows()
-        temporary = "TEMPORARY " if db.typed else ""  # SQLite has one writer, and may not open a second database
-        await db.execute(f"CREATE {temporary}TABLE {MOVED_ROWS} AS SELECT * FROM {table} LIMIT 0")
+        await self._create_scratch_table(MOVED_ROWS, f"* FROM {table}")
         columns, keys = await self._encode_fields(write, self._key)
         keys = [*dict.fromkeys(keys)]
         for start in range(0, len(keys), ROWS_PER_STATEMENT):
             where = match_keys(db, columns, keys[start : start + ROWS_PER_STATEMENT], db.bind_encoded)
             await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT * FROM {table} WHERE {where.text}", *where.values)
 
-    async def drop_moved_rows(self) -> None:
+    async def _create_scratch_table(self, name: str, selected: str) -> None:
+        await self.drop_scratch_table(name)
+        temporary = "TEMPORARY " if self.db.typed else ""  # SQLite has one writer, and may not open a second database
+        await self.db.execute(f"CREATE {temporary}TABLE {name} AS SELECT {selected} LIMIT 0")
+
+    async def drop_scratch_table(self, name: str) -> None:
         temporary = "" if self.db.transactional_ddl else "TEMPORARY "  # without the word, MySQL would commit
-        await self.db.execute(f"DROP {temporary}TABLE IF EXISTS {MOVED_ROWS}")
+        await self.db.execute(f"DROP {temporary}TABLE IF EXISTS {name}")
+
+    @contextlib.asynccontextmanager
+    async def _stage_values(self, table: str, columns: Sequence[Column], rows: Iterable[Row]) -> AsyncIterator[list[str]]:
+        """Keep encoded rows in `_VALUES` during the block. Yields the quoted names that the columns have there."""
+        names = [f"_collect_{index}" for index in range(len(columns))]
+        aliased = ", ".join(f"{column.quoted} AS {name}" for column, name in zip(columns, names, strict=True))
+        await self._create_scratch_table(_VALUES, f"{aliased} FROM {table}")
+        await self.db.insert_rows(None, _VALUES, dict(zip(names, map(list, zip(*rows, strict=True)), strict=True)))
+        yield [f"{_VALUES}.{name}" for name in names]
+        await self.drop_scratch_table(_VALUES)
 
     async def _apply_insert(self, write: TableWrite) -> None:
         if not isinstance(write, RowUpdate):
@@ -212,29 +230,33 @@ class ChangeWriter(ShardWriter):
         key_columns, keys = await self._encode_fields(write, self._key)
         if _ORIGIN + self._key[0] in write.values:
             _, origins = await self._encode_fields(write, self._key, _ORIGIN)
-            for key, origin in zip(keys, origins, strict=True):
-                await self._restore_moved_row(write.name, key_columns, key, origin)
+            await self._restore_moved_rows(write.name, key_columns, map(operator.add, origins, keys))
         if not self.staged:  # during a load, a page will bring the missing row
             await self._require_rows(table, key_columns, keys)
         fields = [field for field in write.values if field not in self._key and not field.startswith(_ORIGIN)]
         columns, rows = await self._encode_fields(write, fields)
-        if columns:
+        if columns and len(rows) <= MAX_SINGLE_UPDATES:
             await db.update_rows(table, key_columns, keys, columns, rows)
+        elif columns:
+            async with self._stage_values(table, [*key_columns, *columns], map(operator.add, keys, rows)) as staged:
+                assigned = dict(zip((column.quoted for column in columns), staged[len(key_columns) :], strict=True))
+                await db.execute(db.build_joined_update(table, _VALUES, _join_on(table, key_columns, staged), assigned))
 
-    async def _restore_moved_row(
-        self, name: str, key_columns: Sequence[Column], key: Sequence[Any], origin: Sequence[Any]
-    ) -> None:
-        db, table = self.db, self.get_table(name)
-        generated, key_names = (await self.schemas.read_write_rules(name)).generated, [at.name for at in key_columns]
-        stored = (await self.schemas.describe_columns(table)).values()
-        names = [*key_names, *(at.name for at in stored if at.name not in generated and at.name not in key_names)]
-        placeholders, values = zip(*map(db.bind_encoded, key_columns, key), strict=True)
-        where = match_keys(db, key_columns, [origin], db.bind_encoded)
-        selected = [*placeholders, *map(db.quote_name, names[len(key_names) :])]
-        aliased = ", ".join(f"{value} AS _collect_{n}" for n, value in enumerate(selected))
-        rows = f"SELECT * FROM (SELECT {aliased} FROM {MOVED_ROWS} WHERE {where.text}) AS moved WHERE 1 = 1"
-        into = db.build_insert_prefix(self.schemas.quote_table(table), db.quote_columns(names))
-        await db.execute(f"{into} {rows} {db.build_upsert_clause(names, key_names)}", *values, *where.values)
+    async def _restore_moved_rows(self, name: str, key: Sequence[Column], moves: Iterable[Row]) -> None:
+        """Copy rows from `MOVED_ROWS` to their new keys. Each of the `moves` has the old key, and then the new one."""
+        db, table = self.db, self.schemas.quote_table(self.get_table(name))
+        generated, key_names = (await self.schemas.read_write_rules(name)).generated, [at.name for at in key]
+        stored = (await self.schemas.describe_columns(self.get_table(name))).values()
+        others = [at.name for at in stored if at.name not in generated and at.name not in key_names]
+        names = [*key_names, *others]
+        async with self._stage_values(table, [*key, *key], moves) as staged:
+            selected = [*staged[len(key) :], *map(db.quote_name, others)]
+            aliased = ", ".join(f"{value} AS _collect_moved_{n}" for n, value in enumerate(selected))
+            indexed = f"(SELECT DISTINCT * FROM {_VALUES}) AS {_VALUES}"  # MariaDB builds an index for a subquery
+            joined = f"{MOVED_ROWS} JOIN {indexed} ON {_join_on(MOVED_ROWS, key, staged)}"
+            rows = f"SELECT * FROM (SELECT {aliased} FROM {joined}) AS moved WHERE 1 = 1"
+            into = db.build_insert_prefix(table, db.quote_columns(names))
+            await db.execute(f"{into} {rows} {db.build_upsert_clause(names, key_names)}")
 
     async def _require_rows(self, table: str, columns: Sequence[Column], keys: Sequence[Sequence[Any]]) -> None:
         for start in range(0, len(keys), ROWS_PER_STATEMENT):
@@ -263,3 +285,8 @@ class ChangeWriter(ShardWriter):
         columns = await self._find_columns(self.get_table(write.name), fields)
         encoded = [self._encode_column(column, write.values[prefix + field]) for field, column in columns.items()]
         return [*columns.values()], [*zip(*encoded, strict=True)]
+
+
+def _join_on(table: str, key: Sequence[Column], staged: Sequence[str]) -> str:
+    """Return the condition that the key equals the first of the `staged` columns."""
+    return " AND ".join(f"{table}.{column.quoted} = {other}" for column, other in zip(key, staged, strict=False))

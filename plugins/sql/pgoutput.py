@@ -32,6 +32,7 @@ class LogColumn(NamedTuple):
 class LogRelation(NamedTuple):
     """The columns that the next changes of a table have. `identity`: those by which the log names a row."""
 
+    name: str
     columns: Sequence[LogColumn]
     identity: Sequence[str]
 
@@ -58,14 +59,16 @@ def parse_truncate(data: bytes) -> Sequence[int]:
 
 
 def parse_relation(data: bytes) -> LogRelation:
-    at = data.index(0, data.index(0, START + 5) + 1) + 4  # after the schema, the name, the identity and a count
+    begin = data.index(0, START + 5) + 1  # after the schema
+    end = data.index(0, begin)
+    name, at = data[begin:end].decode(), end + 4  # after the identity and a count
     columns, identity = [], []
     while at < len(data):
         end = data.index(0, at + 1)
         columns.append(LogColumn(data[at + 1 : end].decode(), *_COLUMN.unpack_from(data, end + 1)))
         identity += [columns[-1].name] * (data[at] & 1)
         at = end + 1 + _COLUMN.size
-    return LogRelation(columns, identity)
+    return LogRelation(name, columns, identity)
 
 
 class RowDecoder:

@@ -1,7 +1,8 @@
 """Reads from PostgreSQL's catalogue whether a table can be followed, and whether it has changed behind the log's back.
 
 The log has no DDL. A table's `version` therefore digests everything that can change its rows without a row event: its
-identity, its columns, a rewrite, its partitions and the labels of its enums.
+identity, its columns, a rewrite, its partitions, and the enums and composite types in it. Where a change can be undone
+between two looks, such as DETACH and ATTACH, the version includes the transaction that made it.
 """
 # ruff: noqa: S608 -- values are parameters
 
@@ -17,7 +18,7 @@ from plugins.sql.pgoutput import LogColumn
 
 
 class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
-    """`is_filled`: it was added with a default, which the existing rows have got. `changed_by`: a transaction."""
+    """`changed_by`: the transaction that changed its definition last."""
 
     number: int
     name: str
@@ -25,24 +26,30 @@ class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     modifier: int
     dimensions: int
     is_generated: bool
-    is_filled: bool
     changed_by: str
 
 
 class CatalogPartition(msgspec.Struct, frozen=True, array_like=True):
-    """A table that holds rows: a partition, or the table itself. `identity`: see `CatalogTable`."""
+    """A table that holds rows: a partition, or the table itself. `identity`: see `CatalogTable`.
+
+    `attached_by`: the transactions that attached it and its parents. `filled`: the columns that were added with a
+    default, which the existing rows have got.
+    """
 
     oid: int
     file: int | None
     name: str
     identity: str
     is_logged: bool
+    attached_by: str
+    filled: list[str]
 
 
 class CatalogTable(msgspec.Struct, frozen=True):
     """A table. `quoted`: with its schema. `kind`: as `pg_class.relkind`.
 
     `key`: the columns of its replica identity, or of its primary key if that identity is "full".
+    `type_parts`: the attributes of its composite types and the labels of its enums, oldest first.
     `membership`: changes when it is added to the publication again; None if it is not there. `user`: who asks.
     """
 
@@ -54,7 +61,7 @@ class CatalogTable(msgspec.Struct, frozen=True):
     key: list[str]
     columns: list[CatalogColumn]
     partitions: list[CatalogPartition]
-    labels: list[str]
+    type_parts: list[str]
     membership: int | None
     is_filtered: bool
     is_owned: bool
@@ -96,7 +103,9 @@ class CatalogTable(msgspec.Struct, frozen=True):
 
 async def read_tables(db: Database, schema: str | None, names: Sequence[str], publication: str) -> list[CatalogTable]:
     """Describe those of the named tables that exist."""
-    rows = await db.fetch_rows(_TABLES, publication, schema and db.quote_name(schema), names)
+    async with db.transaction(read_only=True):
+        await db.execute("SET LOCAL jit = off")  # compiling would take far longer than the query
+        rows = await db.fetch_rows(_TABLES, publication, schema and db.quote_name(schema), names)
     return [msgspec.json.decode(text, type=CatalogTable) for (text,) in rows]
 
 
@@ -106,37 +115,45 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
     parts = table.partitions if table.kind == "p" else []
     lists: list[list[Any]] = [
         [(at.number, at.name, at.type, at.modifier, at.is_generated) for at in table.columns],
-        [(at.oid, at.file) for at in parts],
-        table.labels,
+        [(at.oid, at.file, at.attached_by) for at in parts],
+        table.type_parts,
     ]
     rewrite = [_hash_value([at.file for at in table.partitions]), _hash_value([at.changed_by for at in table.columns])]
     version = [
         _hash_value([table.oid, table.membership, table.key]),
         *rewrite,
         *([len(at), _hash_value(at)] for at in lists),
+        [table.oid, table.key],
     ]
     reload = None if known in (None, version) else await _find_reload(db, table, known, version, lists)
     warning = generated and f"its copy lacks the generated columns {generated}, which are not in the log"
     return TableInfo(version, reload, table.find_problem(), warning, keyless=not table.key)
 
 
+def parse_identity(version: list[Any]) -> tuple[int, list[str]]:
+    """Return the id and the key that a table had in this version."""
+    return version[-1][0], version[-1][1]
+
+
 async def _find_reload(
     db: Database, table: CatalogTable, known: list[Any], version: list[Any], lists: list[list[Any]]
 ) -> Reload | None:
     """Tell whether the table has changed in a way that the log does not show. Appending to a list is harmless."""
-    columns, partitions, labels = (
-        _hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[3:], strict=True)
+    columns, partitions, types = (
+        _hash_value(now[:count]) == old for now, (count, old) in zip(lists, known[3:6], strict=True)
     )
     if known[0] != version[0]:
         return Reload(table.name, "it was replaced, got another key, or was published anew")
-    if not (columns and labels):
-        return Reload(table.name, "a column was renamed, dropped or changed" if labels else "an enum has changed")
+    if not (columns and types):
+        return Reload(table.name, "a column was renamed, dropped or changed" if types else "a type has changed")
     if known[1] != version[1] and known[2] != version[2]:
         return Reload(table.name, "it was rewritten by ALTER TABLE", compatible=True)
-    if any(column.is_filled for column in table.columns[known[3][0] :]):
+    filled = {name for partition in table.partitions for name in partition.filled}
+    if any(column.name in filled for column in table.columns[known[3][0] :]):
         return Reload(table.name, "a column was added with a default", compatible=True)
-    added = [oid for oid, _ in lists[1][known[4][0] :]]
-    if not partitions or (added and await db.fetch_rows(_FILLED_PARTITIONS, added)):
+    added = {oid: file for oid, file, _ in lists[1][known[4][0] :]}
+    was_emptied = any(oid != file for oid, file in added.items())
+    if not partitions or was_emptied or (added and await db.fetch_rows(_FILLED_PARTITIONS, [*added])):
         return Reload(table.name, "its partitions have changed", compatible=True)
     return None
 
@@ -149,6 +166,7 @@ _IDENTITY = """CASE WHEN {0}.relreplident = 'f' THEN 'full' WHEN EXISTS (
   SELECT FROM pg_index WHERE indrelid = {0}.oid AND indisvalid AND indimmediate
      AND CASE {0}.relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END) THEN 'key' ELSE '' END"""
 """How the log names a row of a table: by its "key", by its "full" old values, or not at all."""
+_FIRST_USER_OID = 16384
 _TABLES = f"""
 WITH publication AS (SELECT oid, pubname FROM pg_publication WHERE pubname = {PLACEHOLDER}::text),
 published AS MATERIALIZED (
@@ -161,17 +179,30 @@ SELECT json_build_object(
                WHERE indrelid = t.oid AND indisvalid AND indimmediate AND attrelid = t.oid AND attnum = number
                  AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END ORDER BY place),
   'columns', ARRAY(SELECT json_build_array(attnum, attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
-                                           atthasmissing OR (relkind = 'p' AND atthasdef), xmin::text)
+                                           xmin::text)
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
-  'partitions', ARRAY(SELECT json_build_array(p.oid::int8, p.relfilenode::int8, p.oid::regclass::text,
-                                              {_IDENTITY.format("p")}, p.relpersistence = 'p' AND p.relkind = 'r')
-                      FROM pg_class AS p WHERE p.relkind <> 'p' AND p.oid = ANY(CASE t.relkind WHEN 'p' THEN ARRAY(
-                        WITH RECURSIVE tree(id) AS (
-                          SELECT t.oid UNION ALL SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id)
-                        SELECT id FROM tree) ELSE ARRAY[t.oid] END) ORDER BY p.oid),
-  'labels', ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid IN (
-                    SELECT unnest(ARRAY[atttypid, typelem, typbasetype]) FROM pg_attribute
-                    JOIN pg_type ON pg_type.oid = atttypid WHERE attrelid = t.oid AND attnum > 0) ORDER BY pg_enum.oid),
+  'partitions', ARRAY(
+    WITH RECURSIVE tree(id, attached_by) AS (
+      SELECT t.oid, '' UNION ALL
+      SELECT inhrelid, attached_by || ' ' || pg_inherits.xmin FROM tree JOIN pg_inherits ON inhparent = id
+      WHERE t.relkind = 'p')
+    SELECT (SELECT json_build_array(
+      p.oid::int8, p.relfilenode::int8, p.oid::regclass::text, {_IDENTITY.format("p")},
+      p.relpersistence = 'p' AND p.relkind = 'r', attached_by,
+      ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = id AND atthasmissing)) FROM pg_class AS p WHERE oid = id)
+    FROM tree WHERE (SELECT relkind <> 'p' FROM pg_class WHERE oid = id) ORDER BY id),
+  'type_parts', ARRAY(
+    WITH RECURSIVE used(id) AS (
+      SELECT atttypid FROM pg_attribute WHERE attrelid = t.oid AND atttypid >= {_FIRST_USER_OID} UNION
+      SELECT unnest((SELECT ARRAY[typelem, typbasetype] || ARRAY(
+        SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid) FROM pg_type WHERE oid = id))
+      FROM used WHERE id >= {_FIRST_USER_OID})
+    SELECT part FROM (
+      SELECT 0::oid, coalesce(string_agg(attnum || ' ' || atttypid, ',' ORDER BY attrelid, attnum), '')
+      FROM pg_attribute WHERE attrelid = ANY(ARRAY(
+        SELECT typrelid FROM pg_type WHERE oid = ANY(ARRAY(SELECT id FROM used)))) UNION ALL
+      SELECT oid, xmin || ' ' || enumlabel FROM pg_enum WHERE enumtypid = ANY(ARRAY(SELECT id FROM used))
+    ) AS parts(age, part) ORDER BY age),
   'membership', CASE WHEN (nspname, relname) IN (SELECT * FROM published) THEN coalesce(member.oid::int8, 0) END,
   'is_filtered', coalesce(to_jsonb(member) ->> 'prqual', to_jsonb(member) ->> 'prattrs') IS NOT NULL,
   'is_owned', pg_has_role(relowner, 'USAGE'), 'is_readable', has_table_privilege(t.oid, 'SELECT'),

@@ -93,6 +93,10 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._slot = self._name_slot("")
         self._tables: dict[int, CatalogTable] = {}
         """The selected tables by their ids, as the catalogue had them last."""
+        self._dropped: dict[tuple[int, str], list[str]] = {}
+        """The id and the name of a table that was dropped or renamed -> its key. The log may still have changes."""
+        self._parent: CatalogTable | None = None
+        """The partitioned table that the last message described. The next one describes one of its partitions."""
         self._log_relations: dict[int, LogRelation] = {}
         self._decoders: dict[int, RowDecoder | None] = {}
         self._loaded: dict[str, tuple[_Snapshot, int]] = {}
@@ -241,6 +245,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         return events, size
 
     def _handle_message(self, data: bytes, events: list[Event]) -> None:
+        parent, self._parent = self._parent, None
         match data[START]:
             case pgoutput.BEGIN:
                 lsn, committed, xid = pgoutput.parse_begin(data)
@@ -255,11 +260,21 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 if self._log_relations.get(oid) != (described := pgoutput.parse_relation(data)):
                     self._log_relations[oid] = described
                     self._decoders.pop(oid, None)
+                if (table := self._tables.get(oid)) is not None:
+                    self._parent = table if table.kind == "p" else None
+                elif parent is not None and all(partition.oid != oid for partition in parent.partitions):
+                    events.append(Reload(parent.name, "its partitions have changed", compatible=True))
             case pgoutput.TRUNCATE:
-                names = [self._tables[oid].name for oid in pgoutput.parse_truncate(data) if oid in self._tables]
+                names = filter(None, map(self._find_table_name, pgoutput.parse_truncate(data)))
                 events += [Truncate(name) for name in names if not self._is_loaded(name)]
             case kind if kind not in pgoutput.IRRELEVANT:
                 raise Permanent(f"the log has a message of the unknown type {chr(kind)!r}", code="server")
+
+    def _find_table_name(self, oid: int) -> str:
+        """Return the table that gets the changes with this id; "" if they are not followed."""
+        if (oid, name := self._log_relations[oid].name) in self._dropped:
+            return name
+        return self._tables[oid].name if oid in self._tables else ""
 
     def _is_loaded(self, table: str) -> bool:
         """Check whether the load of a table without a key contains the current transaction."""
@@ -272,24 +287,28 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
 
     async def _create_decoder(self, oid: int, events: list[Event]) -> RowDecoder | None:
         """Return the decoder for the columns that a table has at this place of the log. None: it is not followed."""
-        if (table := self._tables.get(oid)) is None:
+        if not (name := self._find_table_name(oid)):
             self._decoders[oid] = None
             return None
-        logged = self._log_relations[oid]
+        logged, dimensions = self._log_relations[oid], dict[str, int]()
         async with self.borrow_connection() as db:
-            if not _is_earlier_form(logged, table):
-                events.append(CatalogChange())
-                current = next((at for at in await self._read_tables(db, [table.name]) if at.oid == oid), table)
-                if not _is_earlier_form(logged, table := current):
-                    events.append(Reload(table.name, "its columns or its key have changed"))
-            dimensions = {column.name: column.dimensions for column in table.columns}
+            if (key := self._dropped.get((oid, name))) is not None:
+                fits = _has_key(logged, key)
+            else:
+                if not _is_earlier_form(logged, table := self._tables[oid]):
+                    events.append(CatalogChange())
+                    table = next((at for at in await self._read_tables(db, [name]) if at.oid == oid), table)
+                key, fits = table.key, _is_earlier_form(logged, table)
+                dimensions = {column.name: column.dimensions for column in table.columns}
             columns = await db.describe_types([(*column, dimensions.get(column.name, 0)) for column in logged.columns])
+        if not fits:
+            events.append(Reload(name, "its columns or its key have changed"))
         names = {column.name for column in columns}
         has_old_rows = len(logged.identity) == len(columns)
-        key = table.key if has_old_rows or {*table.key} == {*logged.identity} else logged.identity
+        key = key if has_old_rows or {*key} == {*logged.identity} else [*logged.identity]
         schema = Schema(tuple(column.field for column in columns), tuple(key) if {*key} <= names else ())
         decoders = [choose_output_decoder(column, self.context.count_changed_values) for column in columns]
-        self._decoders[oid] = RowDecoder(table.name, schema, decoders, has_old_rows=has_old_rows)
+        self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
         return self._decoders[oid]
 
     async def find_log_end(self) -> int:
@@ -335,6 +354,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
                 tables = await self._read_tables(db, names)
             infos = {at.name: await postgresql_catalog.describe_table(db, at, known.get(at.name)) for at in tables}
         before, self._tables = self._tables, {table.oid: table for table in tables}
+        gone = {name: postgresql_catalog.parse_identity(known[name]) for name in known.keys() - infos.keys()}
+        self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
         self._decoders = {oid: at for oid, at in self._decoders.items() if before.get(oid) == self._tables.get(oid)}
         for table in tables:
             if table.membership is None and not infos[table.name].problem:
@@ -380,8 +401,12 @@ async def _wait_for_writers(db: Database, oids: Sequence[int]) -> bool:
 
 def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
     """Check whether the table is as the log describes it, apart from columns that were added since."""
-    has_same_key = {*logged.identity} == {*table.key} or len(logged.identity) == len(logged.columns)
-    return has_same_key and logged.columns == table.log_columns[: len(logged.columns)]
+    return _has_key(logged, table.key) and logged.columns == table.log_columns[: len(logged.columns)]
+
+
+def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:
+    has_old_rows = len(logged.identity) == len(logged.columns)
+    return {*key} <= {*logged.identity} if has_old_rows else {*key} == {*logged.identity}
 
 
 def _parse_lsn(text: str | None) -> int:

@@ -16,7 +16,7 @@ from typing import Any
 import asyncpg
 import pytest
 
-from collect_node import AsyncClient, RunFailed
+from collect_node import AsyncClient, ProblemError, RunFailed
 from node.execution.trial import Sample
 from tests.plugins.databases import ScratchDatabase
 from tests.ports import reserve_ports
@@ -164,7 +164,11 @@ async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.
     sink = {"plugin": "sql", "url": other.url if other else "sqlite:m.db", "table": "{stream}", "on_delete": "delete"}
     chance = random.Random(system)
     await task.run_task(BANK, sink=sink)
-    for last in ("", "ALTER TABLE accounts ADD kind int DEFAULT 7; TRUNCATE notes; INSERT INTO notes VALUES ('', 1)"):
+    for last in (
+        "UPDATE accounts SET id = id + 1000 WHERE id % 3 = 0; UPDATE accounts SET balance = -balance",
+        "ALTER TABLE accounts ADD kind int DEFAULT 7; TRUNCATE notes; INSERT INTO notes VALUES ('', 1)",
+        "ALTER TABLE accounts DROP kind; ALTER TABLE visits ADD n int; ALTER TABLE notes ADD n int",
+    ):
         await task.run_task("; ".join([*(generate_transaction(chance) for _ in range(150)), last]))
         for table in ("accounts", "notes", "visits"):
             if other:
@@ -201,6 +205,63 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
     assert task.sink.fetch_rows("SELECT 1 FROM _collect_tables WHERE staging <> ''") == []
     await task.run_task("ALTER TABLE later ADD note text")
     assert task.sink.read_table("later") == [{"id": 1, "note": None}]
+
+
+async def test_changes_of_partitions_and_types_lead_to_a_load(task: Replication) -> None:
+    names = ["filled", "reattached", "brief", "emptied"]
+    await task.run_task(
+        "".join(
+            f"CREATE TABLE {name} (id int PRIMARY KEY, v int) PARTITION BY LIST (id);"
+            f"CREATE TABLE part_{name} PARTITION OF {name} FOR VALUES IN (1); INSERT INTO {name} VALUES (1, 1);"
+            for name in names
+        )
+        + """
+        CREATE TYPE mood AS ENUM ('sad'); CREATE TYPE pair AS (a int); CREATE TYPE nest AS (moods mood[]);
+        CREATE TABLE pairs (id int PRIMARY KEY, v pair); INSERT INTO pairs VALUES (1, '(1)');
+        CREATE TABLE nests (id int PRIMARY KEY, v nest)"""
+    )
+    await task.run_task("""
+        ALTER TABLE filled ADD w int DEFAULT 7; ALTER TABLE filled ALTER w DROP DEFAULT;
+        ALTER TABLE reattached DETACH PARTITION part_reattached; UPDATE part_reattached SET v = 2;
+        ALTER TABLE reattached ATTACH PARTITION part_reattached FOR VALUES IN (1);
+        CREATE TABLE part1 PARTITION OF brief DEFAULT; INSERT INTO brief VALUES (2, 2); DROP TABLE part1;
+        CREATE TABLE part2 PARTITION OF emptied DEFAULT; INSERT INTO emptied VALUES (2, 2); COMMIT; TRUNCATE part2;
+        ALTER TYPE pair ADD ATTRIBUTE b int;
+        ALTER TYPE mood RENAME VALUE 'sad' TO 'blue'; INSERT INTO nests VALUES (1, '({blue})');
+        ALTER TYPE mood RENAME VALUE 'blue' TO 'sad'""")
+    assert task.list_differences() == []
+
+
+async def test_a_dropped_table_gets_its_last_changes(task: Replication) -> None:
+    await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int PRIMARY KEY)")
+    await task.run_task(
+        "INSERT INTO t VALUES (1); DROP TABLE t; INSERT INTO u VALUES (2); ALTER TABLE u RENAME TO v; TRUNCATE v"
+    )
+    assert [task.sink.read_table(name) for name in "tuv"] == [[{"id": 1}], [{"id": 2}], []]
+
+
+async def test_a_dropped_column_leaves_a_copy_that_cannot_be_swapped(task: Replication) -> None:
+    await task.run_task("CREATE TABLE t (id int PRIMARY KEY, a int, b int, c int); INSERT INTO t VALUES (1, 2, 3, 4)")
+    task.sink.run("ALTER TABLE t ADD own int", "UPDATE t SET own = 5", "CREATE VIEW v AS SELECT c FROM t")
+    await task.run_task("ALTER TABLE t DROP a, DROP c; ALTER TABLE t RENAME b TO d")
+    assert task.sink.read_table("t") == [{"id": 1, "c": None, "d": 3, "own": 5}]
+
+
+async def test_a_task_does_not_follow_its_own_tables(task: Replication) -> None:
+    sink = {**task.build_spec()["sink"], "url": task.source.url}
+    with pytest.raises(ProblemError, match="would write into the tables that the task follows"):
+        await task.client.submit(task.build_spec(sink=sink))
+    await task.run_task("CREATE TABLE t (id int PRIMARY KEY)", sink={**sink, "table": "copy_{stream}"})
+    await task.run_task("INSERT INTO t VALUES (1)")
+    assert task.source.read_table("copy_t") == [{"id": 1}]
+    assert task.source.fetch_rows("SELECT 1 FROM pg_tables WHERE tablename = 'copy_copy_t'") == []
+
+
+async def test_a_column_named_like_a_change_field_stops_its_table(task: Replication) -> None:
+    await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int PRIMARY KEY)")
+    with pytest.raises(RunFailed, match="table t is stopped: its column _"):
+        await task.run_task("ALTER TABLE t ADD _unchanged text; INSERT INTO t VALUES (1, 'x'); INSERT INTO u VALUES (1)")
+    assert task.list_differences() == ["t"]
 
 
 async def test_a_table_without_an_identity_is_refused_and_stays_writable(task: Replication) -> None:
