@@ -284,7 +284,7 @@ class Mirror(SinkPart):
         is_known = self.db.fold_case(table) in self.ownership.get_claimed_columns(target.name, TableClaim.FILLED)
         if not is_known and await self.schemas.describe_table(table):
             await self.ownership.add_claim(target.name, TableClaim.FILLED, [table])
-            await self.ownership.refresh_claims()
+            await self.ownership.refresh_claims(target.name)
 
     async def _commit_transaction(self, to: Checkpoint, transfers: Sequence[tuple[RowTransfer, list[str]]]) -> None:
         stale = dict[str, list[str]]()
@@ -338,13 +338,13 @@ class Mirror(SinkPart):
         groups: dict[bool, list[str]] = {}
         for name, step in self._swaps.items():
             await self._require_table(_Target(name, step.load))
-            await self.ownership.refresh_claims()
+            await self.ownership.refresh_claims(name)
             if await self._find_stored_key(self._name_staging(name)):
                 async with (
                     self.db.transaction()
                 ):  # rows from elsewhere are safe, because an upsert has claimed `JOINED`
                     await self.ownership.add_claim(name, TableClaim.PUBLISHED)
-                await self.ownership.refresh_claims()
+                await self.ownership.refresh_claims(name)
             merges = not self._replaces_rows(step) and bool(await self._find_stored_key(name))
             groups.setdefault(merges, []).append(name)
         transfers = []
@@ -398,7 +398,7 @@ class Mirror(SinkPart):
         await self._claim_rows(_Target(name, ""))
 
     async def _list_stale_columns(self, name: str, loaded: Collection[str]) -> list[str]:
-        """List the columns that the task has created, and that the source no longer has. They are empty now."""
+        """List the columns that the task has created, and that the source no longer has."""
         if not loaded or await self.ownership.is_table_shared(name):
             return []
         own = self.ownership.get_claimed_columns(name, TableClaim.WROTE) - await self.ownership.find_fixed_columns(name)
@@ -407,10 +407,12 @@ class Mirror(SinkPart):
 
     async def _drop_column(self, name: str, column: str) -> None:
         report = self.schemas.context.report_schema_change
+        table, quoted = self.schemas.quote_table(name), self.db.quote_name(column)
         try:
-            await self.db.execute(f"ALTER TABLE {self.schemas.quote_table(name)} DROP COLUMN {self.db.quote_name(column)}")
+            await self.db.execute(f"ALTER TABLE {table} DROP COLUMN {quoted}")
             report(f"column {column} of table {name} was dropped, as in the source")
         except CollectError as error:
+            await self.db.execute(f"UPDATE {table} SET {quoted} = NULL WHERE {quoted} IS NOT NULL")
             report(f"column {column} of table {name} stays with NULL, although the source no longer has it: {error}")
         finally:
             self.schemas.forget_table(name)

@@ -557,7 +557,7 @@ class Mysql(ServerDatabase):
 
     def build_joined_update(self, table: str, other: str, condition: str, values: Mapping[str, str]) -> str:
         assignments = ", ".join(f"{column} = {value}" for column, value in values.items())
-        return f"UPDATE {other} STRAIGHT_JOIN {table} ON {condition} SET {assignments}"  # noqa: S608 -- quoted
+        return f"UPDATE {other} STRAIGHT_JOIN {table} ON {condition} SET {assignments}"
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self.quote_table(schema, name)

@@ -213,7 +213,9 @@ class ChangeWriter(ShardWriter):
         await self.db.execute(f"DROP {temporary}TABLE IF EXISTS {name}")
 
     @contextlib.asynccontextmanager
-    async def _stage_values(self, table: str, columns: Sequence[Column], rows: Iterable[Row]) -> AsyncIterator[list[str]]:
+    async def _stage_values(
+        self, table: str, columns: Sequence[Column], rows: Iterable[Row]
+    ) -> AsyncIterator[list[str]]:
         """Keep encoded rows in `_VALUES` during the block. Yields the quoted names that the columns have there."""
         names = [f"_collect_{index}" for index in range(len(columns))]
         aliased = ", ".join(f"{column.quoted} AS {name}" for column, name in zip(columns, names, strict=True))

@@ -70,11 +70,11 @@ class TableOwnership(SinkPart):
                     await self._adopt_legacy_table(name, staging)
             await self.refresh_claims()
 
-    async def refresh_claims(self) -> None:
-        """Read the claims that were stored since the last call."""
+    async def refresh_claims(self, only: str = "") -> None:
+        """Read the claims that were stored since the last call. `only`: those on one table; a task may have hundreds."""
         table = self.schemas.quote_table(CLAIMS_TABLE)
         statement = f"SELECT name, claim, field FROM {table} WHERE task = {PLACEHOLDER}"
-        names = [] if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
+        names = [only] * bool(only) if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
         statement += f" AND name = {PLACEHOLDER}" * len(names)
         for name, claim, field in await self.db.fetch_rows(statement, self.task, *names):
             self._claims.setdefault((name, claim), set()).add(field)
@@ -112,7 +112,7 @@ class TableOwnership(SinkPart):
         if self.has_claim(name, TableClaim.OPENED) or await self.schemas.describe_table(name) is None:
             return
         if await self.db.fetch_rows(f"SELECT 1 FROM {self.schemas.quote_table(name)} LIMIT 1"):
-            await self.refresh_claims()  # another shard may have written them, but only after it stored `OPENED`
+            await self.refresh_claims(name)  # another shard may have written them, but only after it stored `OPENED`
             if not self.has_claim(name, TableClaim.OPENED):
                 async with self.db.transaction():
                     await self.add_claim(name, TableClaim.JOINED)
@@ -155,7 +155,7 @@ class TableOwnership(SinkPart):
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.CREATED, missing)
             await self.add_claim(name, TableClaim.WROTE, fields)
-        await self.refresh_claims()
+        await self.refresh_claims(name)
 
     async def claim_types(self, name: str, columns: Sequence[Field]) -> None:
         """Store that the task is about to give these columns their types."""
@@ -165,7 +165,7 @@ class TableOwnership(SinkPart):
         own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
         async with self.db.transaction():
             await self.add_claim(name, TableClaim.DECLARED, map(self._describe_type, own))
-        await self.refresh_claims()
+        await self.refresh_claims(name)
 
     def _describe_type(self, column: Field) -> str:
         """Return digests of the name and of the type. Either may be too long for a claim."""
@@ -176,7 +176,7 @@ class TableOwnership(SinkPart):
         """Find the columns whose type the user has chosen. The sink never changes these."""
         table = await self.schemas.describe_table(name)
         if table is not None and table is not self._seen.get(name):
-            await self.refresh_claims()
+            await self.refresh_claims(name)
             self._seen[name] = table
         created, declared = (
             self.get_claimed_columns(name, claim) for claim in (TableClaim.CREATED, TableClaim.DECLARED)

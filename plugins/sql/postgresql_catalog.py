@@ -20,7 +20,6 @@ from plugins.sql.pgoutput import LogColumn
 class CatalogColumn(msgspec.Struct, frozen=True, array_like=True):
     """`changed_by`: the transaction that changed its definition last."""
 
-    number: int
     name: str
     type: int
     modifier: int
@@ -60,6 +59,7 @@ class CatalogTable(msgspec.Struct, frozen=True):
     identity: str
     key: list[str]
     columns: list[CatalogColumn]
+    dropped_columns: int
     partitions: list[CatalogPartition]
     type_parts: list[str]
     membership: int | None
@@ -72,6 +72,11 @@ class CatalogTable(msgspec.Struct, frozen=True):
     @property
     def log_columns(self) -> list[LogColumn]:
         return [LogColumn(at.name, at.type, at.modifier) for at in self.columns if not at.is_generated]
+
+    def has_only_gained_columns(self, earlier: "CatalogTable") -> bool:
+        """Check that the key and the columns of an `earlier` description are unchanged."""
+        is_same = (self.key, self.dropped_columns) == (earlier.key, earlier.dropped_columns)
+        return is_same and self.log_columns[: len(earlier.log_columns)] == earlier.log_columns
 
     @property
     def is_safe_to_publish(self) -> bool:
@@ -114,7 +119,7 @@ async def describe_table(db: Database, table: CatalogTable, known: Any) -> Table
     generated = ", ".join(column.name for column in table.columns if column.is_generated)
     parts = table.partitions if table.kind == "p" else []
     lists: list[list[Any]] = [
-        [(at.number, at.name, at.type, at.modifier, at.is_generated) for at in table.columns],
+        [table.dropped_columns, *((at.name, at.type, at.modifier, at.is_generated) for at in table.columns)],
         [(at.oid, at.file, at.attached_by) for at in parts],
         table.type_parts,
     ]
@@ -149,7 +154,7 @@ async def _find_reload(
     if known[1] != version[1] and known[2] != version[2]:
         return Reload(table.name, "it was rewritten by ALTER TABLE", compatible=True)
     filled = {name for partition in table.partitions for name in partition.filled}
-    if any(column.name in filled for column in table.columns[known[3][0] :]):
+    if any(column.name in filled for column in table.columns[known[3][0] - 1 :]):
         return Reload(table.name, "a column was added with a default", compatible=True)
     added = {oid: file for oid, file, _ in lists[1][known[4][0] :]}
     was_emptied = any(oid != file for oid, file in added.items())
@@ -178,9 +183,10 @@ SELECT json_build_object(
                       pg_attribute
                WHERE indrelid = t.oid AND indisvalid AND indimmediate AND attrelid = t.oid AND attnum = number
                  AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END ORDER BY place),
-  'columns', ARRAY(SELECT json_build_array(attnum, attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
+  'columns', ARRAY(SELECT json_build_array(attname, atttypid::int8, atttypmod, attndims, attgenerated <> '',
                                            xmin::text)
                    FROM pg_attribute WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
+  'dropped_columns', (SELECT count(*) FROM pg_attribute WHERE attrelid = t.oid AND attisdropped),
   'partitions', ARRAY(
     WITH RECURSIVE tree(id, attached_by) AS (
       SELECT t.oid, '' UNION ALL
@@ -205,7 +211,8 @@ SELECT json_build_object(
     ) AS parts(age, part) ORDER BY age),
   'membership', CASE WHEN (nspname, relname) IN (SELECT * FROM published) THEN coalesce(member.oid::int8, 0) END,
   'is_filtered', coalesce(to_jsonb(member) ->> 'prqual', to_jsonb(member) ->> 'prattrs') IS NOT NULL,
-  'is_owned', pg_has_role(relowner, 'USAGE'), 'is_readable', has_table_privilege(t.oid, 'SELECT'),
+  'is_owned', pg_has_role(relowner, 'USAGE'),
+  'is_readable', has_table_privilege(t.oid, 'SELECT') IS NOT FALSE, -- NULL if it was dropped just now
   'hides_rows', row_security_active(t.oid), 'user', quote_ident(current_user))::text
 FROM pg_class AS t JOIN pg_namespace ON pg_namespace.oid = relnamespace
 LEFT JOIN pg_publication_rel AS member ON prrelid = t.oid AND prpubid = (SELECT oid FROM publication)

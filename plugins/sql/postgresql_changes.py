@@ -38,6 +38,7 @@ WAIT_SECONDS = 0.05
 """The time between two looks at transactions that must end first."""
 MAX_PAGE_HEADER = 40
 """Bytes by which the place of the next record of the log may be ahead of the end of the last."""
+_REDEFINED = "its name, its columns or its key have changed"
 
 
 class PostgresqlChangesOptions(SqlChangesOptions):
@@ -295,14 +296,16 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
             if (key := self._dropped.get((oid, name))) is not None:
                 fits = _has_key(logged, key)
             else:
-                if not _is_earlier_form(logged, table := self._tables[oid]):
+                if not _is_earlier_form(logged, self._tables[oid]):
                     events.append(CatalogChange())
-                    table = next((at for at in await self._read_tables(db, [name]) if at.oid == oid), table)
+                    await self._note_new_columns(db, oid)
+                table = self._tables[oid]
                 key, fits = table.key, _is_earlier_form(logged, table)
                 dimensions = {column.name: column.dimensions for column in table.columns}
             columns = await db.describe_types([(*column, dimensions.get(column.name, 0)) for column in logged.columns])
-        if not fits:
-            events.append(Reload(name, "its columns or its key have changed"))
+        if not fits:  # before the whole transaction, so that the visible copy does not get a part of it
+            begin = max((index + 1 for index, event in enumerate(events) if type(event) is Commit), default=0)
+            events.insert(begin, Reload(name, _REDEFINED))
         names = {column.name for column in columns}
         has_old_rows = len(logged.identity) == len(columns)
         key = key if has_old_rows or {*key} == {*logged.identity} else [*logged.identity]
@@ -310,6 +313,13 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         decoders = [choose_output_decoder(column, self.context.count_changed_values) for column in columns]
         self._decoders[oid] = RowDecoder(name, schema, decoders, has_old_rows=has_old_rows)
         return self._decoders[oid]
+
+    async def _note_new_columns(self, db: Database, oid: int) -> None:
+        """Accept the columns that were added to a table since the last look, if nothing else has changed."""
+        table = self._tables[oid]
+        for current in await self._read_tables(db, [table.name]):
+            if current.oid == oid and current.has_only_gained_columns(table):
+                self._tables[oid] = replace(table, columns=current.columns)
 
     async def find_log_end(self) -> int:
         """The server sends only what it has flushed. Taking a transaction id makes it flush what is before."""
@@ -358,6 +368,8 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions]):
         self._dropped = {(oid, name): key for name, (oid, key) in gone.items()}
         self._decoders = {oid: at for oid, at in self._decoders.items() if before.get(oid) == self._tables.get(oid)}
         for table in tables:
+            if table.name in known and not table.has_only_gained_columns(before.get(table.oid, table)):
+                infos[table.name] = infos[table.name]._replace(reload=Reload(table.name, _REDEFINED))
             if table.membership is None and not infos[table.name].problem:
                 infos[table.name] = infos[table.name]._replace(problem=problems.get(table.name, "it is not published"))
         return infos
@@ -401,7 +413,8 @@ async def _wait_for_writers(db: Database, oids: Sequence[int]) -> bool:
 
 def _is_earlier_form(logged: LogRelation, table: CatalogTable) -> bool:
     """Check whether the table is as the log describes it, apart from columns that were added since."""
-    return _has_key(logged, table.key) and logged.columns == table.log_columns[: len(logged.columns)]
+    is_same = logged.name == table.name and _has_key(logged, table.key)
+    return is_same and logged.columns == table.log_columns[: len(logged.columns)]
 
 
 def _has_key(logged: LogRelation, key: Sequence[str]) -> bool:

@@ -25,7 +25,7 @@ async def plan_swap(
     """
     db, schemas = ownership.db, ownership.schemas
     exists = await schemas.describe_table(staging) is not None
-    await ownership.refresh_claims()
+    await ownership.refresh_claims(name)
     if read_standalone_key(ownership, name, staging) is not None:
         return True
     if exists:
@@ -39,7 +39,7 @@ async def plan_swap(
     async with db.transaction():
         parts = [f"{staging} {index:03} {field}" for index, field in enumerate(["", *key])]
         await ownership.add_claim(name, TableClaim.STANDALONE, parts)
-    await ownership.refresh_claims()
+    await ownership.refresh_claims(name)
     return True
 
 
