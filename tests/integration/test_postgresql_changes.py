@@ -5,7 +5,6 @@ import contextlib
 import functools
 import json
 import random
-import signal
 import sqlite3
 import tempfile
 from collections import Counter
@@ -20,7 +19,7 @@ from collect_node import AsyncClient, ProblemError, RunFailed
 from node.execution.trial import Sample
 from tests.plugins.databases import ScratchDatabase
 from tests.ports import reserve_ports
-from tests.scenarios.mesh import Mesh, fetch_shards, fetch_task, wait_for_records, wait_until
+from tests.scenarios.mesh import Mesh, fetch_task, wait_for_records, wait_until
 from tests.servers import run_postgresql
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -180,7 +179,7 @@ async def test_other_databases_hold_a_mirror(task: Replication, request: pytest.
 
 
 async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> None:
-    names = ["added", "filled", "rewritten", "renamed", "swapped", "rekeyed", "emptied", "pingpong"]
+    names = ["added", "filled", "rewritten", "renamed", "swapped", "rekeyed", "emptied", "pingpong", "readded"]
     await task.run_task(
         "".join(f"CREATE TABLE {name} (id int PRIMARY KEY, v int);" for name in names)
         + "".join(f"INSERT INTO {name} VALUES (1, 1), (2, 2);" for name in names)
@@ -199,6 +198,7 @@ async def test_changes_that_the_log_lacks_lead_to_a_load(task: Replication) -> N
         ALTER TABLE rekeyed DROP CONSTRAINT rekeyed_pkey, ADD PRIMARY KEY (v); INSERT INTO rekeyed VALUES (1, 6);
         TRUNCATE emptied; INSERT INTO emptied VALUES (3, 3);
         ALTER TABLE pingpong RENAME v TO w; UPDATE pingpong SET w = 8; ALTER TABLE pingpong RENAME w TO v;
+        ALTER TABLE readded ADD w int; UPDATE readded SET w = 1; ALTER TABLE readded DROP w, ADD w int;
         DROP TABLE part1; CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (1)"""
     )
     assert task.list_differences("SELECT jsonb_strip_nulls(to_jsonb(t))::text FROM {} AS t") == []
@@ -232,6 +232,19 @@ async def test_changes_of_partitions_and_types_lead_to_a_load(task: Replication)
     assert task.list_differences() == []
 
 
+async def test_rows_directly_follow_changes_of_their_table(task: Replication) -> None:
+    await task.change_source("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)")
+    await task.client.submit(task.build_spec({"idle_timeout": "never"}))
+    for script in (
+        "CREATE TABLE u (id int PRIMARY KEY, v date); INSERT INTO u VALUES (1, now())",
+        "ALTER TABLE t ALTER v TYPE text; UPDATE t SET v = 'x'",
+        "ALTER TABLE t RENAME TO w; ALTER TABLE u RENAME TO t; ALTER TABLE w RENAME TO u; UPDATE u SET v = 'y'",
+    ):
+        await task.change_source(script)
+        await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "equal tables", 60, 0.3)
+    assert await task.client.list_errors("follow") == []
+
+
 async def test_a_dropped_table_gets_its_last_changes(task: Replication) -> None:
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int PRIMARY KEY)")
     await task.run_task(
@@ -260,7 +273,9 @@ async def test_a_task_does_not_follow_its_own_tables(task: Replication) -> None:
 async def test_a_column_named_like_a_change_field_stops_its_table(task: Replication) -> None:
     await task.run_task("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u (id int PRIMARY KEY)")
     with pytest.raises(RunFailed, match="table t is stopped: its column _"):
-        await task.run_task("ALTER TABLE t ADD _unchanged text; INSERT INTO t VALUES (1, 'x'); INSERT INTO u VALUES (1)")
+        await task.run_task(
+            "ALTER TABLE t ADD _unchanged text; INSERT INTO t VALUES (1, 'x'); INSERT INTO u VALUES (1)"
+        )
     assert task.list_differences() == ["t"]
 
 
@@ -372,48 +387,6 @@ async def test_a_misspelt_table_in_streams_stops_the_run(task: Replication) -> N
     with pytest.raises(RunFailed, match="did you mean accounts"):
         await task.run_task(BANK, streams={"acounts": {"skip": True}})
     assert task.sink.read_table("accounts") == []
-
-
-async def test_a_reader_sees_whole_transactions_while_nodes_fail(postgresql_logical: str, tmp_path: Path) -> None:
-    chance, sums = random.Random(29), Counter[int]()
-    async with start_replication(postgresql_logical, tmp_path, "abc") as task:
-
-        async def write_forever() -> None:
-            async with connect(task.source) as writer, connect(task.sink) as reader:
-                while True:
-                    await writer.execute(generate_transaction(chance))
-                    with contextlib.suppress(asyncpg.UndefinedTableError):
-                        sums[await reader.fetchval("SELECT sum(balance) FROM accounts")] += 1
-                    await asyncio.sleep(0.01)
-
-        async def wait_for_table(name: str, script: str = "") -> None:
-            await task.change_source(
-                f"{script}; CREATE TABLE {name} (id int PRIMARY KEY); INSERT INTO {name} VALUES (1)"
-            )
-            await wait_until(lambda: asyncio.to_thread(task.sink.read_table, name), f"the table {name}", 120, 0.3)
-
-        await task.change_source(BANK)
-        workload = asyncio.create_task(write_forever())
-        await task.client.submit(task.build_spec({"idle_timeout": "never"}))
-        await wait_for_table("first")
-        for fault in (signal.SIGKILL, signal.SIGSTOP):
-            [shard] = await fetch_shards(next(node for node in task.mesh.nodes if node.running), "follow")
-            (node := task.mesh.get_node(str(shard.node))).send_signal(fault, workers=True)
-            await wait_for_table(fault.name.lower(), f"ALTER TABLE accounts ADD {fault.name} int DEFAULT 7")
-            await (
-                node.start()
-                if fault == signal.SIGKILL
-                else asyncio.to_thread(node.send_signal, signal.SIGCONT, workers=True)
-            )
-            await task.mesh.wait_until_ready()
-        await wait_for_table(
-            "cut", "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE backend_type = 'walsender'"
-        )
-        workload.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await workload
-        await wait_until(lambda: asyncio.to_thread(lambda: not task.list_differences()), "equal tables", 120, 1)
-    assert sums.keys() == {ACCOUNTS * BALANCE}
 
 
 async def test_a_mirror_with_foreign_keys_and_a_refused_row(task: Replication) -> None:

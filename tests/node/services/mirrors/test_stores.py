@@ -7,13 +7,12 @@ import json
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import msgspec
 import pytest
 from pamqp.commands import Basic
 from pymongo import MongoClient
-from yarl import URL
 
 from collect_node import AsyncClient
 from collect_node.plugin import Permanent
@@ -28,6 +27,7 @@ from tests.node.running import get_join_token, make_local_config, wait_for_task,
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.queues import ScratchQueue
+from tests.relay import Relay
 
 # pymongo leaves a socket to the garbage collector if a client is closed while its monitor connects
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
@@ -41,37 +41,6 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "CLAIM_CHECK_INTERVAL", 0.5)
     monkeypatch.setattr(service, "RECONNECT_DELAY", 0.3)
     monkeypatch.setattr("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 6000)
-
-
-class Relay:
-    def __init__(self, url: str) -> None:
-        self.url, self._port, self.open = url, URL(url).port, True
-        self._writers: list[asyncio.StreamWriter] = []
-
-    async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(self._handle_connection, "127.0.0.1", 0)
-        self.url = str(URL(self.url).with_port(self._server.sockets[0].getsockname()[1]))
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self._server.close()
-        self.cut()
-
-    def cut(self) -> None:
-        self.open = False
-        for writer in self._writers:
-            writer.close()
-
-    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer):
-            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._port)
-            self._writers += [writer, far_writer]
-            await asyncio.gather(self._copy_stream(reader, far_writer), self._copy_stream(far_reader, writer))
-
-    async def _copy_stream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(OSError), contextlib.closing(writer):
-            while self.open and (data := await reader.read(1 << 16)):
-                writer.write(data)
 
 
 class MongoDatabase:

@@ -1,0 +1,40 @@
+"""A TCP relay whose connections a test can cut."""
+
+import asyncio
+import contextlib
+from typing import Self
+
+from yarl import URL
+
+
+class Relay:
+    """Forwards connections to the server in `url`. Afterwards `url` names the relay. Set `open` again after `cut`."""
+
+    def __init__(self, url: str) -> None:
+        self.url, self._port, self.open = url, URL(url).port, True
+        self._writers: list[asyncio.StreamWriter] = []
+
+    async def __aenter__(self) -> Self:
+        self._server = await asyncio.start_server(self._handle_connection, "127.0.0.1", 0)
+        self.url = str(URL(self.url).with_port(self._server.sockets[0].getsockname()[1]))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._server.close()
+        self.cut()
+
+    def cut(self) -> None:
+        self.open = False
+        for writer in self._writers:
+            writer.close()
+
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError), contextlib.closing(writer):
+            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._port)
+            self._writers += [writer, far_writer]
+            await asyncio.gather(self._copy_stream(reader, far_writer), self._copy_stream(far_reader, writer))
+
+    async def _copy_stream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError), contextlib.closing(writer):
+            while self.open and (data := await reader.read(1 << 16)):
+                writer.write(data)
