@@ -79,7 +79,7 @@ class _UnstoredClaims(TableOwnership):
     async def record_existing_rows(self, name: str) -> None:
         pass
 
-    async def refresh_claims(self) -> None:
+    async def refresh_claims(self, only: str = "") -> None:
         pass
 
     async def add_claim(self, name: str, claim: TableClaim, columns: Any = ("",)) -> None:

@@ -71,7 +71,7 @@ class TableOwnership(SinkPart):
             await self.refresh_claims()
 
     async def refresh_claims(self, only: str = "") -> None:
-        """Read the claims that were stored since the last call. `only`: those on one table; a task may have hundreds."""
+        """Read the claims that were stored since the last call. `only`: a single table, which is faster."""
         table = self.schemas.quote_table(CLAIMS_TABLE)
         statement = f"SELECT name, claim, field FROM {table} WHERE task = {PLACEHOLDER}"
         names = [only] * bool(only) if STREAM_PLACEHOLDER in self.state.target else [self.state.target]
