@@ -32,9 +32,9 @@ async def read_members(db: Mysql, table: str, column: str, declaration: str, cha
     quoted, is_set = db.quote_name(column), declaration.startswith("set")
     while unknown := [index for index, member in enumerate(members) if member is None]:
         numbers = [1 << index - 1 for index in unknown] if is_set else unknown
-        if (found := await _find_value(db, table, quoted, numbers, is_set=is_set)) is None:
+        if (row := await _find_value(db, table, quoted, numbers, is_set=is_set)) is None:
             break
-        number, value = found
+        number, value = row
         if is_set:
             indexes = [index + 1 for index in range(number.bit_length()) if number >> index & 1]
             for index, member in zip(indexes, value.split("," if charset else b","), strict=False):

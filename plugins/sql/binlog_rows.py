@@ -77,6 +77,7 @@ class TableLayout(NamedTuple):
     """All columns that the log has for a table, in its order, and what it takes to decode their text.
 
     `columns` includes invisible and generated ones. The last `hidden` of them are MariaDB's own.
+    `pads_chars`: the server's `sql_mode` makes a SELECT fill CHAR values with spaces.
     """
 
     columns: Sequence[DeclaredColumn]
@@ -85,6 +86,7 @@ class TableLayout(NamedTuple):
     is_mariadb: bool
     hidden: int
     members: Mapping[str, Sequence[Member]]
+    pads_chars: bool
 
 
 async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
@@ -111,7 +113,8 @@ async def read_layout(db: Mysql, schema: str | None, table: str) -> TableLayout:
         for name, declaration, charset, _ in columns
         if declaration.startswith(("enum", "set"))
     }
-    return TableLayout(columns, decoders, await read_collations(db), is_mariadb, len(columns) - declared, members)
+    [[mode]], hidden = await db.fetch_rows("SELECT @@sql_mode"), len(columns) - declared
+    return TableLayout(columns, decoders, await read_collations(db), is_mariadb, hidden, members, "PAD_CHAR" in mode)
 
 
 class _Metadata(NamedTuple):
@@ -197,6 +200,8 @@ class ImageDecoder:
         first = second = data[at : (at := at + (count + 7) // 8)]
         if kind == "update":
             second = data[at : (at := at + len(first))]
+        if not any(first):  # such rows take no bytes, so they cannot be counted
+            raise ValueError("it has no values; set binlog_row_image = FULL")
         old, new = self._select_readers(first), self._select_readers(second)
         rows: list[tuple[Record | None, Record | None]] = []
         before = after = None
@@ -209,7 +214,7 @@ class ImageDecoder:
             if kind != "delete":
                 after, at = _decode_image(data, at, new)
             rows.append((before, after))
-            if at == start or at > len(data):
+            if at > len(data):
                 raise ValueError("its length does not fit the columns")
         return _drop_history(rows) if self._is_versioned else rows
 
@@ -348,7 +353,8 @@ def _choose_converter(
         members = exact if metadata.members else layout.members[column.name]
         return build_member_converter(column.name, members, is_set=name == "set")
     if name == "char" and decode is not None:
-        return lambda data: decode(data).rstrip(" ")
+        length = sum(arguments) * layout.pads_chars
+        return lambda data: decode(data).rstrip(" ").ljust(length)
     converters: dict[str, Callable[[Any], Any]] = {
         "binary": lambda data: data.ljust(logged.size, b"\0"),
         "uuid": lambda data: str(uuid.UUID(bytes=data.ljust(16, b"\0"))),

@@ -1,6 +1,7 @@
 """The rows in the binary log of real servers, against a SELECT of the same rows."""
 
 import asyncio
+import contextlib
 import os
 import random
 import tracemalloc
@@ -128,8 +129,9 @@ async def test_each_value_equals_that_of_a_select(server: Server, setting: str) 
     if setting == "metadata":
         await server.set_global("binlog_row_metadata", "FULL")
         await server.set_global("binlog_checksum", "NONE")
+        await server.run("SET default_storage_engine = MyISAM")
     elif setting == "minimal":
-        await server.run("SET binlog_row_image = 'MINIMAL'")
+        await server.run("SET binlog_row_image = 'MINIMAL', sql_mode = 'ALLOW_INVALID_DATES,PAD_CHAR_TO_FULL_LENGTH'")
     elif setting == "compressed" and server.is_mariadb:
         await server.set_global("log_bin_compress", 1)
         await server.run("SET column_compression_zlib_wrap = 1")
@@ -268,6 +270,12 @@ async def test_rows_from_before_a_change_of_columns_are_refused(server: Server, 
     )
     with pytest.raises(TableMismatch):
         await server.replay_log()
+
+
+async def test_a_row_without_values_is_not_overlooked(server: Server) -> None:
+    await server.run("SET binlog_row_image = 'MINIMAL'", "CREATE TABLE t (id int DEFAULT 1)", "INSERT INTO t VALUES ()")
+    with contextlib.suppress(TableMismatch):
+        assert await server.replay_log() == {1: {"id": 1}}
 
 
 async def test_columns_are_matched_by_name_if_the_log_has_names(server: Server) -> None:
