@@ -490,6 +490,7 @@ class Sink(Plugin[OptionsT]):
             obstacle = "it appends, so a key may have several rows"
         return StoredCopy(
             keeps_old_rows=copy.mode == "append" or (copy.mode == "upsert" and not copy.changes),
+            merges_keys=copy.mode == "upsert",
             repair_obstacle=obstacle and f"{obstacle}; to replace the copy, run `{self.context.refresh_command}`",
         )
 

@@ -67,6 +67,8 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
         seeks: `read_copy` reads only the selected rows. Otherwise each call reads the whole copy.
         keeps_old_rows: Rows that the source has deleted, or earlier versions of rows, stay without a mark. So a row
             that only the copy has is not a difference.
+        merges_keys: The sink keeps one row for each key, even if the source has several.
+        added_fields: The destination adds these fields to records that lack them.
         is_shared: The destination also has rows from elsewhere, so a repair must not delete any.
         null_text: The format has only text, and writes null as this text. It cannot tell the two apart.
         time_unit: The sink cuts dates with a time to this unit, and tells the user so.
@@ -80,6 +82,8 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     ignores_case: bool = False
     seeks: bool = False
     keeps_old_rows: bool = False
+    merges_keys: bool = False
+    added_fields: tuple[str, ...] = ()
     is_shared: bool = False
     null_text: str | None = None
     time_unit: TimeUnit = "ns"

@@ -4,6 +4,7 @@
     comparison   compares two streams of batches in bounded memory
     layout       chooses the type in which each field is compared, and converts the batches of both sides
     columns      converts and compares the values of one field
+    spill        holds the rows that have found no equal yet, on disk if they are many
     repair       compares some keys again, and rewrites the rows that still differ
 
 May import the modules directly below `plugins`.

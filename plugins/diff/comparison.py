@@ -1,10 +1,38 @@
-"""Compares two streams of batches in bounded memory, whatever their order."""
+"""Compares two streams of batches in bounded memory, whatever their order.
 
-from collections.abc import AsyncIterator, Collection, Sequence
+A row of the source and an equal row of the copy cancel each other. Most sides come in the same order, so a window of
+each is compared column by column, and nothing else needs to be done. If the keys in the windows differ, the rows are
+paired by key first. Rows without an equal in the other window are spilled. At the end they are divided by the hash of
+their keys until each partition fits into memory, and compared again. What is left then are the differences.
+
+Values are compared themselves, so no collision of hashes can hide a difference.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
 
 from collect_node.plugin import Batch
 from collect_node.plugin.copies import ALL_ROWS, RowSelection, StoredCopy
-from plugins.diff.results import ComparisonResult
+from collect_node.plugin.exact_json import from_json
+from plugins.diff.columns import spell_json
+from plugins.diff.layout import OTHER_FIELDS, RowLayout
+from plugins.diff.results import ComparisonResult, DifferenceKind, RowDifference
+from plugins.diff.spill import PARTITIONS, Spill
+
+WINDOW_ROWS, WINDOW_BYTES = 10_000, 4 << 20
+"""A window is filled until it has one of these sizes. A smaller one costs more calls of Arrow for each row."""
+MAX_PARTITION_BYTES = 8 << 20
+"""Bytes of the rows that are compared at once. If all of them differ, Python needs about twenty times as much."""
+MAX_LEVELS = 3
+"""How often rows are divided, which suffices for 2 TB. Rows with one key cannot be divided at all."""
 
 
 async def compare_batches(
@@ -29,4 +57,241 @@ async def compare_batches(
         limit: The most differences to list. All are counted.
 
     """
-    raise NotImplementedError
+    first = await read_first_batch(source)
+    layout = RowLayout(first, copy, key, ignored)
+    keys = None if selection.keys is None else layout.spell_selected_keys(selection.keys)
+    with contextlib.closing(_Comparison(layout, copy, limit)) as comparison:
+        sides = _Side(layout, source, selection, keys, first), _Side(layout, stored, selection, keys, None)
+        while all([await side.fill_window() for side in sides]):
+            sides[0].rows, sides[1].rows = comparison.cancel_windows(sides[0].rows, sides[1].rows)
+        for side, spill in zip(sides, comparison.unmatched, strict=True):
+            while await side.fill_window():
+                spill.add_rows(side.rows)
+                side.rows = side.rows.slice(0, 0)
+        await comparison.compare_unmatched()
+    result = comparison.result
+    result.source_rows, result.stored_rows = sides[0].count, sides[1].count
+    result.missing_columns, result.substitutes = layout.missing_columns, dict(layout.substitutes)
+    return result
+
+
+async def read_first_batch(batches: AsyncIterator[Batch]) -> Batch:
+    """Return the first batch with records, or else an empty one with the last schema."""
+    empty = Batch("", [], None, None)
+    async for batch in batches:
+        if batch.records:
+            return batch
+        empty = batch if batch.schema.fields else empty
+    return empty
+
+
+class _Side:
+    """The selected rows of one stream. `rows`: those that were read and not yet compared. `first`: of the source."""
+
+    def __init__(
+        self,
+        layout: RowLayout,
+        batches: AsyncIterator[Batch],
+        selection: RowSelection,
+        keys: pa.Array | None,
+        first: Batch | None,
+    ) -> None:
+        self._layout, self._batches, self._selection, self._keys = layout, batches, selection, keys
+        self._is_source, self.count = first is not None, 0
+        self.rows = self._convert_batch(first or Batch("", [], None, None))
+
+    async def fill_window(self) -> bool:
+        """Read more rows if there are few. Returns False if none are left."""
+        tables, count, size = [self.rows], self.rows.num_rows, self.rows.nbytes
+        while count < WINDOW_ROWS and size < WINDOW_BYTES and (batch := await anext(self._batches, None)) is not None:
+            if (rows := self._convert_batch(batch)).num_rows:
+                tables.append(rows)
+                count, size = count + rows.num_rows, size + rows.nbytes
+        self.rows = pa.concat_tables(tables).combine_chunks() if len(tables) > 1 else self.rows
+        return bool(count)
+
+    def _convert_batch(self, batch: Batch) -> pa.Table:
+        if batch.rejected and not self._is_source:  # an unreadable row must not pass for an absent one
+            raw = [row.raw if isinstance(row.raw, dict) else {"unreadable": row.raw} for row in batch.rejected]
+            batch = Batch("", [*batch.records, *raw], None, None)
+        rows = self._layout.convert_batch(batch, is_source=self._is_source)
+        if rows.num_rows:
+            rows = self._layout.select_range(rows, self._selection)
+        if self._keys is not None:
+            rows = rows.filter(pc.is_in(self._layout.spell_keys(rows), self._keys))
+        self.count += rows.num_rows
+        return rows
+
+
+class _Comparison:
+    """`unmatched`: the rows of the source and of the copy that have found no equal so far."""
+
+    def __init__(self, layout: RowLayout, copy: StoredCopy, limit: int) -> None:
+        self._layout, self._copy, self._limit = layout, copy, limit
+        self.result = ComparisonResult()
+        self.unmatched = Spill(None), Spill(None)
+        self._matched = Spill(None)
+        """The keys of the rows that have cancelled."""
+
+    def close(self) -> None:
+        for spill in (*self.unmatched, self._matched):
+            spill.close()
+
+    def cancel_windows(self, source: pa.Table, stored: pa.Table) -> tuple[pa.Table, pa.Table]:
+        """Cancel the equal rows. Returns the rows that may still meet theirs, which are fewer than before."""
+        layout, count = self._layout, min(len(source), len(stored))
+        heads = source.slice(0, count), stored.slice(0, count)
+        if layout.find_differences(*heads, layout.list_key_indexes()) is None:
+            self._cancel_pairs(*heads)
+            return source.slice(count), stored.slice(count)
+        indexes = _pair_rows(layout.spell_keys(source), layout.spell_keys(stored))
+        if len(indexes[0]):
+            self._cancel_pairs(source.take(indexes[0]), stored.take(indexes[1]))
+            ends = [pc.max(side).as_py() + 1 for side in indexes]
+        else:
+            ends = [len(source), 0] if _ends_earlier(source, stored) else [0, len(stored)]
+        for rows, paired, end, spill in zip((source, stored), indexes, ends, self.unmatched, strict=True):
+            spill.add_rows(_drop_rows(rows.slice(0, end), paired))
+        return source.slice(ends[0]), stored.slice(ends[1])
+
+    def _cancel_pairs(self, source: pa.Table, stored: pa.Table) -> None:
+        """The rows in the same places have the same keys."""
+        layout = self._layout
+        if not layout.key_count:
+            return
+        keys = source.select(range(2 * layout.key_count))
+        differs = layout.find_differences(source, stored, range(layout.key_count, len(layout.comparers)))
+        if differs is not None:
+            keys = keys.filter(pc.invert(differs))
+            for rows, spill in zip((source, stored), self.unmatched, strict=True):
+                spill.add_rows(rows.filter(differs))
+        self._matched.add_rows(keys)
+
+    async def compare_unmatched(self) -> None:
+        if any(spill.rows for spill in self.unmatched):
+            await self._compare_partition([*self.unmatched, self._matched], None, 0)
+
+    async def _compare_partition(self, spills: Sequence[Spill], partition: int | None, level: int) -> None:
+        """Compare the rows in memory if they fit. Otherwise divide them by the hash of their keys."""
+        size = sum(spill.count_bytes(partition) for spill in spills[:2])
+        if size <= MAX_PARTITION_BYTES or level == MAX_LEVELS:
+            if size:
+                self._compare_rows(*(spill.read_rows(partition) for spill in spills))
+            await asyncio.sleep(0)
+            return
+        with contextlib.ExitStack() as stack:
+            parts = [stack.enter_context(contextlib.closing(Spill(self._layout.spell_keys, level))) for _ in spills]
+            for spill, part in zip(spills, parts, strict=True):
+                for rows in spill.read_rows(partition):
+                    part.add_rows(rows)
+                    await asyncio.sleep(0)
+                part.write_rows()
+            for number in range(PARTITIONS):
+                await self._compare_partition(parts, number, level + 1)
+
+    def _compare_rows(self, source: Iterable[pa.Table], stored: Iterable[pa.Table], matched: Iterable[pa.Table]) -> None:
+        layout = self._layout
+        empty = layout.convert_batch(Batch("", [], None, None), is_source=False)
+        sides = [pa.concat_tables([empty, *tables]).combine_chunks() for tables in (source, stored)]
+        compared = [index for index, comparer in enumerate(layout.comparers) if layout.is_compared(comparer.name)]
+        keys = [layout.spell_keys(rows) for rows in sides]
+        indexes = _pair_rows(*keys)
+        differs = layout.find_differences(sides[0].take(indexes[0]), sides[1].take(indexes[1]), compared)
+        equal = indexes if differs is None else [side.filter(pc.invert(differs)) for side in indexes]
+        sides = [_drop_rows(rows, paired) for rows, paired in zip(sides, equal, strict=True)]
+        groups: dict[bytes, tuple[list[_Row], list[_Row]]] = {}
+        for side, rows in enumerate(sides):
+            for key, row in zip(layout.spell_keys(rows).to_pylist(), self._list_rows(rows, compared), strict=True):
+                groups.setdefault(key, ([], []))[side].append(row)
+        if not groups:
+            return
+        wanted, known = pa.array(groups, pa.binary()), set[bytes]()
+        for cancelled in itertools.chain([keys[0].take(equal[0])], map(layout.spell_keys, matched)):
+            known.update(cancelled.filter(pc.is_in(cancelled, wanted)).to_pylist())
+        for key, group in groups.items():
+            self._compare_group(*group, compared, is_matched=key in known)
+
+    def _list_rows(self, rows: pa.Table, compared: Sequence[int]) -> list["_Row"]:
+        layout, key = self._layout, self._layout.list_key_indexes()
+        pairs = {index: layout.get_pair(rows, index) for index in compared}
+        values = zip(*(layout.comparers[at].spell_column(pairs[at]).to_pylist() for at in compared), strict=True)
+        named = {layout.comparers[at].name: layout.comparers[at].list_json_values(pairs[at]) for at in key}
+        keys = (dict(zip(named, row, strict=True)) for row in zip(*named.values(), strict=True))
+        return [*map(_Row, keys, values)]
+
+    def _compare_group(
+        self, source: list["_Row"], stored: list["_Row"], compared: Sequence[int], *, is_matched: bool
+    ) -> None:
+        """Report the rows of one key. `is_matched`: further rows with this key were equal."""
+        copy, is_keyed = self._copy, self._layout.key_count > 0
+        if equal := Counter(row.values for row in source) & Counter(row.values for row in stored):
+            source, stored, is_matched = _remove_rows(source, equal), _remove_rows(stored, equal), True
+        if is_keyed and copy.merges_keys and (merged := len(source) - (not is_matched)) > 0:
+            self._layout.substitutes["a row was replaced by another one with the same key"] += merged
+            source = source[merged:]
+        for given, kept in itertools.zip_longest(source, reversed(stored)):
+            if given and kept:
+                self._add_difference("changed", given, kept, self._name_columns(given, kept, compared))
+            elif given:
+                self._add_difference("missing", given, None)
+            elif copy.keeps_old_rows and not (copy.merges_keys and (is_matched or source)):
+                self.result.kept += 1
+            else:
+                self._add_difference("duplicate" if is_keyed and (is_matched or source) else "extra", None, kept)
+
+    def _name_columns(self, given: "_Row", kept: "_Row", compared: Sequence[int]) -> tuple[str, ...]:
+        names = []
+        for index, first, second in zip(compared, given.values, kept.values, strict=True):
+            if first != second and (name := self._layout.comparers[index].name) != OTHER_FIELDS:
+                names.append(name)
+            elif first != second:
+                fields = [from_json(text[1:] or b"{}") for text in (first, second)]
+                names += [at for at in fields[0] | fields[1] if len({spell_json(row.get(at)) for row in fields}) > 1]
+        return tuple(names)
+
+    def _add_difference(
+        self, kind: DifferenceKind, given: "_Row | None", kept: "_Row | None", columns: tuple[str, ...] = ()
+    ) -> None:
+        result, row = self.result, given or kept
+        assert row is not None
+        result.counts[kind] = result.counts.get(kind, 0) + 1
+        for name in columns:
+            result.columns[name] = result.columns.get(name, 0) + 1
+        if len(result.differences) < self._limit:
+            key = dict(row.key)
+            key |= key.pop(OTHER_FIELDS, None) or {}
+            values = [side and sorted(filter(None, side.values)) for side in (given, kept)]
+            digest = hashlib.blake2b(repr(values).encode(), digest_size=8).hexdigest()
+            result.differences.append(RowDifference(kind, key, columns, digest))
+
+
+class _Row(NamedTuple):
+    """`values`: from `FieldComparer.spell_column`, for each field that is compared."""
+
+    key: dict[str, Any]
+    values: tuple[bytes, ...]
+
+
+def _remove_rows(rows: Sequence[_Row], counts: Counter[tuple[bytes, ...]]) -> list[_Row]:
+    left, rest = counts.copy(), []
+    for row in rows:
+        left[row.values] -= 1
+        if left[row.values] < 0:
+            rest.append(row)
+    return rest
+
+
+def _pair_rows(first: pa.Array, second: pa.Array) -> tuple[pa.Array, pa.Array]:
+    """Return the places of the keys that both sides have. Of equal keys on one side, only the first is paired."""
+    partners = pc.index_in(first, second)
+    paired = pc.unique(partners.drop_null())
+    return pc.index_in(paired, partners), paired
+
+
+def _drop_rows(rows: pa.Table, indexes: pa.Array) -> pa.Table:
+    return rows.filter(pc.invert(pc.is_in(pa.arange(0, len(rows)), indexes.cast(pa.int64()))))
+
+
+def _ends_earlier(source: pa.Table, stored: pa.Table) -> bool:
+    """Guess which side is behind. A wrong guess only sends more rows to the spill."""
+    return bool(pc.less(source.column(0)[-1], stored.column(0)[-1]).as_py())

@@ -1,10 +1,17 @@
 """Compares some keys again, and rewrites the rows that still differ."""
 
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+import itertools
+import sys
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from typing import Any
 
-from collect_node.plugin import Batch, Sink
-from collect_node.plugin.copies import CopyContext, RowSelection
+import pyarrow.compute as pc
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Columns, Permanent, Record, Sink
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
+from plugins.diff.comparison import compare_batches, read_first_batch
+from plugins.diff.layout import RowLayout
 from plugins.diff.results import RowDifference
 
 
@@ -33,4 +40,44 @@ async def repair_rows(
         Permanent: The copy has a `repair_obstacle`, or the sink refuses a row.
 
     """
-    raise NotImplementedError
+    copy, selection = await sink.describe_copy(context), RowSelection(keys=keys)
+    if copy.repair_obstacle:
+        raise Permanent(f"the sink cannot be repaired: {copy.repair_obstacle}", code="not-repairable")
+    stored = [batch async for batch in sink.read_copy(context, selection)]
+    rows = await _select_records(read_source(selection), copy, context.key, keys)
+    sides = _yield_batches([rows]), _yield_batches(stored)
+    result = await compare_batches(*sides, copy, context.key, selection=selection, ignored=ignored, limit=sys.maxsize)
+    differences = [row for row in result.differences if not (copy.is_shared and row.kind == "extra")]
+    if not differences:
+        return []
+    written = [[*row.key.values()] for row in differences if row.kind != "extra"]
+    repair = Repair(
+        rows=await _select_records(_yield_batches([rows]), copy, context.key, written),
+        deleted=[[*row.key.values()] for row in differences if row.kind == "extra"],
+        selection=selection,
+        digest=digest_rows(stored),
+    )
+    return differences if await sink.repair_copy(context, repair) else []
+
+
+async def _yield_batches(batches: Iterable[Batch]) -> AsyncIterator[Batch]:
+    for batch in batches:
+        yield batch
+
+
+async def _select_records(
+    batches: AsyncIterator[Batch], copy: StoredCopy, key: Sequence[str], keys: Sequence[Sequence[Any]]
+) -> Batch:
+    """Return the records of the source that have these keys, as one batch."""
+    batch: Batch | None = await read_first_batch(batches)
+    assert batch is not None
+    layout, records = RowLayout(batch, copy, key, ()), list[Record]()
+    selected, wanted = replace(batch, records=records, rejected=(), dropped=()), layout.spell_selected_keys(keys)
+    while batch is not None:
+        is_wanted = pc.is_in(layout.spell_keys(layout.convert_batch(batch, is_source=True)), wanted)
+        if isinstance(batch.records, Columns):
+            records += Columns(batch.records.table.filter(is_wanted))
+        else:
+            records += itertools.compress(batch.records, is_wanted.to_pylist())
+        batch = await anext(batches, None)
+    return selected

@@ -1,0 +1,194 @@
+"""Chooses the type in which each field is compared, and converts the batches of both sides to tables of one schema."""
+
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from collect_node.plugin import Batch, Columns, Field, Type, types
+from collect_node.plugin.changes import CHANGE_FIELDS
+from collect_node.plugin.copies import RowSelection, StoredCopy
+from plugins.diff.columns import ColumnPair, FieldComparer
+
+OTHER_FIELDS = ""
+"""Stands for the fields that neither the first batch of the source nor the copy declares, as one JSON object."""
+_CHAR = re.compile(r"(char|character|bpchar)\b(?! varying)")
+
+
+class RowLayout:
+    """The fields of one comparison. A table has two columns for each of the `comparers`, and those of the key first.
+
+    `first`: the first batch of the source that has a schema or records.
+    """
+
+    def __init__(self, first: Batch, copy: StoredCopy, key: Sequence[str], ignored: Collection[str]) -> None:
+        self._copy = copy
+        self._fold = str.lower if copy.ignores_case else str
+        self.substitutes = Counter[str]()
+        given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
+        stored = self._index_fields(copy.schema.fields)
+        self._ignored = {*map(self._fold, (*ignored, *CHANGE_FIELDS))} | ({*copy.added_fields} - given.keys())
+        self._ignored -= {*map(self._fold, key)}
+        names = {self._fold(name): name for name in key}
+        for folded, field in (*given.items(), *stored.items()):
+            if folded not in self._ignored:
+                names.setdefault(folded, field.name)
+        self.comparers = [self._build_comparer(name, given.get(at), stored.get(at)) for at, name in names.items()]
+        self.comparers.append(FieldComparer(OTHER_FIELDS, types.JSON, copy, self.substitutes))
+        self._known = names.keys() | self._ignored
+        self.key_count = len(key)
+        declared = [field for field in first.schema.fields if field.type != types.NULL and not field.inferred]
+        self.missing_columns = [
+            field.name
+            for field in (declared if copy.has_columns else ())
+            if self._fold(field.name) not in stored.keys() | self._ignored
+        ]
+        self._is_open = not first.schema.fields or any(map(_is_from_documents, first.schema.fields))
+        self._given = {*given, *map(self._fold, key)}
+
+    def _index_fields(self, fields: Iterable[Field]) -> dict[str, Field]:
+        return {self._fold(field.name): field for field in fields}
+
+    def _build_comparer(self, name: str, given: Field | None, stored: Field | None) -> FieldComparer:
+        copy, given = self._copy, given or Field(name, types.NULL)
+        column = stored.type if stored and copy.null_text is None else types.NULL
+        compared = _choose_type(given, column)
+        null_texts = () if copy.null_text is None else (copy.null_text,)
+        return FieldComparer(
+            name,
+            compared,
+            copy,
+            self.substitutes,
+            null_texts=null_texts + (() if compared == types.TEXT else given.null_texts),
+            is_padded=compared == types.TEXT and bool(stored and stored.native and _CHAR.match(stored.native[1])),
+            is_spelled=copy.null_text is not None or "text" in (column.kind, compared == types.JSON and given.type.kind),
+            is_dynamic=not copy.has_columns and copy.null_text is None,
+        )
+
+    def is_compared(self, name: str) -> bool:
+        """Tell whether a field counts, after the source has ended. A column that the source never had does not."""
+        return self._is_open or self._fold(name) in self._given
+
+    def convert_batch(self, batch: Batch, *, is_source: bool) -> pa.Table:
+        """Return the records of a batch as a table of this layout."""
+        records, names = batch.records, _list_names(batch)
+        spellings: dict[str, list[str]] = {}
+        for name in names:
+            spellings.setdefault(self._fold(name), []).append(name)
+        others = [name for name in names if self._fold(name) not in self._known]
+        if is_source:
+            self._given |= {*spellings, *[OTHER_FIELDS] * bool(others)}
+        columns: list[pa.Array] = []
+        for comparer in self.comparers[:-1]:
+            values = _get_values(records, spellings.get(self._fold(comparer.name), []))
+            columns += comparer.convert_column(values, is_source=is_source)
+        rest: Any = pa.chunked_array([pa.nulls(len(records), pa.json_())])
+        if others:
+            rest = [{at: row[at] for at in others if row.get(at) is not None} or None for row in records]
+        columns += self.comparers[-1].convert_column(rest, is_source=is_source)
+        return pa.table(columns, names=[*map(str, range(len(columns)))])
+
+    def get_pair(self, rows: pa.Table, index: int) -> ColumnPair:
+        typed, others = (rows.column(2 * index + offset) for offset in (0, 1))
+        return _to_array(typed), _to_array(others)
+
+    def list_key_indexes(self) -> Sequence[int]:
+        """List the comparers that identify a row: without a key, all that count so far."""
+        if self.key_count:
+            return range(self.key_count)
+        return [index for index, comparer in enumerate(self.comparers) if self.is_compared(comparer.name)]
+
+    def spell_keys(self, rows: pa.Table, indexes: Sequence[int] | None = None) -> pa.Array:
+        """Return bytes for each row that are equal exactly if the keys are."""
+        indexes = self.list_key_indexes() if indexes is None else indexes
+        parts = [self.comparers[index].spell_column(self.get_pair(rows, index)) for index in indexes]
+        if len(parts) <= 1:
+            return parts[0] if parts else pa.repeat(b"", len(rows))
+        lengths = [pc.binary_length(part).cast(pa.string()).cast(pa.binary()) for part in parts]
+        return pc.binary_join_element_wise(*lengths, *parts, pa.scalar(b","))
+
+    def find_differences(self, first: pa.Table, second: pa.Table, indexes: Iterable[int]) -> pa.Array | None:
+        """Return for each pair of rows whether one of these fields differs. None: no row does."""
+        differs = None
+        for index in indexes:
+            mask = self.comparers[index].find_differences(self.get_pair(first, index), self.get_pair(second, index))
+            if mask is not None and mask.true_count:
+                differs = mask if differs is None else pc.or_(differs, mask)
+        return differs
+
+    def spell_selected_keys(self, keys: Sequence[Sequence[Any]]) -> pa.Array:
+        """Do what `spell_keys` does, for keys in JSON form."""
+        names = [comparer.name for comparer in self.comparers[: self.key_count]]
+        records = [dict(zip(names, key, strict=True)) for key in keys]
+        return self.spell_keys(self.convert_batch(Batch("", records, None, None), is_source=False))
+
+    def select_range(self, rows: pa.Table, selection: RowSelection) -> pa.Table:
+        """Return the rows in the range of a selection."""
+        above, up_to = selection.above, selection.up_to
+        if above is None and up_to is None:
+            return rows
+
+        def is_selected(value: Any) -> bool:
+            if type(value) is not int:
+                return up_to is None
+            return (above is None or value > above) and (up_to is None or value <= up_to)
+
+        pair = self.get_pair(rows, 0)
+        if pa.types.is_integer(pair[0].type) and not pair[0].null_count:
+            low, high = pc.min_max(pair[0]).as_py().values()
+            if is_selected(low) and is_selected(high):
+                return rows
+            if (above is not None and high <= above) or (up_to is not None and low > up_to):
+                return rows.slice(0, 0)
+        return rows.filter(pa.array(map(is_selected, map(_to_integer, self.comparers[0].list_json_values(pair)))))
+
+
+def _to_integer(value: Any) -> Any:
+    """A decimal without a fraction has other JSON forms too."""
+    is_whole = not isinstance(value, bool) and re.fullmatch(r"-?\d{1,30}(\.0*)?", str(value))
+    return int(str(value).partition(".")[0]) if is_whole else value
+
+
+def _to_array(column: pa.ChunkedArray) -> pa.Array:
+    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+
+
+def _list_names(batch: Batch) -> list[str]:
+    records = batch.records
+    if isinstance(records, Columns):
+        return list(records.table.column_names)
+    return [*dict.fromkeys(name for shape in dict.fromkeys(map(tuple, records)) for name in shape)]
+
+
+def _get_values(records: Sequence[dict[str, Any]], spellings: Sequence[str]) -> "pa.ChunkedArray | list[Any]":
+    if not spellings:
+        return [None] * len(records)
+    if isinstance(records, Columns):
+        return records.table[spellings[0]]
+    values = [record.get(spellings[0]) for record in records]
+    for name in spellings[1:]:
+        values = [record.get(name, value) for record, value in zip(records, values, strict=True)]
+    return values
+
+
+def _is_from_documents(field: Field) -> bool:
+    """Tell whether any record may have fields that the schema does not list."""
+    return field.inferred and not field.null_texts and (field.native is None or field.native[0] == "mongodb")
+
+
+def _choose_type(given: Field, column: Type) -> Type:
+    """Choose the type of the source if it declares one. Otherwise the sink has converted the values to its own."""
+    chosen = given.type
+    if column == types.NULL:
+        chosen = types.JSON if chosen == types.NULL or given.native == ("mongodb", "bson") else chosen
+    elif (
+        given.inferred
+        or chosen.kind in ("null", "text")
+        or (chosen.kind == "decimal" and chosen.precision is None and column.kind == "decimal")
+        or (chosen.kind, column.kind) in (("float64", "float32"), ("duration", "interval"), ("time", "interval"))
+    ):
+        chosen = column
+    return types.TEXT if chosen.kind == "text" else chosen
