@@ -8,7 +8,7 @@ destination, `base.read_source` does the work.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -72,7 +72,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
         is_shared: The destination also has rows from elsewhere, so a repair must not delete any.
         null_text: The format has only text, and writes null as this text. It cannot tell the two apart.
         time_unit: The sink cuts dates with a time to this unit, and tells the user so.
-        nulls_special_values: The sink stores null for a zero date and for NaN in a decimal, and tells the user so.
+        nulled_values: The sink stores null for a "zero date", or for a "decimal" that is not finite, and says so.
         repair_obstacle: Why `repair_copy` would refuse, and what to do instead; "" if it would not.
 
     """
@@ -87,7 +87,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     is_shared: bool = False
     null_text: str | None = None
     time_unit: TimeUnit = "ns"
-    nulls_special_values: bool = False
+    nulled_values: tuple[Literal["zero date", "decimal"], ...] = ()
     repair_obstacle: str = ""
 
 

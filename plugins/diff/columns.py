@@ -24,7 +24,14 @@ from collect_node.plugin import JsonText, Type, arrow, times, types
 from collect_node.plugin.arrow_values import INFINITE_TIMES
 from collect_node.plugin.copies import StoredCopy
 from collect_node.plugin.exact_json import from_json
-from collect_node.plugin.values import ZERO_DATE, build_converter, convert_value, has_python_form, to_json_value
+from collect_node.plugin.values import (
+    ZERO_DATE,
+    build_converter,
+    convert_value,
+    has_python_form,
+    is_special_number,
+    to_json_value,
+)
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""
@@ -63,11 +70,14 @@ class FieldComparer:
     def __post_init__(self) -> None:
         self._is_json = self.type.kind in ("json", *types.NESTED_KINDS)
         self._is_text = self._is_json or (self.type != types.TEXT and arrow.to_arrow_type(self.type) == pa.string())
-        self._convert = build_converter(self.type, _keep_value if self._is_text else _require_arrow_value)
+        self._convert = build_converter(self.type, self._substitute_null if self._is_text else _require_arrow_value)
 
     def convert_column(self, values: "pa.ChunkedArray | list[Any]", *, is_source: bool) -> ColumnPair:
         """Convert an Arrow column, or values in either form."""
         typed = None
+        if isinstance(values, list) and not self._is_text and {*map(type, values)} <= {str, type(None)}:
+            with contextlib.suppress(UnicodeError):
+                values = pa.chunked_array([pa.array(values, pa.string())])
         if not isinstance(values, list):
             if self.null_texts and values.type == pa.string():
                 values = arrow.replace_with_nulls(values, self.null_texts)
@@ -126,13 +136,19 @@ class FieldComparer:
             with contextlib.suppress(ValueError):
                 value = convert_value(value, types.DECIMAL)
         is_zero_date = self.type.kind != "text" and isinstance(value, str) and ZERO_DATE.fullmatch(value)
-        if is_source and self.copy.nulls_special_values:
-            if is_zero_date or (self.type.kind == "decimal" and isinstance(value, Decimal) and not value.is_finite()):
-                self.substitutes[f"{self.name}: a value that the sink does not have was stored as null"] += 1
-                return None, None
+        if is_source and self._substitute_null(self.type, value) is None:
+            self.substitutes[f"{self.name}: a value that the sink does not have was stored as null"] += 1
+            return None, None
         if is_zero_date:
             value = re.sub(r"(T00:00:00)?(\.0*)?Z?$", "", value.replace(" ", "T"))
         return None, spell_json(_unwrap_text(value) if self.is_spelled else value)
+
+    def _substitute_null(self, target: Type, value: Any) -> Any:
+        """Return what the sink stores for a value that does not fit into an Arrow column of its type."""
+        if target.kind == "decimal":
+            return None if "decimal" in self.copy.nulled_values and is_special_number(value) else value
+        is_zero_date = target.kind in ("date", "datetime", "timestamp") and ZERO_DATE.fullmatch(str(value))
+        return None if is_zero_date and "zero date" in self.copy.nulled_values else value
 
     def _cut_times(self, instants: pa.Array) -> pa.Array:
         step = types.NANOSECONDS[self.copy.time_unit] // types.NANOSECONDS[self.type.unit]
@@ -198,14 +214,13 @@ class FieldComparer:
         else:
             is_uuid = self.type.kind == "uuid"
             values = arrow.list_json_values(pa.ExtensionArray.from_storage(pa.uuid(), typed) if is_uuid else typed)
-        return [value if other is None else from_json(other) for value, other in zip(values, others.to_pylist(), strict=True)]
+        return [
+            value if other is None else from_json(other)
+            for value, other in zip(values, others.to_pylist(), strict=True)
+        ]
 
 
 _EXACT_COPY = StoredCopy()
-
-
-def _keep_value(_: Type, value: Any) -> Any:
-    return value
 
 
 def _require_arrow_value(target: Type, value: Any) -> Any:

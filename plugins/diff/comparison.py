@@ -189,7 +189,9 @@ class _Comparison:
             for number in range(PARTITIONS):
                 await self._compare_partition(parts, number, level + 1)
 
-    def _compare_rows(self, source: Iterable[pa.Table], stored: Iterable[pa.Table], matched: Iterable[pa.Table]) -> None:
+    def _compare_rows(
+        self, source: Iterable[pa.Table], stored: Iterable[pa.Table], matched: Iterable[pa.Table]
+    ) -> None:
         layout = self._layout
         empty = layout.convert_batch(Batch("", [], None, None), is_source=False)
         sides = [pa.concat_tables([empty, *tables]).combine_chunks() for tables in (source, stored)]

@@ -30,7 +30,9 @@ class RowLayout:
         self.substitutes = Counter[str]()
         given = self._index_fields([*(Field(name, types.NULL) for name in _list_names(first)), *first.schema.fields])
         stored = self._index_fields(copy.schema.fields)
-        self._ignored = {*map(self._fold, (*ignored, *CHANGE_FIELDS))} | ({*copy.added_fields} - given.keys())
+        self._ignored = {*map(self._fold, (*ignored, *CHANGE_FIELDS))} | (
+            {*map(self._fold, copy.added_fields)} - given.keys()
+        )
         self._ignored -= {*map(self._fold, key)}
         names = {self._fold(name): name for name in key}
         for folded, field in (*given.items(), *stored.items()):
@@ -64,7 +66,8 @@ class RowLayout:
             self.substitutes,
             null_texts=null_texts + (() if compared == types.TEXT else given.null_texts),
             is_padded=compared == types.TEXT and bool(stored and stored.native and _CHAR.match(stored.native[1])),
-            is_spelled=copy.null_text is not None or "text" in (column.kind, compared == types.JSON and given.type.kind),
+            is_spelled=copy.null_text is not None
+            or "text" in (column.kind, compared == types.JSON and given.type.kind),
             is_dynamic=not copy.has_columns and copy.null_text is None,
         )
 

@@ -10,8 +10,9 @@ same moment; the slower one then checks the table again.
 """
 
 import asyncio
+import contextlib
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from typing import Annotated
 
 import msgspec
@@ -33,6 +34,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, formerly, report_ignored
 from collect_node.plugin.types import TYPE_WORDS
@@ -40,6 +42,7 @@ from plugins.positions import is_same_position
 from plugins.runs import Publication, decide_publication
 from plugins.sql.columns import SchemaManager
 from plugins.sql.connection import SqlOptions, connect_database, list_database_files
+from plugins.sql.copies import TableCopy
 from plugins.sql.database import Database
 from plugins.sql.fitting import parse_column_type
 from plugins.sql.group_commit import commit_in_group
@@ -306,6 +309,43 @@ class SqlSink(Sink[SqlSinkOptions]):
         is_own = is_own and not await ownership.has_added_values(name)
         is_foreign = await ownership.is_table_shared(name) or (has_rows and not is_own)
         return SinkContent(history=history, has_records=has_rows, is_foreign=is_foreign)
+
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        stored = await super().describe_copy(copy)
+        async with self._open_copy(copy) as table:
+            if table is None:
+                return msgspec.structs.replace(stored, repair_obstacle="its database does not exist; run the task")
+            return await table.describe_copy(stored)
+
+    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        async with self._open_copy(copy) as table:
+            if table is not None:
+                async with contextlib.aclosing(table.read_rows(selection)) as batches:
+                    async for batch in batches:
+                        yield batch
+
+    async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
+        await self._ensure_connected(copy.task)  # the state of the task must be complete
+        await self.shutdown()  # the pool may have no second connection
+        async with self._open_copy(copy, writes=True) as table:
+            assert table is not None
+            await table.ownership.refresh_claims()
+            return await table.repair_rows(repair)
+
+    @contextlib.asynccontextmanager
+    async def _open_copy(self, copy: CopyContext, *, writes: bool = False) -> AsyncGenerator[TableCopy | None, None]:
+        """Connect without creating anything. None: the file of the database is missing."""
+        options, name = self.options, self._name_table(Batch(copy.stream, [], None, None))
+        if (path := options.parsed_url.path) and not self.context.roots.resolve(path).exists():
+            yield None
+            return
+        db = await connect_database(self.context, target=f"{options.schema or ''}.{name}" if writes else "")
+        try:
+            state, schemas = StateTables(db, options.schema, copy.task, name), SchemaManager(db, self.context)
+            ownership = TableOwnership(db, state, schemas, copy.task)
+            yield TableCopy(db, state, schemas, ownership, copy, name, options.on_delete)
+        finally:
+            await db.close()
 
     async def take_over(self, task: str) -> None:
         async with (await self._ensure_connected(task)).transaction():

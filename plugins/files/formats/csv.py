@@ -16,9 +16,25 @@ import io
 import itertools
 import shutil
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any, Literal, cast
+from typing import IO, Annotated, Any, Literal, cast
 
-from collect_node.plugin import Batch, Checkpoint, Erasure, Field, Permanent, Record, RecordError, SinkContext, types
+import msgspec
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    Columns,
+    Erasure,
+    Field,
+    Permanent,
+    Record,
+    RecordError,
+    Schema,
+    SinkContext,
+    Type,
+    types,
+)
+from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption, about
 from plugins.files.formats.csv_dialect import CsvOptions
@@ -205,6 +221,32 @@ class CsvSink(FileSink[CsvSinkOptions]):
                 if remainder is not None:
                     remainder.add(self._encode_rows(kept), len(kept))
         return matched
+
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        return msgspec.structs.replace(await super().describe_copy(copy), null_text=self.options.null)
+
+    def _read_schema(self, file: IO[bytes]) -> Schema:
+        return Schema(tuple(Field(name, Type("text")) for name in next(self._parse_rows(file), [])))
+
+    def _read_file(self, file: IO[bytes], copy: CopyContext, selection: RowSelection) -> Iterator[Batch]:  # noqa: ARG002 -- a hook
+        import pyarrow as pa
+
+        rows, count = self._parse_rows(file), 16
+        names = next(rows, [])
+        while chunk := list(itertools.islice(rows, count)):
+            if {*map(len, chunk)} != {len(names)}:
+                raise ValueError(f"a row does not have {len(names)} fields, as the header does")
+            table = pa.table([pa.array(column, pa.string()) for column in zip(*chunk, strict=True)], names=names)
+            count = max(1, min(4 * count, COPY_BYTES * len(chunk) // table.nbytes))
+            yield Batch(copy.stream, Columns(table), None, None)
+
+    def _parse_rows(self, file: IO[bytes]) -> Iterator[list[str]]:
+        csv.field_size_limit(MAX_FIELD_CHARS)
+        with io.TextIOWrapper(file, "utf-8", newline="") as text:
+            try:
+                yield from filter(None, csv.reader(text, delimiter=self.options.delimiter))
+            except csv.Error as error:
+                raise ValueError(error) from None
 
     def _encode_rows(self, rows: list[list[Any]]) -> bytes:
         text = self._format_rows(rows, csv.QUOTE_MINIMAL)

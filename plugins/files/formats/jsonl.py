@@ -6,12 +6,13 @@ written as it was read. The source skips blank lines.
 
 import contextlib
 import io
-from collections.abc import Sequence
-from typing import Annotated, cast
+from collections.abc import Iterator, Sequence
+from typing import IO, Annotated, cast
 
 import msgspec
 
-from collect_node.plugin import Erasure, Record, RecordError
+from collect_node.plugin import Batch, Erasure, Record, RecordError
+from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.options import about
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
@@ -139,6 +140,12 @@ class JsonlSink(FileSink[JsonlSinkOptions]):
                 except (TypeError, ValueError, OverflowError) as error:
                     raise RecordError(record, f"cannot be written as JSON: {error}", code="json") from None
             raise
+
+    def _read_file(self, file: IO[bytes], copy: CopyContext, selection: RowSelection) -> Iterator[Batch]:  # noqa: ARG002 -- a hook
+        with io.BufferedReader(cast("io.RawIOBase", file), COPY_BYTES) as buffered:
+            while text := b"".join(buffered.readlines(COPY_BYTES)):
+                decoder = _decoder_exactly if has_long_numbers(text) else _decoder
+                yield Batch(copy.stream, decoder.decode_lines(text), None, None)
 
     def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         matched = 0

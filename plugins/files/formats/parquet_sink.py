@@ -5,8 +5,8 @@ during a run, the earlier parts are rewritten before the run is published. `parq
 """
 
 import contextlib
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import IO, TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
@@ -22,6 +22,7 @@ from collect_node.plugin import (
     SinkContext,
     types,
 )
+from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import InvalidOption, about, formerly
@@ -266,6 +267,31 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     def _create_part_writer(self, visible: str) -> PartWriter:
         return ParquetPart(self._store, visible, self._schema)
+
+    # ---- reading back
+
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        stored = await super().describe_copy(copy)
+        first = stored.schema.index_fields().get(copy.key[0]) if copy.key else None
+        return replace(
+            stored,
+            seeks=bool(first and first.type.kind in types.INTEGER_RANGES),
+            nulled_values=("zero date", "decimal"),
+        )
+
+    def _read_schema(self, file: IO[bytes]) -> Schema:
+        from collect_node.plugin import arrow
+        from plugins.files.formats.parquet_tables import open_part
+
+        with open_part(file) as part:
+            return arrow.from_arrow_schema(part.schema_arrow)
+
+    def _read_file(self, file: IO[bytes], copy: CopyContext, selection: RowSelection) -> Iterator[Batch]:
+        from plugins.files.formats.parquet_tables import open_part, read_selected_rows
+
+        with open_part(file) as part:
+            for table in read_selected_rows(part, copy.key[0] if copy.key else "", selection):
+                yield Batch(copy.stream, Columns(table), None, None)
 
     # ---- rewriting parts
 

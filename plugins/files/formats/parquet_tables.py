@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 
 from collect_node.plugin import Erasure, Field, Record, RecordError, RecordsRefused, Type, arrow, types
 from collect_node.plugin.arrow_values import INFINITE_TIMES
+from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, RowSelection
 from collect_node.plugin.values import build_converter
 from plugins.files.formats.parquet_columns import build_conflict_error
 
@@ -202,6 +203,26 @@ def open_part(stream: IO[bytes]) -> pq.ParquetFile:
 def read_groups(file: pq.ParquetFile, columns: list[str] | None = None) -> Iterator[pa.Table]:
     """Yield the row groups of a file."""
     return (file.read_row_group(number, columns, use_threads=False) for number in range(file.num_row_groups))
+
+
+def read_selected_rows(file: pq.ParquetFile, key: str, selection: RowSelection) -> Iterator[pa.Table]:
+    """Yield the rows of the row groups that may have selected ones. `key`: the first field of the key."""
+    fields = file.schema_arrow
+    is_integer = key in fields.names and pa.types.is_integer(fields.field(key).type)
+    index = next((at for at in range(len(file.schema)) if is_integer and file.schema.column(at).path == key), None)
+    for number in range(file.num_row_groups):
+        group = file.metadata.row_group(number)
+        limits = None if index is None else group.column(index).statistics
+        if limits is None or limits.null_count != 0 or not limits.has_min_max or _overlaps_selection(limits, selection):
+            rows = max(1, min(BATCH_RECORDS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
+            yield from map(pa.table, file.iter_batches(rows, [number], use_threads=False))
+
+
+def _overlaps_selection(limits: pq.Statistics, selection: RowSelection) -> bool:
+    low, high, above, up_to = limits.min, limits.max, selection.above, selection.up_to
+    if selection.keys is not None:
+        return any(type(first) is not int or low <= first <= high for first, *_ in selection.keys)
+    return (above is None or high > above) and (up_to is None or low <= up_to)
 
 
 def list_filled_fields(file: pq.ParquetFile) -> list[Field]:

@@ -11,6 +11,7 @@
     publishing  adds a run to the log
     erasing     rewrites files to erase records
     verify      reports which runs and parts a folder still has
+    copies      finds the published files, for `collect diff`
     export      reads the published result back, for `collect task export`
 
 `plugins.runs` decides which runs the manifest lists.

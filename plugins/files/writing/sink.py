@@ -23,8 +23,8 @@ import functools
 import itertools
 import shutil
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, TypeVar
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping, Sequence
+from typing import IO, Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -40,11 +40,13 @@ from collect_node.plugin import (
     PositionMoved,
     Record,
     RunSummary,
+    Schema,
     Sink,
     SinkContext,
     SinkHistory,
 )
 from collect_node.plugin.context import Roots
+from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import ExportPiece, OutputFiles, SinkContent
 from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.stores.address import check_address, is_url, list_hosts, list_paths, open_store
@@ -66,6 +68,7 @@ from plugins.files.writing.commits import (
     remove_stray_folder,
     to_file_name,
 )
+from plugins.files.writing.copies import PublishedFiles
 from plugins.files.writing.erasing import erase_from_folder, has_remains
 from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.folder import OutputFolder
@@ -221,6 +224,15 @@ class FileSink(Sink[FileSinkOptionsT]):
     async def read_content(self, task: str) -> SinkContent:
         return await self._call_store(self._read_content, task)
 
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        stored, schema = await super().describe_copy(copy), await self._call_store(self._read_newest_schema)
+        return msgspec.structs.replace(stored, schema=schema, has_columns=bool(schema.fields))
+
+    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        batches = self._read_files(copy, selection)
+        while (batch := await self._call_store(next, batches, None)) is not None:
+            yield batch
+
     async def take_over(self, task: str) -> None:
         await self._call_store(self._store.make_folder, "")
         await self._call_store(self._store.replace_file, OWNER_FILE, msgspec.json.encode(FolderOwner(task=task)))
@@ -273,6 +285,14 @@ class FileSink(Sink[FileSinkOptionsT]):
     def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         """Count the records to erase; see `plugins.files.writing.erasing.EraseFilter`."""
         raise NotImplementedError
+
+    def _read_file(self, file: IO[bytes], copy: CopyContext, selection: RowSelection) -> Iterator[Batch]:
+        """Yield the records of a published file, for `read_copy`. Raises ValueError if it is damaged."""
+        raise NotImplementedError
+
+    def _read_schema(self, file: IO[bytes]) -> Schema:  # noqa: ARG002 -- a hook
+        """Return the columns of a published file, if the format has any."""
+        return Schema()
 
     def _create_part_writer(self, visible: str) -> PartWriter:
         return PartWriter(self._store, visible)
@@ -517,6 +537,23 @@ class FileSink(Sink[FileSinkOptionsT]):
         )
 
     # ---- the whole folder
+
+    def _list_published_files(self) -> PublishedFiles:
+        single_file = (self._parent_store, self._single_file) if self._single_file else None
+        return PublishedFiles(self._store, single_file, self._path, legacy=self._keeps_layout)
+
+    def _read_newest_schema(self) -> Schema:
+        files = self._list_published_files()
+        for name, file in files.open_files(newest_first=True):
+            with files.explain_errors(name):
+                return self._read_schema(file)
+        return Schema()
+
+    def _read_files(self, copy: CopyContext, selection: RowSelection) -> Generator[Batch, None, None]:
+        files = self._list_published_files()
+        for name, file in files.open_files():
+            with files.explain_errors(name):
+                yield from self._read_file(file, copy, selection)
 
     def _erase_records(self, erasure: Erasure) -> int:
         if read_folder_owner(self._store).task != erasure.task:

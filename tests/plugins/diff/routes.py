@@ -1,0 +1,119 @@
+"""Copies a source into a sink as a node does, and compares and repairs the copy."""
+
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectContext,
+    CollectRequest,
+    RunSummary,
+    Sink,
+    SinkContext,
+    Source,
+)
+from collect_node.plugin.base import read_source
+from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
+from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
+from collect_node.plugin.values import to_json_value
+from plugins.diff.comparison import compare_batches
+from plugins.diff.repair import repair_rows
+from plugins.diff.results import ComparisonResult, RowDifference
+from plugins.files.formats.csv import CsvSink, CsvSource
+from plugins.files.formats.jsonl import JsonlSink, JsonlSource
+from plugins.files.formats.parquet_sink import ParquetSink
+from plugins.files.formats.parquet_source import ParquetSource
+from plugins.mongodb.sink import MongoSink
+from plugins.mongodb.source import MongoSource
+from plugins.sql.sink import SqlSink
+from plugins.sql.source import SqlSource
+
+PLUGINS: dict[str, tuple[type[Source[Any]], type[Sink[Any]]]] = {
+    "sql": (SqlSource, SqlSink),
+    "mongodb": (MongoSource, MongoSink),
+    "parquet": (ParquetSource, ParquetSink),
+    "csv": (CsvSource, CsvSink),
+    "jsonl": (JsonlSource, JsonlSink),
+}
+
+
+class Route:
+    """`source`, `sink`: as in a task file."""
+
+    def __init__(
+        self,
+        root: Path,
+        source: dict[str, Any],
+        sink: dict[str, Any],
+        key: Sequence[str] = ("id",),
+        mode: str = "replace",
+    ) -> None:
+        self._root, self._source, self._sink, self._runs = root, source, sink, 0
+        self.context = CopyContext(task=TASK_ID, key=key, mode=mode)
+
+    def _build_plugin(self, table: dict[str, Any], side: int) -> tuple[Any, Any]:
+        plugin = PLUGINS[table["plugin"]][side]
+        options = msgspec.convert({at: value for at, value in table.items() if at != "plugin"}, plugin.Options)
+        return plugin(), make_context(options, roots=FolderRoots(self._root))
+
+    @contextlib.asynccontextmanager
+    async def start_plugin(self, side: int = 1) -> AsyncIterator[Any]:
+        plugin, context = self._build_plugin((self._source, self._sink)[side], side)
+        await plugin.initialize(context)
+        try:
+            yield plugin
+        finally:
+            await plugin.shutdown()
+
+    async def copy(self, *, publish: bool = True) -> None:
+        self._runs += 1
+        run, mode = f"{self._runs:04d}", self.context.mode
+        key, replaces = self.context.key if mode == "upsert" else (), mode != "append"
+        async with self.start_plugin(0) as source:
+            request = CollectRequest(task=TASK_ID, run=run, hints={"shards": 3})
+            plans = await source.plan(request)
+            request = msgspec.structs.replace(request, schema=source.schema)
+            for plan in plans:
+                async with self.start_plugin() as sink:
+                    await sink.open(
+                        SinkContext(task=TASK_ID, run=run, shard=plan.key, key=key, mode=mode, replaces=replaces)
+                    )
+                    context = CollectContext(request=request, shard=plan, accepts_columns=sink.typed)
+                    async for batch in source.collect(context):
+                        assert not batch.rejected
+                        if not sink.typed:
+                            batch.records = to_json_value([*batch.records])
+                        await sink.write(batch)
+                        await sink.commit(batch.start, Checkpoint(batch.end))
+        async with self.start_plugin() as sink:
+            if publish:
+                shards = [plan.key for plan in plans]
+                await sink.publish(RunSummary(task=TASK_ID, run=run, shards=shards, replaces=replaces, key=key))
+
+    def read_source(self, _: RowSelection = ALL_ROWS) -> AsyncIterator[Batch]:
+        source, context = self._build_plugin(self._source, 0)
+        return read_source(source, context, context.options)
+
+    async def compare(self, selection: RowSelection = ALL_ROWS) -> ComparisonResult:
+        async with self.start_plugin() as sink:
+            copy, stored = await sink.describe_copy(self.context), sink.read_copy(self.context, selection)
+            return await compare_batches(self.read_source(), stored, copy, self.context.key, selection=selection)
+
+    async def repair(self, result: ComparisonResult) -> list[RowDifference]:
+        async with self.start_plugin() as sink:
+            return await repair_rows(sink, self.context, list_keys(result), self.read_source)
+
+
+def list_keys(result: ComparisonResult) -> list[list[Any]]:
+    """Keys pass through JSON, as they do between nodes."""
+    keys = [[*row.key.values()] for row in result.differences]
+    return msgspec.json.decode(msgspec.json.encode(keys), type=list[list[Any]])
+
+
+def summarize(result: ComparisonResult) -> set[tuple[Any, ...]]:
+    return {(row.kind, *row.key.values(), *row.columns) for row in result.differences}

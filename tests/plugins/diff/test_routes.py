@@ -1,0 +1,113 @@
+"""Every source into every sink: an exact copy is equal, and each planted difference is found and repaired.
+
+The differences are planted in the source after the copy, with its own client. So the test knows them, whatever the sink
+makes of the values.
+"""
+
+import csv
+import datetime as dt
+import json
+import math
+import random
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node.plugin import Permanent
+from collect_node.plugin.copies import RowSelection
+from tests.integration.test_type_routes import Rows, System, generate_rows, open_system, to_sql_value
+from tests.plugins.diff.routes import Route, list_keys, summarize
+
+DATABASES = ("postgresql", "mysql", "sqlite", "mongodb")
+SYSTEMS = (*DATABASES, "parquet", "csv", "jsonl")
+BASE = {
+    "big": 2**62,
+    "flag": True,
+    "ratio": 0.1,
+    "price": Decimal("1.50"),
+    "exact": Decimal("12345678901234567890.1234567890"),
+    "name": "a",
+    "data": b"a",
+    "day": dt.date(2024, 1, 31),
+    "seen": dt.datetime(2024, 1, 31, 10),  # noqa: DTZ001
+    "doc": {"a": [1, 2], "b": "1"},
+}
+CHANGES: list[dict[str, Any]] = [
+    {"big": 2**62 + 1},
+    {"flag": False},
+    {"ratio": math.nextafter(0.1, 1)},
+    {"price": Decimal("1.51")},
+    {"exact": Decimal("12345678901234567890.1234567891")},
+    *({"name": text} for text in ("A", "a ", "á", "")),
+    {"data": b"a\0"},
+    {"day": dt.date(2024, 2, 1)},
+    {"seen": dt.datetime(2024, 1, 31, 10, 0, 0, 1000)},  # noqa: DTZ001
+    {"doc": {"a": [2, 1], "b": "1"}},
+    {"doc": {"a": [1, 2], "b": 1}},
+    *({name: None} for name in BASE),
+    {"big": 0, "name": "b"},
+]
+
+
+class TextFile(System):
+    def __init__(self, path: Path) -> None:
+        self.path, self.plugin = path, {"plugin": path.suffix[1:], "path": path.name}
+
+    def load(self, rows: Rows) -> None:
+        rows = [
+            row | {"data": row["data"] and row["data"].hex()} if row["data"] else row | {"data": None} for row in rows
+        ]
+        with self.path.open("w", newline="", encoding="utf-8") as file:
+            if self.path.suffix == ".jsonl":
+                file.writelines(json.dumps(row, default=str) + "\n" for row in rows)
+            else:
+                csv.writer(file).writerows([rows[0], *(map(to_sql_value, row.values()) for row in rows)])
+
+
+def load_source(request: pytest.FixtureRequest, system: str, path: Path, rows: Rows) -> dict[str, Any]:
+    is_text = system in ("csv", "jsonl")
+    source = TextFile(path.with_suffix(f".{system}")) if is_text else open_system(request, system, path)
+    source.load(rows)
+    return source.plugin
+
+
+def open_sink(request: pytest.FixtureRequest, system: str, path: Path) -> dict[str, Any]:
+    if system in DATABASES:
+        return open_system(request, system, path).plugin
+    return {"plugin": system, "path": path.name, "partition": ["flag"]}
+
+
+@pytest.mark.usefixtures("postgresql", "mysql8", "mongodb")
+@pytest.mark.parametrize("system", SYSTEMS)
+async def test_planted_differences_are_found(request: pytest.FixtureRequest, tmp_path: Path, system: str) -> None:
+    rows = generate_rows(random.Random(system))[550:]
+    before = [*rows, *({"id": 2000 + at} | BASE for at in range(len(CHANGES))), {"id": 3000} | BASE]
+    after = [*rows, *({"id": 2000 + at} | BASE | change for at, change in enumerate(CHANGES)), {"id": 3001} | BASE]
+    planted = {("changed", 2000 + at, *change) for at, change in enumerate(CHANGES)}
+    planted |= {("extra", 3000), ("missing", 3001)}
+    old, new = (load_source(request, system, tmp_path / at, data) for at, data in (("old", before), ("new", after)))
+    key = ["_id" if system == "mongodb" else "id"]
+    for name in SYSTEMS:
+        sink = open_sink(request, name, tmp_path / f"to_{name}")
+        await (route := Route(tmp_path, old, sink, key)).copy()
+        result = await route.compare()
+        assert (summarize(result), result.is_equal, result.stored_rows) == (set(), True, len(before)), name
+        assert (await Route(tmp_path, old, sink, ()).compare()).is_equal, name
+
+        result = await (route := Route(tmp_path, new, sink, key)).compare()
+        assert summarize(result) == planted, name
+        assert summarize(await route.compare(RowSelection(keys=list_keys(result)))) == planted, name
+        assert summarize(await route.compare(RowSelection(above=2000, up_to=3000))) == {
+            row for row in planted if 2000 < row[1] <= 3000
+        }, name
+        keyless = await Route(tmp_path, new, sink, ()).compare()
+        assert keyless.counts == dict.fromkeys(("missing", "extra"), len(CHANGES) + 1), name
+
+        if name in DATABASES:
+            assert len(await route.repair(result)) == len(planted), name
+            assert summarize(await route.compare()) == set(), name
+        else:
+            with pytest.raises(Permanent, match="--full-refresh"):
+                await route.repair(result)
