@@ -63,6 +63,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         schema: The types of the columns that the task writes. Empty if each value has its own type, as in JSON.
         has_columns: `schema` lists all columns, so a field that it lacks cannot be stored.
+        system: As in `Field.native`, if each value from a source of that system keeps its own type.
         ignores_case: The name of a column may differ in case from that of its field.
         seeks: `read_copy` reads only the selected rows. Otherwise each call reads the whole copy.
         keeps_old_rows: Rows that the source has deleted, or earlier versions of rows, stay without a mark. So a row
@@ -79,6 +80,7 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
 
     schema: Schema = Schema()
     has_columns: bool = False
+    system: str = ""
     ignores_case: bool = False
     seeks: bool = False
     keeps_old_rows: bool = False

@@ -93,6 +93,8 @@ class FieldComparer:
         if self._is_json and (self.is_dynamic or self.copy.null_text is not None):
             nulls = ["null", *(spell_json(text) for text in self.null_texts)]
             typed = arrow.replace_with_nulls(typed, nulls)
+        if self.type.kind == "binary" and self.copy.null_text == "":
+            typed = pc.if_else(pc.equal(pc.binary_length(typed), 0), None, typed)
         return self._cut_times(typed) if is_source and pa.types.is_timestamp(typed.type) else typed, others
 
     def _cast_column(self, column: pa.ChunkedArray) -> pa.ChunkedArray | None:

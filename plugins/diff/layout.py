@@ -1,20 +1,24 @@
 """Chooses the type in which each field is compared, and converts the batches of both sides to tables of one schema."""
 
+import datetime as dt
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node.plugin import Batch, Columns, Field, Type, types
+from collect_node.plugin import Batch, Columns, Field, JsonText, Type, types
 from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.plugin.copies import RowSelection, StoredCopy
 from plugins.diff.columns import ColumnPair, FieldComparer
 
 OTHER_FIELDS = ""
 """Stands for the fields that neither the first batch of the source nor the copy declares, as one JSON object."""
+_BSON = ("mongodb", "bson")
+"""The `native` of fields whose values each have their own type."""
 _CHAR = re.compile(r"(char|character|bpchar)\b(?! varying)")
 
 
@@ -49,6 +53,9 @@ class RowLayout:
             if self._fold(field.name) not in stored.keys() | self._ignored
         ]
         self._is_open = not first.schema.fields or any(map(_is_from_documents, first.schema.fields))
+        is_bson = any(field.native == _BSON for field in first.schema.fields)
+        self._keeps_classes = is_bson and copy.system == _BSON[0]
+        self._holds_bson_text = is_bson and not copy.system and (copy.null_text is not None or not copy.has_columns)
         self._given = {*given, *map(self._fold, key)}
 
     def _index_fields(self, fields: Iterable[Field]) -> dict[str, Field]:
@@ -85,14 +92,26 @@ class RowLayout:
         if is_source:
             self._given |= {*spellings, *[OTHER_FIELDS] * bool(others)}
         columns: list[pa.Array] = []
-        for comparer in self.comparers[:-1]:
+        for index, comparer in enumerate(self.comparers[:-1]):
             values = _get_values(records, spellings.get(self._fold(comparer.name), []))
+            if comparer.type == types.JSON:
+                values = self._adapt_bson(values, is_source=is_source, is_key=index < self.key_count)
             columns += comparer.convert_column(values, is_source=is_source)
         rest: Any = pa.chunked_array([pa.nulls(len(records), pa.json_())])
         if others:
             rest = [{at: row[at] for at in others if row.get(at) is not None} or None for row in records]
+            rest = self._adapt_bson(rest, is_source=is_source, is_key=False)
         columns += self.comparers[-1].convert_column(rest, is_source=is_source)
         return pa.table(columns, names=[*map(str, range(len(columns)))])
+
+    def _adapt_bson(self, values: Any, *, is_source: bool, is_key: bool) -> Any:
+        if self._keeps_classes and not is_key and isinstance(values, list):
+            return _map_values(values, _name_class)
+        return (
+            _map_values(values, _spell_bson)
+            if self._holds_bson_text and is_source and isinstance(values, list)
+            else values
+        )
 
     def get_pair(self, rows: pa.Table, index: int) -> ColumnPair:
         typed, others = (rows.column(2 * index + offset) for offset in (0, 1))
@@ -149,6 +168,27 @@ class RowLayout:
         return rows.filter(pa.array(map(is_selected, map(_to_integer, self.comparers[0].list_json_values(pair)))))
 
 
+def _map_values(value: Any, convert: Callable[[Any], Any]) -> Any:
+    if type(value) in (str, int, float, bool, type(None)):
+        return value
+    if type(value) is dict:
+        return {name: _map_values(item, convert) for name, item in value.items()}
+    return [_map_values(item, convert) for item in value] if type(value) is list else convert(value)
+
+
+def _name_class(value: Any) -> Any:
+    """Keep a date or an ObjectId apart from the text that spells it."""
+    is_plain = isinstance(value, int | JsonText)
+    return value if is_plain else {f"${type(value).__name__}": value}
+
+
+def _spell_bson(value: Any) -> Any:
+    """Return a value as the source for MongoDB gives it to a sink that is not `typed`."""
+    if isinstance(value, dt.datetime):
+        return value.replace(tzinfo=None).isoformat(timespec="milliseconds") + "Z"
+    return str(value) if isinstance(value, Decimal) else value
+
+
 def _to_integer(value: Any) -> Any:
     """A decimal without a fraction has other JSON forms too."""
     is_whole = not isinstance(value, bool) and re.fullmatch(r"-?\d{1,30}(\.0*)?", str(value))
@@ -186,7 +226,7 @@ def _choose_type(given: Field, column: Type) -> Type:
     """Choose the type of the source if it declares one. Otherwise the sink has converted the values to its own."""
     chosen = given.type
     if column == types.NULL:
-        chosen = types.JSON if chosen == types.NULL or given.native == ("mongodb", "bson") else chosen
+        chosen = types.JSON if chosen == types.NULL or given.native == _BSON else chosen
     elif (
         given.inferred
         or chosen.kind in ("null", "text")

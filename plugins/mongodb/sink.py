@@ -11,8 +11,9 @@ Positions are in the collection `_collect_positions`, one document for each shar
 
 import contextlib
 import datetime as dt
+import functools
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import bson
@@ -26,22 +27,28 @@ from collect_node.plugin import (
     Checkpoint,
     Erasure,
     Field,
+    Permanent,
     PluginContext,
     Position,
     PositionMoved,
     Record,
     RecordError,
     RunSummary,
+    Schema,
     Sink,
     SinkContext,
     SinkHistory,
 )
+from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
+from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.options import InvalidOption, about
+from collect_node.plugin.types import NULL, Type
 from plugins.mongodb import verify
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, publish_run
-from plugins.mongodb.types import OBJECT_ID, BsonTypeName, DocumentEncoder, check_type_name, choose_bson_field
+from plugins.mongodb.types import NATIVE, OBJECT_ID, BsonTypeName, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.positions import BufferedBatch, WriteBuffer, encode_position, is_same_position
 
 if TYPE_CHECKING:
@@ -148,6 +155,48 @@ class MongoSink(Sink[MongoSinkOptions]):
         with translate_mongo_errors(self.options):
             return await verify.read_content(await self._mongo.get_collection(), task)
 
+    async def describe_copy(self, copy: CopyContext) -> StoredCopy:
+        stored = await super().describe_copy(copy)
+        with translate_mongo_errors(self.options):
+            collection = await self._open_copy(copy)
+            seeks = await collection.has_key_index()
+            is_shared = await verify.has_other_writer(collection.target, copy.task)
+        named = (choose_bson_field(Field(at, NULL), name) for at, name in self.options.types.items() if "." not in at)
+        return msgspec.structs.replace(
+            stored,
+            schema=Schema(tuple(Field(at.name, Type("timestamp")) if at.type.kind == "date" else at for at in named)),
+            system=NATIVE[0],
+            seeks=seeks,
+            added_fields=("_id",),
+            is_shared=is_shared,
+            time_unit="ms",
+        )
+
+    async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
+        with translate_mongo_errors(self.options):
+            async with contextlib.aclosing((await self._open_copy(copy)).read_documents(selection)) as batches:
+                async for batch in batches:
+                    yield batch
+
+    async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
+        self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key)
+        dropped = CHANGE_FIELDS if copy.changes else ()
+        records = [{at: value for at, value in row.items() if at not in dropped} for row in repair.rows.records]
+        try:
+            encoded = self._encode_batch(msgspec.structs.replace(repair.rows, records=records))
+        except RecordError as error:
+            raise Permanent(f"a document of the repair is refused: {error.reason}", code="not-repairable") from None
+        with translate_mongo_errors(self.options):
+            write = functools.partial((await self._open_copy(copy)).repair_documents, repair, encoded, {})
+            if not await self._has_transactions():
+                return await write(None)
+            async with (await self._mongo.get_client()).start_session() as session:
+                return await session.with_transaction(write)
+
+    async def _open_copy(self, copy: CopyContext) -> CollectionCopy:
+        live = {CHANGE: {"$ne": "delete"}} if copy.changes else {}
+        return CollectionCopy(await self._mongo.get_collection(), copy.key, live)
+
     async def take_over(self, task: str) -> None:
         with translate_mongo_errors(self.options):
             await verify.take_over_collection(await self._mongo.get_collection(), task)
@@ -198,9 +247,12 @@ class MongoSink(Sink[MongoSinkOptions]):
         self._buffer.take_batches()
         await self._mongo.close()
 
-    async def _prepare_upsert(self) -> None:
+    async def _has_transactions(self) -> bool:
         hello = await (await self._mongo.get_client()).admin.command("hello")
-        self._transactions = "setName" in hello or hello.get("msg") == "isdbgrid"
+        return "setName" in hello or hello.get("msg") == "isdbgrid"
+
+    async def _prepare_upsert(self) -> None:
+        self._transactions = await self._has_transactions()
         if list(self._context.key) != ["_id"]:
             await self._target.create_index([(field, 1) for field in self._context.key], unique=True)
 

@@ -37,6 +37,10 @@ async def read_content(target: Collection, task: str) -> SinkContent:
     return SinkContent(history=history, has_records=documents > 0, is_foreign=other is not None or documents > known)
 
 
+async def has_other_writer(target: Collection, task: str) -> bool:
+    return await target.database[TASKS].find_one({"collection": target.name, "task": {"$ne": task}}) is not None
+
+
 async def take_over_collection(target: Collection, task: str) -> None:
     """Forget the other tasks, and let the documents count as a run that is older than any other."""
     for name in (RUNS, TASKS):

@@ -85,7 +85,7 @@ async def test_planted_differences_are_found(request: pytest.FixtureRequest, tmp
     rows = generate_rows(random.Random(system))[550:]
     before = [*rows, *({"id": 2000 + at} | BASE for at in range(len(CHANGES))), {"id": 3000} | BASE]
     after = [*rows, *({"id": 2000 + at} | BASE | change for at, change in enumerate(CHANGES)), {"id": 3001} | BASE]
-    planted = {("changed", 2000 + at, *change) for at, change in enumerate(CHANGES)}
+    planted: set[tuple[Any, ...]] = {("changed", 2000 + at, *change) for at, change in enumerate(CHANGES)}
     planted |= {("extra", 3000), ("missing", 3001)}
     old, new = (load_source(request, system, tmp_path / at, data) for at, data in (("old", before), ("new", after)))
     key = ["_id" if system == "mongodb" else "id"]

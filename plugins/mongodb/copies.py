@@ -1,0 +1,137 @@
+"""Reads the collection of a sink back, and repairs some of its documents; see `collect_node.plugin.copies`.
+
+Each write of a repair names the whole document that was compared. It therefore does nothing if the task has changed
+the document since, even on a single server, which has no transactions.
+"""
+
+import base64
+import contextlib
+import dataclasses
+import uuid
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any
+
+import bson
+from bson.codec_options import CodecOptions, DatetimeConversion
+from bson.errors import BSONError
+from bson.raw_bson import RawBSONDocument
+
+from collect_node.plugin import Batch, times
+from collect_node.plugin.copies import Repair, RowSelection, digest_rows
+from collect_node.plugin.values import to_json_value
+from plugins.mongodb.connection import Collection
+from plugins.mongodb.types import TYPED_OPTIONS
+from plugins.mongodb.values import decode_documents
+from plugins.mongodb.verify import record_deletions
+
+if TYPE_CHECKING:
+    from pymongo.asynchronous.client_session import AsyncClientSession
+
+KEYS_PER_QUERY = 1000
+DOCUMENTS_PER_BATCH = 5000
+_RAW = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
+_PARSERS: tuple[Callable[[str], Any], ...] = (
+    bson.ObjectId,
+    lambda text: bson.Binary.from_uuid(uuid.UUID(text)),
+    lambda text: bson.DatetimeMS(times.parse_instant(text) // 10**6),
+    lambda text: base64.b64decode(text, validate=True),
+)
+
+
+@dataclasses.dataclass
+class CollectionCopy:
+    """The copy in a collection. `live`: selects the documents that are not marked as deleted."""
+
+    target: Collection
+    key: Sequence[str]
+    live: Mapping[str, Any]
+
+    async def has_key_index(self) -> bool:
+        indexes = (await self.target.index_information()).values()
+        return bool(self.key) and any([field for field, _ in index["key"]] == [*self.key] for index in indexes)
+
+    async def read_documents(
+        self, selection: RowSelection, session: "AsyncClientSession | None" = None
+    ) -> AsyncGenerator[Batch, None]:
+        is_ordered = selection.keys is None and await self.has_key_index()
+        order, seen = [(field, 1) for field in self.key] if is_ordered else None, set[str]()
+        for query in self._build_queries(selection):
+            async with self.target.find_raw_batches(
+                {"$and": [query, self.live]}, sort=order, batch_size=DOCUMENTS_PER_BATCH, session=session
+            ) as pages:
+                async for page in pages:
+                    records, rejected = decode_documents(page, TYPED_OPTIONS)  # type: ignore[arg-type]  # it is bytes
+                    if selection.keys is not None:  # two queries may find one document
+                        names = [f"{type(record['_id'])} {record['_id']!r}" for record in records]
+                        records = [record for record, name in zip(records, names, strict=True) if name not in seen]
+                        seen.update(names)
+                    yield Batch("", records, None, None, rejected=rejected)
+
+    def _build_queries(self, selection: RowSelection) -> list[dict[str, Any]]:
+        if (keys := selection.keys) is not None:
+            if any(isinstance(value, dict | list) for key in keys for value in key):
+                return [{}]  # MongoDB compares the fields of objects in their order, which a key does not keep
+            matches = [self._match_key(key, numbers=True) for key in keys]
+            return [{"$or": matches[at : at + KEYS_PER_QUERY]} for at in range(0, len(matches), KEYS_PER_QUERY)]
+        limits = {test: at for test, at in (("$gt", selection.above), ("$lte", selection.up_to)) if at is not None}
+        if not limits or max(map(abs, limits.values())) >= 2**63:
+            return [{}]
+        return [{self.key[0]: limits}, {self.key[0]: {"$not": {"$type": "number"}}}]
+
+    def _match_key(self, key: Sequence[Any], *, numbers: bool) -> dict[str, Any]:
+        return {field: {"$in": _list_forms(value, numbers=numbers)} for field, value in zip(self.key, key, strict=True)}
+
+    async def repair_documents(
+        self, repair: Repair, encoded: Sequence[bytes], mark: Mapping[str, Any], session: "AsyncClientSession | None"
+    ) -> bool:
+        """Do what `Sink.repair_copy` does. `encoded`: its rows. `mark`: the fields that a deletion sets instead."""
+        from pymongo import DeleteOne, ReplaceOne, UpdateOne
+
+        writes: list[Any] = []
+        for key in repair.deleted:
+            stored = await self._find_documents(key, session) or await self._find_documents(key, session, numbers=True)
+            writes += [
+                UpdateOne(_match_whole(at), {"$set": mark}) if mark else DeleteOne(_match_whole(at)) for at in stored
+            ]
+        for record, data in zip(repair.rows.records, encoded, strict=True):
+            new = RawBSONDocument(data, _RAW)
+            key = [new[field] if _is_number(new[field]) else to_json_value(record[field]) for field in self.key]
+            stored = await self._find_documents(key, session)
+            kept = next((old for old in stored if new.get("_id", old["_id"]) == old["_id"]), None)
+            writes += [DeleteOne(_match_whole(old)) for old in stored if old is not kept]
+            insert = UpdateOne({field: {"$eq": new[field]} for field in self.key}, {"$setOnInsert": new}, upsert=True)
+            writes.append(insert if kept is None else ReplaceOne(_match_whole(kept), new))
+        if digest_rows([batch async for batch in self.read_documents(repair.selection, session)]) != repair.digest:
+            return False
+        await record_deletions(self.target, sum(isinstance(write, DeleteOne) for write in writes))
+        if writes:
+            await self.target.bulk_write(writes, session=session)
+        return True
+
+    async def _find_documents(
+        self, key: Sequence[Any], session: "AsyncClientSession | None", *, numbers: bool = False
+    ) -> list[RawBSONDocument]:
+        raw: Any = self.target.with_options(_RAW)
+        return [*await raw.find(self._match_key(key, numbers=numbers), session=session).to_list()]
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float | bson.Decimal128)
+
+
+def _match_whole(document: RawBSONDocument) -> dict[str, Any]:
+    return {"_id": {"$eq": document["_id"]}, "$expr": {"$eq": ["$$ROOT", {"$literal": document}]}}
+
+
+def _list_forms(value: Any, *, numbers: bool) -> list[Any]:
+    """List the BSON values that have this JSON form. `numbers`: a text may also spell a decimal."""
+    is_wide = isinstance(value, Decimal) or (isinstance(value, int) and not -(2**63) <= value < 2**63)
+    forms = [str(value) if is_wide else value]
+    for parse in _PARSERS if isinstance(value, str) else ():
+        with contextlib.suppress(ValueError, OverflowError, BSONError):
+            forms.append(parse(value))
+    if is_wide or (numbers and isinstance(value, str | float)):
+        with contextlib.suppress(ValueError, ArithmeticError):
+            forms += [bson.Decimal128(str(value)), float(value)][: 2 if numbers else 1]
+    return forms
