@@ -123,7 +123,7 @@ class LogFollower:
         source, since = self._source, self._context.request.since
         stored, known = self._context.resume or (since.value if since else None), None
         if stored is not None:
-            known = msgspec.convert(stored, ChangePosition)
+            known = msgspec.convert(source.upgrade_position(stored, self._context), ChangePosition)
             known.warnings = []
         self._position = await source.open_log(self._context, known)
         self._is_first = self._position is not known

@@ -6,11 +6,14 @@
     queries      the filters that cut a collection into shards and select documents
     source       reads a collection by ranges of `_id`
     incremental  fixes the upper bound of an incremental run
-    changes      follows the changes of a collection
+    changes      follows the change stream of a database, and loads its collections
+    events       turns its events into changes with the values of their time
+    server       checks that a server and its collections can be followed
     sink         writes documents and the shard's position
     staging      holds the records of a run until it is published
     verify       reports which runs and records the database still has
 
-May import the modules directly below `plugins`. The driver is imported when a plugin connects, because it takes 150 ms
+May import the modules directly below `plugins`, and `plugins.changes`.
+ The driver is imported when a plugin connects, because it takes 150 ms
 and 6 MB.
 """

@@ -1,163 +1,314 @@
-"""Change data capture (CDC) for a MongoDB collection, through its change stream.
+"""Change data capture (CDC) for a MongoDB database, through one change stream.
 
-The first run begins with a snapshot of the existing documents. It saves the resume token before the snapshot, and
-continues from there afterwards. So no change is missed. A document that changed meanwhile comes twice, with the newer
-version last.
+A position of the log has the resume `token`, the cluster `time` up to which all events are delivered, and the cluster
+time of the last `event`. Until the stream has moved, it has no token. The events of a transaction share one cluster
+time, so a transaction has ended when a later event arrives, or when the stream is idle.
 
-A position has the resume token of the change stream. During the snapshot, it also has the last `_id` read.
+A range of a load is `[low, high, is_continued]`: the `_id` values from `low` up to, but not including, `high`. A
+continued range begins after `low`. The bounds are those of the index, so they hold across the types of `_id`.
 """
 
 import asyncio
-import datetime as dt
-import functools
-from collections.abc import AsyncIterator
-from typing import Annotated, Any, NamedTuple
+import contextlib
+import itertools
+import re
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Annotated, Any
 
-from bson.codec_options import CodecOptions
-from bson.min_key import MinKey
-from bson.raw_bson import RawBSONDocument
+from collect_node.plugin import CollectContext, Permanent, PluginContext, Schema, Stream
+from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview
+from collect_node.plugin.options import Idle, InvalidOption, about, formerly
+from plugins.changes.loads import MAX_READERS
+from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, TablePage
+from plugins.changes.source import ChangeSource
+from plugins.mongodb import server
+from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb.events import (
+    CHANGE_KINDS,
+    KEY,
+    EventDecoder,
+    LogEvent,
+    decode_records,
+    open_session,
+    parse_event,
+    to_timestamp,
+)
+from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points, split_page
+from plugins.mongodb.values import RAW_OPTIONS, decode_native_document, find_non_json_fields, from_position, to_position
 
-from collect_node.plugin import Batch, CollectContext, Field, Permanent, Record, Rejected, Schema, Type
-from collect_node.plugin.options import Idle, about, formerly
-from collect_node.plugin.values import to_json_value
-from plugins.messages import to_idle_seconds
-from plugins.mongodb.connection import Collection, MongoOptions, translate_mongo_errors
-from plugins.mongodb.queries import match_id_range
-from plugins.mongodb.source import MongoBaseSource, find_max_id, read_pages
-from plugins.mongodb.types import TYPED_OPTIONS
-from plugins.mongodb.values import JSON_OPTIONS, decode_documents, find_non_json_fields, from_position, to_position
-
-CHANGE_KINDS = {"insert": "insert", "update": "update", "replace": "update", "delete": "delete"}
-"""MongoDB's name of a change -> the name in a record."""
-FLUSH_INTERVAL = 1.0
-"""Seconds for which changes are gathered into one batch."""
-IDLE_CHECKPOINT_INTERVAL = 60.0
-"""Seconds without a change after which the position moves anyway, because MongoDB forgets old tokens."""
-_RAW: CodecOptions[RawBSONDocument] = CodecOptions(document_class=RawBSONDocument)
+EVENTS_PER_READ, BYTES_PER_READ, SECONDS_PER_READ = 2000, 4 << 20, 0.05
+"""`read_events` stops asking for more events at any of these."""
+AWAIT_MS, PAUSE_SECONDS = 10, 0.1
+"""How long the server waits for an event, and the time between two such requests while the stream is idle."""
+_INTERNAL_NAME = re.compile(r"system\.|tmp\.agg_out\.|tmp\w{5}\.(renameCollection|convertToCapped)")
 
 
 class MongoChangesOptions(MongoOptions, kw_only=True):
     """What to follow."""
 
+    collection: Annotated[str, about("A single collection. By default all collections.", "orders")] = ""
+    tables: Annotated[
+        list[str], about("Only these collections. Wildcards are allowed.", ["orders", "customers", "sales_*"])
+    ] = []
+    exclude: Annotated[list[str], about("Collections to leave out. Wildcards are allowed.", ["audit_*"])] = []
     initial_snapshot: Annotated[
         bool, about("Whether the first run begins by reading the existing documents.", False), formerly("existing")
     ] = True
     idle_timeout: Idle = 5.0
-    stream: Annotated[str, about("A label for the records.", "orders")] = ""
+    stream: Annotated[str, about("A label for the records of `collection`. By default its name.", "orders")] = ""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for option in ("tables", "exclude") if self.collection else ():
+            if getattr(self, option):
+                raise InvalidOption(option, "cannot be used with collection", remedy="remove one of them")
+        if self.stream and not self.collection:
+            raise InvalidOption("stream", "would give all collections one name", remedy="remove it, or set collection")
 
 
-class _ChangeChunk(NamedTuple):
-    """Records, and the checkpoint after them: `{"token": ...}`, plus an `_id` in `"after"` during the snapshot."""
+class MongoChanges(ChangeSource[MongoChangesOptions]):
+    """Changes of the collections of a MongoDB database. Each record is a document as it is after the change."""
 
-    end: dict[str, Any]
-    records: list[Record]
-    rejected: list[Rejected]
-    size: int = 0
-    fields: tuple[Field, ...] = ()
-
-
-class MongoChanges(MongoBaseSource[MongoChangesOptions]):
-    """Changes of a MongoDB collection. Each record is a document as it is after the change."""
-
-    modes = frozenset({"incremental"})
-    resumes_last_run = True
     stream_options = ("stream", "collection")
     operational_options = frozenset({"idle_timeout", "password", "timeout"})
+    whole_table = (None, None, False)
 
-    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yield the existing documents if nothing was collected before, then the changes until there are no more."""
-        options, position = self.options, context.resume
-        known = context.resume or (None if context.request.since is None else context.request.since.value)
-        with translate_mongo_errors(options):
-            collection = await self._mongo.require_collection()
-            checkpoint = await self._open_checkpoint(collection) if known is None else from_position(known)
-            async for chunk in _read_chunks(collection, checkpoint, context, to_idle_seconds(options.idle_timeout)):
-                end = to_position(chunk.end)
-                yield Batch(
-                    stream=options.stream,
-                    records=chunk.records,
-                    start=position,
-                    end=end,
-                    bytes=chunk.size,
-                    rejected=chunk.rejected,
-                    schema=Schema((*chunk.fields, Field("_changed_at", Type("timestamp")))),
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._mongo = MongoConnection(self.options, context.network)
+        self._stream: Any = None
+        self._log: dict[str, Any] = {}
+        self._pending: list[LogEvent] = []
+        self._is_open = False
+        """Whether events were returned after the last `Commit`."""
+        self._followed: set[str] = set()
+        self._page_sizes: dict[str, int] = {}
+
+    async def shutdown(self) -> None:
+        if self._stream is not None:
+            with contextlib.suppress(Exception):
+                await self._stream.close()
+        await self._mongo.close()
+
+    @property
+    def only_table(self) -> str:
+        return self.options.collection
+
+    def selects_table(self, name: str) -> bool:
+        return super().selects_table(name) and not _INTERNAL_NAME.match(name)
+
+    async def check_connection(self) -> None:
+        """Raise Permanent if the server has no change streams, or if a collection that the options name is missing."""
+        with translate_mongo_errors(self.options):
+            await server.describe_server(await self._mongo.get_database())
+            plain = [name for name in self.options.tables if not any(character in name for character in "*?[")]
+            for name in [self.only_table] if self.only_table else plain:
+                await self._mongo.require_collection(name)
+
+    async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
+        await self.check_connection()
+        with translate_mongo_errors(self.options):
+            database = await self._mongo.get_database()
+            async with await (database[self.only_table] if self.only_table else database).watch():
+                entries = await self._list_entries(self.selects_table)
+            followed = {name: entry for name, entry in entries.items() if not changes.get_rules(name).skip}
+            problems = {name: server.explain_unfollowed(entry) for name, entry in followed.items()}
+            if stopped := [f"collection {name}: {problem}" for name, problem in problems.items() if problem]:
+                raise Permanent("; ".join(stopped), code="table")
+            if not entries:
+                raise Permanent(
+                    "no collection is selected; check the database in url, and tables", code="source-missing"
                 )
-                position = end
+            warnings = await server.list_warnings(database, followed, changes)
+        return ChangePreview(keys={name: [*KEY] for name in entries}, warnings=warnings)
 
-    async def _open_checkpoint(self, collection: Collection) -> dict[str, Any]:
-        async with await collection.watch() as stream:
-            checkpoint = {"token": stream.resume_token}
-        return {**checkpoint, "after": MinKey()} if self.options.initial_snapshot else checkpoint
+    async def discover(self) -> list[Stream]:
+        with translate_mongo_errors(self.options):
+            return [await describe_collection(at) for at in await self._mongo.list_collections(views=False)]
 
+    # ---- the log
 
-async def _read_chunks(
-    collection: Collection, checkpoint: dict[str, Any], context: CollectContext, idle: float
-) -> AsyncIterator[_ChangeChunk]:
-    token = checkpoint["token"]
-    if context.resume is None:
-        yield _ChangeChunk(checkpoint, [], [])  # so that another attempt continues from the same token
-    if "after" in checkpoint and (last := await find_max_id(collection)) is not None:
-        build_filter = functools.partial(match_id_range, end=last)
-        async for page, document in read_pages(collection, build_filter, checkpoint["after"], context):
-            decoded, rejected = decode_documents(page, _choose_options(context))
-            documents = [{**document, "_change": "read"} for document in decoded]
-            checkpoint = {"token": token, "after": document["_id"]}
-            fields = () if context.accepts_columns else find_non_json_fields(document).fields
-            yield _ChangeChunk(checkpoint, documents, rejected, len(page), fields)
-    async for chunk in _stream_changes(collection, token, context, idle):
-        yield chunk
+    def upgrade_position(self, stored: Any, context: CollectContext) -> Any:
+        """Version 1.0.0 stored extended JSON: the token, and during the first load the last `_id` in "after"."""
+        if not isinstance(stored, str):
+            return stored
+        old, rules = from_position(stored), context.changes.get_rules(self.only_table)
+        token, tables = old["token"]["_data"], {}
+        state = {"digest": rules.digest, "refreshed": rules.refreshed}
+        if "after" not in old:
+            tables[self.only_table] = {**state, "live": True}
+        elif not context.changes.mirrors:  # a mirror is loaded anew, because it loads aside
+            tables[self.only_table] = {**state, "load": "load-0", "ranges": [[to_position(old["after"]), None, True]]}
+        return {"log": {"token": token, "time": _read_token_time(token) - 1, "event": 0}, "tables": tables}
 
+    async def open_log(self, context: CollectContext, position: ChangePosition | None) -> ChangePosition:
+        with translate_mongo_errors(self.options):
+            self._database = database = await self._mongo.get_database()
+            self._server = await server.describe_server(database)
+            if position is None:
+                position = ChangePosition(log={"token": None, "time": await self.find_log_end(), "event": 0})
+                entries = await self._list_entries(
+                    lambda name: self.selects_table(name) and not context.changes.get_rules(name).skip
+                )
+                position.warnings = await server.list_warnings(database, entries, context.changes)
+            await server.require_same_history(database, self._server, position, self.context.refresh_command)
+            position.origin, self._log = position.origin | self._server.identity, position.log
+            self._decoder, self._changes = EventDecoder(database, context, self.context), context.changes
+            await self._open_stream(self._log["token"])
+        return position
 
-async def _stream_changes(
-    collection: Collection, token: Any, context: CollectContext, idle: float
-) -> AsyncIterator[_ChangeChunk]:
-    clock = asyncio.get_running_loop().time
-    stream = await collection.with_options(codec_options=_RAW).watch(
-        resume_after=token, full_document="updateLookup", max_await_time_ms=int(FLUSH_INTERVAL * 1000)
-    )
-    async with stream:
-        chunk, started_at, last_change_at = _ChangeChunk({}, [], []), clock(), clock()
-        while True:
-            change = await stream.try_next()
-            if change is not None:
-                last_change_at = clock()
-                chunk = _add_change(chunk, change, _choose_options(context))
-            elif clock() - last_change_at >= idle:
-                break
-            full = len(chunk.records) >= context.batch_records or chunk.size >= context.batch_bytes
-            if full or clock() - started_at >= (FLUSH_INTERVAL if chunk.size else IDLE_CHECKPOINT_INTERVAL):
-                yield chunk._replace(end={"token": stream.resume_token})
-                chunk, started_at = _ChangeChunk({}, [], []), clock()
-        yield chunk._replace(end={"token": stream.resume_token})
-
-
-def _choose_options(context: CollectContext) -> CodecOptions[Record]:
-    return TYPED_OPTIONS if context.accepts_columns else JSON_OPTIONS
-
-
-def _add_change(chunk: _ChangeChunk, change: RawBSONDocument, options: CodecOptions[Record]) -> _ChangeChunk:
-    events, rejected = decode_documents(bytes(change.raw), options)
-    chunk.rejected.extend(rejected)
-    chunk = chunk._replace(size=chunk.size + len(change.raw))
-    if not events:
-        return chunk
-    event = events[0]
-    kind = CHANGE_KINDS.get(event["operationType"])
-    if kind is None:
-        raise Permanent(
-            f"the changes of the collection have ended with the operation {event['operationType']!r}; delete the task "
-            "and submit it again",
-            code="source-changed",
+    async def _open_stream(self, token: str | None) -> None:
+        """An event with both a large document and its description would exceed the server's limit of 16 MiB."""
+        described = {"$cond": [{"$eq": [{"$type": "$fullDocument"}, "object"]}, "$$REMOVE", "$updateDescription"]}
+        watched = self._database[self.only_table] if self.only_table else self._database
+        self._stream = await watched.with_options(codec_options=RAW_OPTIONS).watch(
+            [{"$unset": "updateDescription"} if self._changes.mirrors else {"$set": {"updateDescription": described}}],
+            full_document="whenAvailable" if self._server.has_post_images else None,
+            start_after=None if token is None else {"_data": token},
+            start_at_operation_time=to_timestamp(self._log["time"]) if token is None else None,
+            max_await_time_ms=AWAIT_MS,
+            batch_size=EVENTS_PER_READ,
         )
-    document = event["documentKey"] if kind == "delete" else event.get("fullDocument")
-    if document is not None:  # otherwise it was deleted since, and that change follows
-        chunk.records.append({**document, "_change": kind, "_changed_at": _get_change_time(event)})
-    return chunk
+
+    async def read_events(self, timeout: float) -> tuple[Sequence[Event], int]:
+        deadline = time.monotonic() + timeout
+        with translate_mongo_errors(self.options):
+            while True:
+                is_idle = await self._fetch_events()
+                events, size = await self._take_events(is_idle=is_idle)
+                if events or (is_idle and time.monotonic() >= deadline):
+                    return events, size
+                if is_idle:
+                    await asyncio.sleep(min(PAUSE_SECONDS, deadline - time.monotonic()))
+
+    async def _fetch_events(self) -> bool:
+        """Add to the pending events. Return whether the stream has no more."""
+        pending, began = self._pending, time.monotonic()
+        size = sum(event.size for event in pending)
+        while len(pending) < 2 or (len(pending) < EVENTS_PER_READ and size < BYTES_PER_READ):
+            # The driver also returns None when it has resumed, so ask twice within a transaction.
+            raw = await self._stream.try_next()
+            if raw is None and (pending or self._is_open):
+                raw = await self._stream.try_next()
+            if raw is None:
+                return True
+            event = parse_event(raw)
+            if event.operation == "invalidate":
+                await self._open_stream(event.token)
+            if self._log["token"] is not None or event.time > self._log["time"]:
+                pending.append(event)
+                size += event.size
+            if pending and pending[0].time != event.time and time.monotonic() - began >= SECONDS_PER_READ:
+                break
+        return False
+
+    async def _take_events(self, *, is_idle: bool) -> tuple[list[Event], int]:
+        """Convert pending events, if possible up to the end of a transaction. The last may have more to come."""
+        pending = self._pending
+        count = min(len(pending) - (not is_idle), self._decoder.max_events)
+        ends = (at for at in range(count, 0, -1) if at == len(pending) or pending[at].time != pending[at - 1].time)
+        taken = pending[: (end := next(ends, 0)) or count]
+        if (changes := await self._decoder.decode_events(taken, self._followed)) is None:
+            return await self._take_events(is_idle=is_idle)
+        del pending[: len(taken)]
+        events = list[Event]()
+        for event, change in zip(taken, changes, strict=True):
+            if change is not None:
+                events.append(change)
+            elif event.operation not in CHANGE_KINDS:
+                events += await self._convert_ddl(event)
+        log = self._log
+        if taken:
+            log = {"token": taken[-1].token, "time": taken[-1].time - (not end), "event": taken[-1].time}
+        token = self._stream.resume_token if is_idle and not pending else None
+        if token and (reached := _read_token_time(token["_data"])) > log["time"]:
+            log = {**log, "token": token["_data"], "time": reached}
+        is_new, self._log = log is not self._log or self._is_open, log
+        self._is_open = self._changes.whole_transactions and (
+            bool(taken and not end) or not self._decoder.pass_horizon(log["time"])
+        )
+        if is_new and not self._is_open:
+            events.append(Commit(log, taken[-1].seconds if taken else None))
+        return events, sum(event.size for event in taken) + self._decoder.read_bytes
+
+    async def _convert_ddl(self, event: LogEvent) -> list[Event]:
+        """A collection that has gone and is back is loaded again. The catalogue shows all other effects."""
+        if event.operation not in ("drop", "rename", "dropDatabase", "invalidate"):
+            raise Permanent(
+                f"the change stream has the unknown event {event.operation!r}; to load all collections again, run "
+                f"`{self.context.refresh_command}`",
+                code="source-changed",
+            )
+        target = event.raw.get("to", {})
+        names = {event.collection, target.get("coll") if target.get("db") == self._database.name else ""}
+        back = await self._list_entries((names & self._followed).__contains__) if names & self._followed else {}
+        return [*(Reload(name, "it was replaced") for name in back), CatalogChange()]
+
+    async def find_log_end(self) -> int:
+        with translate_mongo_errors(self.options):
+            return await server.read_cluster_time(self._database)
+
+    def has_reached(self, position: Any, end: Any) -> bool:
+        return bool(position["time"] >= end)
+
+    # ---- the collections
+
+    async def _list_entries(self, selects: Callable[[str], bool]) -> dict[str, dict[str, Any]]:
+        """Describe the selected collections. A view counts only if the options name it."""
+        entries = await server.list_collections(await self._mongo.get_database())
+        named = (self.only_table, *self.options.tables)
+        return {
+            name: entry
+            for entry in entries
+            if selects(name := entry["name"]) and (entry.get("type") != "view" or name in named)
+        }
+
+    async def list_tables(self, selects: Callable[[str], bool], known: Mapping[str, Any]) -> dict[str, TableInfo]:
+        """The version of a collection is its UUID."""
+        with translate_mongo_errors(self.options):
+            entries = await self._list_entries(selects)
+        tables, self._followed = {}, {*entries}
+        for name, entry in entries.items():
+            version = bytes(entry.get("info", {}).get("uuid", b"")).hex() or None
+            is_replaced = version and known.get(name) not in (None, version)
+            reload = Reload(name, "it was replaced") if is_replaced else None
+            tables[name] = TableInfo(version, reload, server.explain_unfollowed(entry))
+        return tables
+
+    async def prepare_load(self, table: str) -> list[Any]:
+        with translate_mongo_errors(self.options):
+            collection = await self._mongo.get_collection(table)
+            parts = min(MAX_READERS, await collection.estimated_document_count() // FIRST_BATCH_SIZE)
+            cuts = await find_split_points(collection, parts, await find_max_id(collection))
+        return [[low, high, False] for low, high in itertools.pairwise([None, *cuts, None])]
+
+    async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
+        (low, high, is_continued), data = part, b""
+        count = min(context.batch_records, self._page_sizes.get(table, FIRST_BATCH_SIZE))
+        bounds = {name: {"_id": from_position(at)} for name, at in (("min", low), ("max", high)) if at is not None}
+        with translate_mongo_errors(self.options):
+            async with open_session(await self._mongo.get_database(), self._log.get("time")) as (database, session):
+                cursor: Any = database[table].find_raw_batches(
+                    {"_id": {"$ne": from_position(low)}} if is_continued else {},
+                    sort=[("_id", 1)],
+                    hint=[("_id", 1)] if bounds else None,
+                    limit=count,
+                    batch_size=count,
+                    session=session,
+                    **bounds,
+                )
+                async with cursor:
+                    data, has_more = await anext(cursor, b""), cursor.alive
+        if not (documents := split_page(data)):
+            return TablePage([], Schema(key=KEY))
+        self._page_sizes[table] = max(1, context.batch_bytes * len(documents) // len(data))
+        last, (records, rejected) = decode_native_document(documents[-1]), decode_records(data, context)
+        rest = [to_position(last["_id"]), high, True] if has_more or len(documents) == count else None
+        fields = () if context.accepts_columns else find_non_json_fields(last).fields
+        return TablePage(records, Schema(fields, KEY), rest, len(data), rejected)
 
 
-def _get_change_time(event: dict[str, Any]) -> str:
-    """Return when the change happened. Servers before 6.0 report only whole seconds."""
-    if "wallTime" in event:
-        return str(to_json_value(event["wallTime"]))
-    moment = dt.datetime.fromtimestamp(event["clusterTime"]["$timestamp"]["t"], dt.UTC)
-    return moment.strftime("%Y-%m-%dT%H:%M:%S.000Z")
+def _read_token_time(token: str) -> int:
+    """A resume token begins with the byte 0x82 and the cluster time, in hexadecimal digits."""
+    return int(token[2:18], 16)

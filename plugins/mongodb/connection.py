@@ -5,7 +5,7 @@ import contextlib
 import functools
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
-from urllib.parse import urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
 from collect_node.plugin.context import Network
@@ -17,16 +17,18 @@ from plugins.tls import create_client_context, join_client_files, open_as_file
 if TYPE_CHECKING:
     from pymongo import AsyncMongoClient
     from pymongo.asynchronous.collection import AsyncCollection
+    from pymongo.asynchronous.database import AsyncDatabase
     from pymongo.server_description import ServerDescription
 
 Collection: TypeAlias = "AsyncCollection[dict[str, Any]]"
+Database: TypeAlias = "AsyncDatabase[Any]"
 SCHEMES = ("mongodb", "mongodb+srv")
 INTERNAL_PREFIX = "_collect_"
 """Prefix of the collections in which sinks keep their state."""
 CONNECT_TIMEOUT_MS = 10_000
 """Milliseconds to look for a server that answers."""
 
-AUTHENTICATION_FAILED, UNAUTHORIZED, HISTORY_LOST, NO_REPLICA_SET = 18, 13, 286, 40573
+AUTHENTICATION_FAILED, UNAUTHORIZED, TOKEN_NOT_FOUND, HISTORY_LOST = 18, 13, 280, 286
 PERMANENT_CODES = {2, 9, 14, 59, 121, 10334, 11000}
 """Codes of errors that a retry cannot fix: an invalid query, a rule of the collection, an oversized document."""
 
@@ -34,6 +36,8 @@ PERMANENT_CODES = {2, 9, 14, 59, 121, 10334, 11000}
 class MongoOptions(PluginOptions, kw_only=True):
     """The options of all MongoDB plugins."""
 
+    role: ClassVar[str] = "read"
+    """The built-in role that has the privileges which the plugin needs."""
     url_options: ClassVar[frozenset[str]] = frozenset({
         "appName", "authSource", "compressors", "zlibCompressionLevel", "uuidRepresentation",
         "authMechanism=DEFAULT", "authMechanism=PLAIN", "authMechanism=SCRAM-SHA-1", "authMechanism=SCRAM-SHA-256",
@@ -117,9 +121,12 @@ class MongoConnection:
             self._start_host_check(server.address).result()
         return checked
 
+    async def get_database(self) -> Database:
+        return (await self.get_client()).get_default_database()
+
     async def get_collection(self, name: str = "") -> Collection:
         """Return the collection of this name; by default that of the options."""
-        return (await self.get_client()).get_default_database()[name or self._options.collection]
+        return (await self.get_database())[name or self._options.collection]
 
     async def list_collections(self, *, views: bool = True) -> list[Collection]:
         """List the collections that the user may read."""
@@ -234,6 +241,21 @@ def _explain_refused_write(error: Exception, options: MongoOptions) -> Permanent
     return None
 
 
+def _explain_missing_privilege(text: str, options: MongoOptions) -> Permanent:
+    url = urlsplit(options.url)
+    user, _, server = url.netloc.rpartition("@")
+    if not user:
+        return Permanent(f"{server} does not let a client without login do this: {text}", code="permission")
+    database = unquote(url.path.strip("/"))
+    home = parse_qs(url.query).get("authSource", [database])[0]
+    grant = f'grantRolesToUser("{unquote(user)}", [{{role: "{options.role}", db: "{database}"}}])'
+    return Permanent(
+        f"{server} does not let the user {user} do this: {text.partition(' {')[0]}; as an administrator, run "
+        f'`db.getSiblingDB("{home}").{grant}`',
+        code="permission",
+    )
+
+
 def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
     from pymongo import errors
 
@@ -266,17 +288,12 @@ def _translate_error(error: Exception, options: MongoOptions) -> CollectError:
                 code="credentials",
             )
         case errors.OperationFailure(code=code) if code == UNAUTHORIZED:
-            who = f"the user {user}" if user else "a client without login"
-            return Permanent(f"{server} does not let {who} do this: {text}", code="permission")
-        case errors.OperationFailure(code=code) if code == HISTORY_LOST:
+            return _explain_missing_privilege(text, options)
+        case errors.OperationFailure(code=code) if code in (HISTORY_LOST, TOKEN_NOT_FOUND):
             return Permanent(
-                f"{options.collection}: the server no longer has the changes since the last run; delete the task and "
-                "submit it again to begin anew, then run it more often, or let the server keep a longer oplog",
+                f"{server} no longer has the changes since the last run; load all collections again with `collect run "
+                "TASK --full-refresh`, then run the task more often, or let the server keep a longer oplog",
                 code="source-changed",
-            )
-        case errors.OperationFailure(code=code) if code == NO_REPLICA_SET:
-            return Permanent(
-                f"{server} is a single server, which has no change streams; make it a replica set of one", code="server"
             )
         case errors.OperationFailure(code=code) if code not in PERMANENT_CODES:
             return Retryable(f"{options.collection or server}: {text}", code="server")

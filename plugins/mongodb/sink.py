@@ -14,7 +14,7 @@ import datetime as dt
 import functools
 import uuid
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import bson
 import msgspec
@@ -61,6 +61,7 @@ MAX_DOCUMENT_BYTES = 16_000_000
 
 
 class MongoSinkOptions(MongoOptions, kw_only=True):
+    role: ClassVar[str] = "readWrite"
     types: Annotated[
         dict[str, BsonTypeName],
         about(

@@ -13,7 +13,7 @@ for its field; see `plugins.mongodb.incremental`.
 import functools
 import json
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Annotated, Any, NamedTuple, TypeVar, cast
+from typing import Annotated, Any, NamedTuple, cast
 
 import msgspec
 from bson import json_util
@@ -60,7 +60,6 @@ FIRST_SHARD = "0000"
 """The shard that reports the documents that no shard can select."""
 SAMPLE_DOCUMENTS, SAMPLE_BYTES = 1000, 4 << 20
 """The types of a collection are inferred from a random sample of at most this size."""
-OptionsT = TypeVar("OptionsT", bound=MongoOptions)
 
 
 class MongoSourceOptions(MongoOptions, kw_only=True):
@@ -81,31 +80,7 @@ class MongoSourceOptions(MongoOptions, kw_only=True):
             yield report_ignored("stream", "without collection, because each stream is named after its collection")
 
 
-class MongoBaseSource(Source[OptionsT]):
-    """The base class of the MongoDB sources."""
-
-    async def initialize(self, context: PluginContext) -> None:
-        await super().initialize(context)
-        self._mongo = MongoConnection(self.options, context.network)
-        self.source_state: dict[str, Any] = {}
-
-    async def check_connection(self) -> None:
-        """Connect, and look for the collection."""
-        with translate_mongo_errors(self.options):
-            await self._mongo.require_collection()
-
-    async def discover(self) -> list[Stream]:
-        with translate_mongo_errors(self.options):
-            return [await _describe_collection(collection) for collection in await self._mongo.list_collections()]
-
-    async def describe_stream(self, name: str) -> Stream:
-        return Stream(name=name or getattr(self.options, "stream", ""), schema=Schema(key=("_id",)))
-
-    async def shutdown(self) -> None:
-        await self._mongo.close()
-
-
-class MongoSource(MongoBaseSource[MongoSourceOptions]):
+class MongoSource(Source[MongoSourceOptions]):
     """Documents of a MongoDB collection, or of all collections of a database."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -113,12 +88,28 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
     deduplicates_overlap = True
     stream_options = ("stream", "collection")
 
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._mongo = MongoConnection(self.options, context.network)
+        self.source_state: dict[str, Any] = {}
+
+    async def discover(self) -> list[Stream]:
+        with translate_mongo_errors(self.options):
+            return [await describe_collection(collection) for collection in await self._mongo.list_collections()]
+
+    async def describe_stream(self, name: str) -> Stream:
+        return Stream(name=name or self.options.stream, schema=Schema(key=("_id",)))
+
+    async def shutdown(self) -> None:
+        await self._mongo.close()
+
     @staticmethod
     def has_streams(options: MongoSourceOptions) -> bool:
         return not options.collection
 
     async def check_connection(self) -> None:
-        await (super().check_connection() if self.options.collection else self.list_streams())
+        with translate_mongo_errors(self.options):
+            await (self._mongo.require_collection() if self.options.collection else self.list_streams())
 
     async def list_streams(self) -> list[str]:
         with translate_mongo_errors(self.options):
@@ -150,7 +141,7 @@ class MongoSource(MongoBaseSource[MongoSourceOptions]):
             windows = [None] if request.since is None else await self._plan_windows(collection, request, request.since)
             last = await find_max_id(collection)  # after the bound, or documents below it could lie beyond the end
             shards = min(int(request.hints.get("shards") or 1), MAX_SHARDS)
-            cuts = await _find_split_points(collection, shards, last)
+            cuts = await find_split_points(collection, shards, last)
         ends = [*cuts, None if last is None else to_position(last)]
         spans = [(start, [end, windows[0]]) for start, end in zip([None, *cuts], ends, strict=True)]
         spans += [(None, [None, window]) for window in windows[1:]]
@@ -291,13 +282,21 @@ def _find_page_bounds(data: bytes, start: int, max_records: int, size: int) -> _
     return _PageBounds(last, at, full=count == max_records or at - start >= size)
 
 
+def split_page(data: bytes) -> list[bytes]:
+    """Return each of the concatenated documents."""
+    documents, at = [], 0
+    while at < len(data):
+        documents.append(data[at : (at := at + read_document_size(data, at)[0])])
+    return documents
+
+
 async def find_max_id(collection: Collection) -> Any:
     """Return the highest `_id` in BSON order, or None if there are no documents."""
     document = await collection.find_one({}, {"_id": 1}, sort=[("_id", -1)])
     return None if document is None else document.get("_id")
 
 
-async def _find_split_points(collection: Collection, shards: int, last: Any) -> list[str]:
+async def find_split_points(collection: Collection, shards: int, last: Any) -> list[str]:
     """Find the values of `_id` that cut the collection into about this many equal parts."""
     if last is None or shards < 2:
         return []
@@ -340,6 +339,6 @@ async def _sample_schema(collection: Collection, user_filter: MongoFilter) -> Sc
     return infer_schema(decode_documents(sample, TYPED_OPTIONS)[0], ("_id",))
 
 
-async def _describe_collection(collection: Collection) -> Stream:
+async def describe_collection(collection: Collection) -> Stream:
     schema, records = await _sample_schema(collection, {}), await collection.estimated_document_count()
     return Stream(name=collection.name, schema=schema, records=records)

@@ -77,7 +77,7 @@ class BsonObject(dict[str, Any]):
     original: Any
 
 
-def _remember_original(plain: Any, original: Any) -> Any:
+def remember_original(plain: Any, original: Any) -> Any:
     marked = BsonText(plain) if isinstance(plain, str) else BsonObject(plain)
     marked.original = original
     return marked
@@ -87,22 +87,22 @@ def restore_original(plain: Any) -> Any:
     """Return the value that was stored in this JSON form, as in a dead letter. Anything else stays as it is."""
     with contextlib.suppress(BSONError):
         if isinstance(plain, str | dict):
-            return _remember_original(
+            return remember_original(
                 plain, ObjectId(plain) if isinstance(plain, str) else from_position(to_text(plain))
             )
     return plain
 
 
 def _decode_other_value(value: Any) -> Any:
-    return _remember_original(to_extended_json(value), value)
+    return remember_original(to_extended_json(value), value)
 
 
 TYPED_OPTIONS = build_codec_options(
     {
         **dict.fromkeys(EXTENDED_TYPES, _decode_other_value),
-        ObjectId: lambda value: _remember_original(str(value), value),
+        ObjectId: lambda value: remember_original(str(value), value),
         dt.datetime: lambda value: value.replace(tzinfo=dt.UTC),
-        DatetimeMS: lambda value: _remember_original(f"{times.format_instant(int(value) * 10**6)}Z", value),
+        DatetimeMS: lambda value: remember_original(f"{times.format_instant(int(value) * 10**6)}Z", value),
         Decimal128: Decimal128.to_decimal,
         Binary: lambda value: value.as_uuid() if value.subtype == UUID_SUBTYPE else _decode_other_value(value),
     }
@@ -184,7 +184,7 @@ class DocumentEncoder:
     def _encode_value(self, name: str, value: Any) -> Any:
         match value:
             case BsonText() | BsonObject():
-                return value.original
+                return self._encode_value(name, value.original)
             case JsonText():
                 return self._encode_value(name, to_json_value(value))
             case dict():

@@ -31,6 +31,7 @@ from bson.int64 import Int64
 from bson.max_key import MaxKey
 from bson.min_key import MinKey
 from bson.objectid import ObjectId
+from bson.raw_bson import RawBSONDocument
 from bson.regex import Regex
 from bson.timestamp import Timestamp
 
@@ -68,6 +69,10 @@ def build_codec_options(decoders: Mapping[type[Any], Callable[[Any], Any]]) -> C
 
 JSON_OPTIONS = build_codec_options(_DECODERS)
 _TYPED: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_AUTO)
+RAW_OPTIONS: CodecOptions[Any] = CodecOptions(
+    RawBSONDocument, unicode_decode_error_handler="replace", datetime_conversion=DatetimeConversion.DATETIME_AUTO
+)
+"""Keeps documents as bytes, and decodes a level when it is read."""
 _PRECISE = json_util.JSONOptions(tz_aware=False, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
 _NON_JSON_KINDS = {dt.datetime: "timestamp", bytes: "binary"}
 read_document_size = struct.Struct("<I").unpack_from

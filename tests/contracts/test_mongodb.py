@@ -142,23 +142,20 @@ async def test_the_change_source_reads_a_snapshot_then_changes(
     """The documents that are there, then what happened since the last run."""
     database.rows.insert_many([{"_id": number} for number in range(5)])
     options = MongoChanges.Options(url=build_url(mongodb, database), collection="rows", idle_timeout=0.1)
-    records = await check_source(MongoChanges, options, request=make_request(mode="incremental"), sizes=(2,))
-    assert records == [{"_id": number, "_change": "read"} for number in range(5)]
 
-    source = MongoChanges()
-    await source.initialize(make_context(options))
-    (*_, batch) = [
-        change_batch
-        async for change_batch in source.collect(
-            CollectContext(request=make_request(mode="incremental"), shard=ShardPlan(key="0"))
-        )
-    ]
-    await source.shutdown()
-    request = make_request(mode="incremental", since=Since("", batch.end))
+    async def read_changes(since: Since | None) -> tuple[list[Record], Any]:
+        await (source := MongoChanges()).initialize(make_context(options))
+        context = CollectContext(request=make_request(mode="incremental", since=since), shard=ShardPlan(key="0"))
+        batches = [batch async for batch in source.collect(context)]
+        await source.shutdown()
+        return [record for batch in batches for record in batch.records], batches[-1].end
+
+    records, end = await read_changes(None)
+    assert records == [{"_id": number, "_change": "read"} for number in range(5)]
     database.rows.insert_one({"_id": 5, "a": 1})
     database.rows.update_one({"_id": 5}, {"$set": {"a": 2}})
     database.rows.delete_one({"_id": 0})
-    records = await check_source(MongoChanges, options, request=request, sizes=(1, 100))
+    records, _ = await read_changes(Since("", end))
     assert all(record.pop("_changed_at")[:2] == "20" for record in records)
     assert records == [
         {"_id": 5, "a": 1, "_change": "insert"},

@@ -143,7 +143,7 @@ async def run_plugin(plugin: str, options: dict[str, Any], folder: Path) -> None
             request = make_request()
             for shard in await instance.plan(request):
                 async for batch in instance.collect(CollectContext(request=request, shard=shard)):
-                    if hasattr(instance, "acknowledge"):
+                    if batch.change is None or not batch.change.continues:
                         await instance.acknowledge(batch.end)
         else:
             await instance.open(SinkContext(task="t", run="r", shard="0"))

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import functools
+import json
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -420,14 +421,29 @@ async def test_a_position_that_left_the_oplog_is_an_error(tmp_path: Path) -> Non
         assert caught.value.code == "source-changed"
 
 
-async def test_a_dropped_collection_has_no_more_changes(mongodb: str) -> None:
+async def test_a_collection_that_was_dropped_and_is_back_is_loaded_again(mongodb: str) -> None:
     with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
         client.dropped.rows.insert_one({"_id": 0})
         *_, last = await read_changes(f"{mongodb}/dropped")
         client.dropped.rows.drop()
         client.dropped.rows.insert_one({"_id": 1})
-        with pytest.raises(Permanent, match="the changes of the collection have ended with the operation 'drop'"):
-            await read_changes(f"{mongodb}/dropped", Since("", last.end))
+        records = [
+            one for batch in await read_changes(f"{mongodb}/dropped", Since("", last.end)) for one in batch.records
+        ]
+        assert (records[0], records[-1]) == ({"_change": "reload"}, {"_id": 1, "_change": "read"})
+
+
+@pytest.mark.parametrize("loading", [False, True])
+async def test_a_position_of_version_1_0_continues(mongodb: str, loading: bool) -> None:
+    with MongoClient[dict[str, Any]](mongodb, directConnection=True) as client:
+        rows = client[f"upgraded{loading}"].rows
+        rows.insert_many([{"_id": 0}, {"_id": 1}])
+        with rows.watch() as stream:
+            position = json.dumps({"token": stream.resume_token, **({"after": 0} if loading else {})})
+        rows.update_one({"_id": 0}, {"$set": {"a": 1}})
+        batches = await read_changes(f"{mongodb}/{rows.database.name}", Since("", position))
+        found = {(record["_id"], record["_change"]) for batch in batches for record in batch.records}
+        assert found == {(0, "update"), *([(1, "read")] if loading else [])}
 
 
 @pytest.mark.slow

@@ -1,0 +1,212 @@
+"""Real nodes follow a real MongoDB server. A plain find() and a plain SELECT are the oracles."""
+
+import asyncio
+import contextlib
+import datetime as dt
+import random
+import sqlite3
+import threading
+import uuid
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pymongo import MongoClient
+from pymongo.database import Database
+
+from collect_node import AsyncClient, RunFailed
+from tests.scenarios.mesh import Mesh, wait_until
+from tests.servers import run_mongodb
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+ACCOUNTS, BALANCE = 300, 100
+DAY = dt.datetime(2024, 1, 1)  # noqa: DTZ001 -- as the driver returns dates
+SQL = {"plugin": "sql", "path": "copy.db", "table": "{stream}", "on_delete": "delete"}
+MongoDatabase = Database[dict[str, Any]]
+
+
+class Replication:
+    """A task that follows the database `source`. `copy`: a database for its sink."""
+
+    def __init__(self, mesh: Mesh, client: AsyncClient, server: str, mongo: MongoClient[dict[str, Any]]) -> None:
+        self.mesh, self.client, self.server = mesh, client, server
+        self.source, self.copy = (mongo[f"{name}_{uuid.uuid4().hex}"] for name in ("source", "copy"))
+        self._submitted = False
+
+    def build_spec(self, sink: dict[str, Any], **source: Any) -> dict[str, Any]:
+        source = {
+            "plugin": "mongodb-changes",
+            "url": f"{self.server}/{self.source.name}",
+            "idle_timeout": 0.1,
+            **source,
+        }
+        return {"name": "follow", "mode": "incremental", "source": source, "sink": sink}
+
+    async def run_task(self, sink: dict[str, Any] = SQL, **source: Any) -> None:
+        """Run the task to its end. The first call submits it. Raises if the run fails."""
+        submitted, self._submitted = self._submitted, True
+        if submitted:
+            await self.client.run("follow", timeout=60)
+        else:
+            await self.client.wait(await self.client.submit(self.build_spec(sink, **source)), timeout=60)
+
+    def select_rows(self, query: str) -> list[tuple[Any, ...]]:
+        with contextlib.closing(sqlite3.connect(self.mesh.root / "copy.db", timeout=60)) as connection:
+            return connection.execute(query).fetchall()
+
+    def has_equal_rows(self, name: str, *fields: str) -> bool:
+        expected = [tuple(map(document.get, ("_id", *fields))) for document in find_all(self.source, name)]
+        return self.select_rows(f"SELECT {', '.join(('_id', *fields))} FROM {name} ORDER BY _id") == expected
+
+
+def find_all(database: MongoDatabase, name: str) -> list[dict[str, Any]]:
+    return [*database[name].find(sort=[("_id", 1)])]
+
+
+@contextlib.asynccontextmanager
+async def start_replication(server: str, folder: Path) -> AsyncIterator[Replication]:
+    mesh = Mesh(folder, ["a"])
+    mesh.config.write_text(f'{mesh.config.read_text()}[network]\nallow = ["127.0.0.1"]\n')
+    with MongoClient[dict[str, Any]](server, directConnection=True) as mongo:
+        async with mesh, AsyncClient([node.url for node in mesh.nodes]) as client:
+            yield Replication(mesh, client, server, mongo)
+
+
+@pytest.fixture
+async def task(mongodb: str, tmp_path: Path) -> AsyncIterator[Replication]:
+    async with start_replication(mongodb, tmp_path) as replication:
+        yield replication
+
+
+def create_bank(source: MongoDatabase) -> None:
+    source.create_collection("savings", changeStreamPreAndPostImages={"enabled": True})
+    for name in ("accounts", "savings"):
+        source[name].insert_many([{"_id": n, "balance": BALANCE, "note": "new"} for n in range(ACCOUNTS)])
+
+
+def commit_transaction(source: MongoDatabase, chance: random.Random) -> None:
+    """Make changes that keep the sum of all accounts."""
+    with source.client.start_session() as session, session.start_transaction():
+        amount = chance.randrange(50)
+        for step in (amount, -amount):
+            accounts = source[chance.choice(["accounts", "savings"])]
+            [old] = accounts.find(session=session, skip=chance.randrange(ACCOUNTS // 10), limit=1)
+            key, new = {"_id": old["_id"]}, {"balance": old["balance"] + step}
+            if (kind := chance.randrange(6)) == 0:
+                accounts.replace_one(key, new, session=session)
+            elif kind == 1:
+                accounts.delete_one(key, session=session)
+                accounts.insert_one({**old, **new, "_id": chance.randrange(ACCOUNTS, 1 << 50)}, session=session)
+            else:
+                more = {"$unset": {"note": 1}} if kind == 2 else {"$set": {"note": str(amount), "in.n": amount}}
+                accounts.update_one(key, {"$inc": {"balance": step}, **more}, session=session)
+
+
+@contextlib.contextmanager
+def keep_writing(write: Callable[[], object]) -> Iterator[None]:
+    stop = threading.Event()
+
+    def repeat() -> None:
+        while not stop.wait(0.002):
+            write()
+
+    (thread := threading.Thread(target=repeat)).start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+async def check_sums(task: Replication, states: int) -> None:
+    """Read the mirror until it has shown this many states, and then until it equals the source."""
+    query = "SELECT sum(balance), sum(balance * balance) FROM (SELECT balance FROM accounts UNION ALL SELECT balance FROM savings)"  # noqa: E501
+    seen, chance = set[int](), random.Random(states)
+    with keep_writing(lambda: commit_transaction(task.source, chance)):
+        async with asyncio.timeout(60):
+            while len(seen) < states:
+                await asyncio.sleep(0.02)
+                with contextlib.suppress(sqlite3.OperationalError):  # before the first load has ended
+                    [(total, squares)] = task.select_rows(query)
+                    if seen or total is not None:
+                        assert total == 2 * ACCOUNTS * BALANCE
+                        seen.add(squares)
+
+    async def is_equal() -> bool:
+        return all(task.has_equal_rows(name, "balance", "note") for name in ("accounts", "savings"))
+
+    await wait_until(is_equal, "the mirror equals the source")
+
+
+async def test_a_reader_sees_whole_transactions(task: Replication) -> None:
+    create_bank(task.source)
+    await task.client.submit(task.build_spec(SQL, idle_timeout="never"))
+    await check_sums(task, 15)
+
+
+async def test_updates_that_are_older_than_the_snapshots_of_the_server(tmp_path: Path) -> None:
+    (folder := tmp_path / "server").mkdir()
+    with run_mongodb(folder, "--setParameter=minSnapshotHistoryWindowInSeconds=2") as server:
+        async with start_replication(server, tmp_path) as task:
+            create_bank(task.source)
+            spec = {**task.build_spec(SQL, idle_timeout="never"), "limits": {"batch_records": 50}}
+            await task.client.submit(spec)
+            await check_sums(task, 2)
+            await task.client.control_task("follow", "pause")
+            chance = random.Random(0)
+            with keep_writing(lambda: commit_transaction(task.source, chance)):
+                await asyncio.sleep(5)
+            await task.client.control_task("follow", "resume")
+            await check_sums(task, 6)
+
+
+async def test_collections_come_change_and_go(task: Replication) -> None:
+    source = task.source
+    source.create_collection("empty")
+    source.create_collection("capped", capped=True, size=4096, max=3)
+    source.create_collection("view", viewOn="a", pipeline=[])
+    for name in ("a", "b", "c", "out", "capped", "emptied"):
+        source[name].insert_many([{"_id": n, "v": f"{name}{n}"} for n in range(3)])
+    await task.run_task()
+    source.a.update_one({"_id": 0}, {"$set": {"v": "x" * 16_000_000}})
+    source.a.update_one({"_id": 1}, {"$set": {"more": 1}, "$unset": {"v": 1}})
+    source.b.rename("c", dropTarget=True)
+    source.a.aggregate([{"$match": {"_id": 2}}, {"$out": "out"}])
+    source.capped.insert_many([{"_id": n, "v": "later"} for n in range(3, 5)])
+    source.capped.update_one({"_id": 4}, {"$set": {"v": "LATER"}})
+    source.emptied.drop()
+    source.create_collection("emptied")
+    for name in ("new", "empty"):
+        source[name].insert_one({"_id": "k", "v": 1})
+    await task.run_task()
+    source.a.update_one({"_id": 2}, {"$set": {"more": 1.5}})
+    await task.run_task()
+    assert task.has_equal_rows("a", "more")
+    assert [
+        at for at in ("a", "c", "out", "capped", "emptied", "new", "empty") if not task.has_equal_rows(at, "v")
+    ] == []
+    assert len(task.select_rows("SELECT * FROM b")) == 3
+
+    source.client.drop_database(source.name)
+    source.a.insert_one({"_id": 7, "v": "again"})
+    await task.run_task()
+    source.a.insert_one({"_id": 8, "v": "followed"})
+    source.create_collection("series", timeseries={"timeField": "at"})
+    with pytest.raises(RunFailed, match="no change stream for a time series"):
+        await task.run_task()
+    assert task.has_equal_rows("a", "v")
+
+
+async def test_a_history_has_the_values_of_each_update(task: Replication) -> None:
+    rows = task.source.rows
+    rows.insert_one({"_id": 1, "a": 0, "in": {"n": 0}})
+    await task.run_task({"plugin": "sql", "path": "copy.db", "table": "{stream}", "mode": "append"}, collection="rows")
+    for number in (1, 2):
+        rows.update_one({"_id": 1}, {"$set": {"in.n": number}})
+    rows.update_one({"_id": 1}, {"$unset": {"a": 1}})
+    rows.delete_one({"_id": 1})
+    await task.run_task()
+    assert task.select_rows("""SELECT _change, a, "in" ->> 'n' FROM rows ORDER BY rowid""") == [
+        ("read", 0, 0), ("update", 0, 1), ("update", 0, 2), ("update", None, 2), ("delete", None, None),
+    ]  # fmt: skip
