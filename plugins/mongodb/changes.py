@@ -268,7 +268,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """The version of a collection is its UUID."""
         with translate_mongo_errors(self.options):
             entries = await self._list_entries(selects)
-        tables, self._followed = {}, {*entries}
+        tables, self._followed = {}, {*entries, *known}
         for name, entry in entries.items():
             version = bytes(entry.get("info", {}).get("uuid", b"")).hex() or None
             is_replaced = version and known.get(name) not in (None, version)
